@@ -56,7 +56,8 @@ class Environment:
     def run(self, program: str, *arguments: str, **env: str) -> None:
         """Run a program of this environment from the project's root."""
         path = f"{self.bin}{os.pathsep}{os.environ['PATH']}"
-        variables = {"PATH": path, "VIRTUAL_ENV": str(self.path), **env}
+        # Packages are installed without bytecode: if Python may not write any, each process compiles torch anew.
+        variables = {"PATH": path, "VIRTUAL_ENV": str(self.path), "PYTHONDONTWRITEBYTECODE": None, **env}
         self.session.run(str(self.bin / program), *arguments, env=variables, external=True)
 
     def _create(self) -> None:
