@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from functools import partial
@@ -192,3 +192,12 @@ class Computation(partial[T]):
 
     It calls no code of users, waits for nothing and uses no event loop.
     """
+
+
+class Batchable(partial[T]):
+    """A call that may be computed in one pass with those that other roles of the process make at the same time.
+
+    `together` takes such calls and returns the result of each, or None for a call that has to be made by itself.
+    """
+
+    together: Callable[[Sequence[Batchable[T]]], Sequence[T | None]]

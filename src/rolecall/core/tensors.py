@@ -279,7 +279,7 @@ class Tensors(Mapping[str, Array]):
 
     def torch(self) -> dict[str, torch.Tensor]:
         """Return copies as torch tensors, which may be written; they share one storage for each dtype."""
-        torch = _torch_module()
+        torch = require_torch("Tensors.torch()")
         copies = tuple(buffer.copy() for buffer in self._buffers)
         dtypes = {s.name: getattr(torch, s.dtype) for s in self.spec}
         return {name: torch.from_numpy(view).view(dtypes[name]) for name, view in self._layout.views(copies).items()}
@@ -425,11 +425,12 @@ def _number(value: object) -> int | float | None:
     return value if isinstance(value, int | float) else None
 
 
-def _torch_module() -> Any:
+def require_torch(needed_for: str) -> Any:
+    """Return the module `torch`; raise `MissingDependency` where it is not installed."""
     try:
         import torch
     except ImportError:
-        raise MissingDependency("torch", needed_for="Tensors.torch()", extra="torch") from None
+        raise MissingDependency("torch", needed_for=needed_for, extra="torch") from None
     return torch
 
 

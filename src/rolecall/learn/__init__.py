@@ -11,4 +11,5 @@ from rolecall.learn.merging import *
 from rolecall.learn.metrics import *
 from rolecall.learn.model import *
 from rolecall.learn.models import *
+from rolecall.learn.plans import *
 from rolecall.learn.pytorch.model import *

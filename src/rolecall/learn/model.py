@@ -1,9 +1,10 @@
-"""The interface between roles and models: a small protocol for each use, their results, and training plans."""
+"""The interface between roles and models: a small protocol for each use, and their results."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -19,23 +20,23 @@ from typing import (
 
 import msgspec
 
-from rolecall.core.context import Computation, stop_if_cancelled
+from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelled
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
-from rolecall.learn.data.items import AnyDataset, dataset_of
+from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
 
 if TYPE_CHECKING:
     import torch
 
 __all__ = (
-    "Differentiable", "EarlyStop", "FixedPlan", "Gradient", "LearningRate", "Model", "Parametric", "PlanStep",
-    "Predictable", "Proximal", "ProximalModel", "Resumable", "ResumableModel", "Scorable", "Score", "StepResult",
-    "Trainable", "Trained", "TrainingContext", "TrainingPlan", "Update", "apply_gradient", "gradient_at", "lr_at",
-    "personal",
-    "stop_if_cancelled", "train",
+    "Differentiable", "Gradient", "LearningRate", "Model", "Parametric", "Predictable", "Proximal", "ProximalModel",
+    "Resumable", "ResumableModel", "Scorable", "Score", "Trainable", "Trained", "TrainingContext", "Update",
+    "apply_gradient", "gradient_at", "lr_at", "personal", "stop_if_cancelled", "train",
 )  # fmt: skip
+
+NO_TENSORS = Tensors({})
 
 
 class Update(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -50,7 +51,7 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     samples: int
     loss: float | None = None
     metrics: dict[str, float] = {}
-    extra: Tensors = Tensors({})
+    extra: Tensors = NO_TENSORS
 
 
 class Gradient(msgspec.Struct, frozen=True):
@@ -65,7 +66,7 @@ class Gradient(msgspec.Struct, frozen=True):
     values: Tensors
     samples: int
     loss: float | None
-    buffers: Tensors = Tensors({})
+    buffers: Tensors = NO_TENSORS
 
 
 class Trained(msgspec.Struct, frozen=True):
@@ -76,7 +77,7 @@ class Trained(msgspec.Struct, frozen=True):
     """
 
     update: Update
-    memory: Tensors = Tensors({})
+    memory: Tensors = NO_TENSORS
     steps: int | None = None
 
 
@@ -104,6 +105,14 @@ class TrainingContext(NamedTuple):
     seed: int
     device: torch.device
     client: str
+
+    @classmethod
+    def of(
+        cls, data: Dataset, batch_size: int, device: torch.device, round: int, epochs: int, lr: float, seed: int
+    ) -> TrainingContext:
+        """Return the context on this node; the batch size of a `DataLoader` that the data came in counts first."""
+        batch_size = (data.loading.get("batch_size") if isinstance(data, ItemDataset) else None) or batch_size
+        return cls(round, epochs, batch_size, lr, seed, device, HERE.get() or "")
 
 
 class Score(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -330,6 +339,16 @@ def train(
     return Trained(cast(Trainable, model).fit(params, data, **settings))
 
 
+def training(model: Parametric, params: Tensors, data: Dataset, **settings: Any) -> Callable[[], Trained]:
+    """Return a call of `train` for `Role.compute`; where the model is `batched`, it may share a pass with others."""
+    together = getattr(model, "train_together", None)
+    if together is None:
+        return computation(partial(train, model, params, data, **settings), model, data)
+    call = Batchable(train, model, params, dataset_of(data), **{**(train.__kwdefaults__ or {}), **settings})
+    call.together = together
+    return call
+
+
 def _descended(
     model: Differentiable, params: Tensors, data: Dataset, steps: range, lr: float, settings: Mapping[str, Any]
 ) -> Trained:
@@ -381,65 +400,3 @@ def apply_gradient(
         return model.apply_gradient(params, gradient, lr=lr, memory=memory)
     moved = (params - gradient.values * lr).replace(gradient.buffers)
     return Trained(Update(moved, gradient.samples, gradient.loss))
-
-
-# -------------------------------------------------------------------------------------------------------------- plans
-
-
-class PlanStep(msgspec.Struct, frozen=True):
-    """The settings of one step: so many epochs, with this batch size and learning rate."""
-
-    epochs: int = 1
-    batch_size: int = 32
-    lr: float = 0.1
-
-
-class StepResult(msgspec.Struct, frozen=True):
-    """The result of a step: its mean training loss (NaN where none was measured) and the number of samples it read."""
-
-    loss: float
-    samples: int
-
-
-@runtime_checkable
-class TrainingPlan(Protocol):
-    """Decides each step of a round from the results of the steps before it; a pure function of its arguments."""
-
-    def next(self, round: int, results: Sequence[StepResult]) -> PlanStep | None:
-        """Return the next step of round `round` (from 1), or None to end it.
-
-        `results` are those of this round. A plan that ends a round before its first step has nothing to
-        train any more: the trainer refuses.
-        """
-        ...
-
-
-class FixedPlan:
-    """So many steps a round, one epoch each; the learning rate is multiplied by `decay` from round to round."""
-
-    def __init__(self, steps: int = 1, batch_size: int = 32, lr: LearningRate = 0.1, decay: float = 1.0) -> None:
-        if steps < 1:
-            raise ConfigError("FixedPlan", f"{steps} steps", hint="Give at least one")
-        self.steps, self.batch_size, self.lr, self.decay = steps, batch_size, lr, decay
-
-    def next(self, round: int, results: Sequence[StepResult]) -> PlanStep | None:
-        """Return the next step, or None after the last."""
-        if len(results) >= self.steps:
-            return None
-        return PlanStep(batch_size=self.batch_size, lr=lr_at(self.lr, round) * self.decay ** (round - 1))
-
-
-class EarlyStop:
-    """Another plan, ended early where the loss is below `loss`, or falls by less than `least` in a step."""
-
-    def __init__(self, plan: TrainingPlan | None = None, loss: float = 0.0, least: float = 0.0) -> None:
-        self.plan = plan or FixedPlan(steps=10)
-        self.loss, self.least = loss, least
-
-    def next(self, round: int, results: Sequence[StepResult]) -> PlanStep | None:
-        """Return the next step of the plan, or None where going on is not worth it."""
-        if results and results[-1].loss < self.loss:
-            return None
-        if len(results) > 1 and results[-2].loss - results[-1].loss < self.least:
-            return None
-        return self.plan.next(round, results)

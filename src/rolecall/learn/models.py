@@ -22,7 +22,7 @@ class MLP(TorchModel):
 
     Samples of any shape are flattened to `inputs` values. `dataset`, the name of a data set, sets `inputs`
     and `classes`; without it they are those of `digits` (64 and 10). `activation` is `relu`, `tanh` or
-    `gelu`; `dropout` is the share of hidden values dropped in training.
+    `gelu`; `dropout` is the share of hidden values dropped in training. `batched` is as for `TorchModel`.
     """
 
     def __init__(
@@ -36,6 +36,7 @@ class MLP(TorchModel):
         dropout: float = 0.0,
         momentum: float = 0.0,
         weight_decay: float = 0.0,
+        batched: bool = False,
         seed: int = 0,
     ) -> None:
         if dataset is not None:
@@ -48,6 +49,7 @@ class MLP(TorchModel):
             momentum=momentum,
             weight_decay=weight_decay,
             uses_rng=dropout > 0,
+            batched=batched,
             seed=seed,
         )
 
@@ -73,11 +75,13 @@ class LogisticRegression(MLP):
         classes: int = 10,
         momentum: float = 0.0,
         weight_decay: float = 0.0,
+        batched: bool = False,
         seed: int = 0,
     ) -> None:
         super().__init__(
-            (), dataset=dataset, inputs=inputs, classes=classes, momentum=momentum, weight_decay=weight_decay, seed=seed
-        )
+            (), dataset=dataset, inputs=inputs, classes=classes, momentum=momentum, weight_decay=weight_decay,
+            batched=batched, seed=seed,
+        )  # fmt: skip
 
 
 class _ImageModel(TorchModel):

@@ -39,10 +39,9 @@ from rolecall.learn import (
     lr_at,
     mean_metrics,
     personal,
-    train,
 )
 from rolecall.learn.merging import median
-from rolecall.learn.model import computation
+from rolecall.learn.model import NO_TENSORS, computation, training
 
 
 class PeerState(msgspec.Struct):
@@ -103,7 +102,7 @@ class Replica(RoundHooks, Worker):
             cost = min(self.batch_size, len(self.data))
             compute = computation(batch, self.model, self.data)
             found = await self.compute(compute, self.model, params, self.data, cost=cost)
-        self.unreported.append(Update(Tensors({}), found.samples, found.loss))
+        self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
         await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
         return found
 
@@ -114,8 +113,10 @@ class Replica(RoundHooks, Worker):
         Raises `CallerError` where those of the next round do, too.
         """
         steps = range(round * self.local_steps, (round + 1) * self.local_steps)
-        training = partial(
-            train,
+        train = training(
+            self.model,
+            params,
+            self.data,
             steps=steps,
             batch_size=self.batch_size,
             lr=lr_at(self.lr, round + 1),
@@ -125,10 +126,8 @@ class Replica(RoundHooks, Worker):
             memory=self.state.memory,
         )
         with self.busy():
-            cost = min(self.batch_size, len(self.data)) * len(steps)
-            step = computation(training, self.model, self.data)
-            found = await self.compute(step, self.model, params, self.data, cost=cost)
-        self.unreported.append(msgspec.structs.replace(found.update, params=Tensors({})))
+            found = await self.compute(train, cost=min(self.batch_size, len(self.data)) * len(steps))
+        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
         what = f"{self.id}: the model after the steps of round {round}"
         try:
             trained = await merging(self, params, require_finite, found.update.params, what, found.memory)

@@ -17,7 +17,7 @@ from rolecall import learn
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
-from rolecall.learn.model import computation
+from rolecall.learn.model import computation, training
 
 __all__ = (
     "ContinuousTrainer", "GradientTrainer", "LayeredPlannedTrainer", "Learner", "LocalTester", "PlannedTrainer",
@@ -169,8 +169,10 @@ class Trainer(Learner, LocalTester):
 
     async def fitted(self, params: Tensors, step: learn.PlanStep, seed: int) -> learn.Update:
         """Train once, in a worker thread; what variants override."""
-        training = partial(
-            learn.train,
+        train = training(
+            self.model,
+            params,
+            self.data,
             epochs=step.epochs,
             batch_size=step.batch_size,
             lr=step.lr,
@@ -181,8 +183,7 @@ class Trainer(Learner, LocalTester):
             memory=self.training.memory,
             control=self.control,
         )
-        train, cost = computation(training, self.model, self.data), step.epochs * len(self.data)
-        found = await self.compute(train, self.model, params, self.data, cost=cost)
+        found = await self.compute(train, cost=step.epochs * len(self.data))
         self.steps_made = found.steps
         if await merging(self, params, found.memory.isfinite):  # else one bad batch would spoil all later rounds
             self.training.memory = found.memory or None

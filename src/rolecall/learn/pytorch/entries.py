@@ -12,6 +12,7 @@ from torch import nn
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.tensor_buffers import Part
 from rolecall.core.tensors import Tensors
+from rolecall.learn.model import LOCAL, NO_TENSORS
 
 Patterns: TypeAlias = str | Sequence[str]
 _SHOWN = 6
@@ -38,6 +39,11 @@ class Entries(NamedTuple):
         """Return a copy of what travels of the module's state, or of the entries that `parts` names."""
         values, parts = module.state_dict(), self.shared if parts is None else parts
         return Tensors(values if len(parts) == len(values) else {name: values[name] for name in parts}, parts)
+
+    def personal(self, module: nn.Module) -> Tensors:
+        """Return a copy of the module's personal layers, under their names in the memory of a client."""
+        names = {name: LOCAL + name for name in self.local}
+        return self.state(module, self.local).select(names) if names else NO_TENSORS
 
     def fit(self, module: nn.Module, found: Tensors) -> bool:
         """Return whether `found` has all that travels, and nothing that is no entry of the module."""

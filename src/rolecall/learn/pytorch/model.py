@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from rolecall.core.context import HERE
-from rolecall.core.errors import CallerError, ConfigError, MissingDependency, WrongType
+from rolecall.core.errors import CallerError, ConfigError, WrongType
 from rolecall.core.tensor_buffers import Array
-from rolecall.core.tensors import Tensors
+from rolecall.core.tensors import Tensors, require_torch
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
-from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
-from rolecall.learn.model import LOCAL, Gradient, Score, Trained, TrainingContext, Update, personal
+from rolecall.learn.data.items import AnyDataset, dataset_of
+from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, TrainingContext, Update, personal
 
 if TYPE_CHECKING:
     import torch
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
     from rolecall.learn.pytorch.losses import Loss
     from rolecall.learn.pytorch.measuring import Metrics
     from rolecall.learn.pytorch.optimizers import OptimizerFactory
+    from rolecall.learn.pytorch.stacking import StackableModel
     from rolecall.learn.pytorch.technique import Precision
 
 __all__ = ("TorchModel",)
@@ -63,6 +63,8 @@ class TorchModel:
     after the other, to move along their mean gradient; `autocast="bfloat16"` computes in mixed precision. `device` is
     where to compute: `cuda`, one GPU such as `cuda:1`, or `auto`, which spreads clients over those of their machine; by
     default it is where the module is.
+
+    With `batched`, the clients of a process train their small models in one pass: faster, and equal but for rounding.
 
     A module in `torch.compile` or `nn.DataParallel` is trained without that; `parameters()` has the module's own names.
 
@@ -102,9 +104,10 @@ class TorchModel:
         train: Function | None = None,
         evaluate: Function | None = None,
         uses_rng: bool | None = None,
+        batched: bool = False,
         seed: int = 0,
     ) -> None:
-        _require_torch(type(self).__name__)
+        require_torch(type(self).__name__)
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.batching import Batching
         from rolecall.learn.pytorch.devices import checked_device
@@ -114,6 +117,7 @@ class TorchModel:
         from rolecall.learn.pytorch.measuring import checked_metrics
         from rolecall.learn.pytorch.modules import made
         from rolecall.learn.pytorch.optimizers import optimizer_factory, require_plain_steps
+        from rolecall.learn.pytorch.stacking import train_together
         from rolecall.learn.pytorch.technique import technique
 
         training.one_thread()
@@ -134,6 +138,9 @@ class TorchModel:
         self._batching = Batching(self._module, uses_rng, own)
         self._reset()
         require_plain_steps(self._optimizer([*self._module.parameters()], 0.1))
+        self.train_together: Callable[..., list[Trained | None]] | None = train_together if batched else None
+        if batched:
+            self.stackable.check(self.has_own_training or type(self).train is not TorchModel.train)
 
     @property
     def module(self) -> nn.Module:
@@ -149,6 +156,14 @@ class TorchModel:
     def has_own_training(self) -> bool:
         """Whether a function of the user's trains the module, so that there are no gradients."""
         return self._train is not None
+
+    @property
+    def stackable(self) -> StackableModel:
+        """The model as the batched pass takes it."""
+        from rolecall.learn.pytorch.stacking import StackableModel
+
+        training = self._loss, self._optimizer, self._technique, self._metrics, self._device
+        return StackableModel(self._module, self._copies, self._entries, self._batching, *training)
 
     def parameters(self) -> Tensors:
         """Return a copy of what travels of the module's current state."""
@@ -246,7 +261,7 @@ class TorchModel:
         """
         data = dataset_of(data)
         if self._train is not None:
-            context = self._context(data, batch_size, round=round, epochs=1 if steps else epochs, lr=lr, seed=seed)
+            context = TrainingContext.of(data, batch_size, self._device_here, round, 1 if steps else epochs, lr, seed)
             return self._trained_by(self._train, params, data, steps, context, mu, control, memory)
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.measuring import Measurement, accumulators
@@ -268,14 +283,9 @@ class TorchModel:
                 steering=steering,
             )
             read = samples if isinstance(steps, range) else len(data)
-            mean = steering.mean() if steering else Tensors({})
+            mean = steering.mean() if steering else NO_TENSORS
             update = Update(self._entries.state(module), read, loss, measured, mean)
-            return Trained(update, (resumed.state() if resumed else Tensors({})) | self._personal_layers(module), made)
-
-    def _personal_layers(self, module: nn.Module) -> Tensors:
-        """Return what a client remembers of a module, beside the state of its optimizer."""
-        names = {name: LOCAL + name for name in self._entries.local}
-        return self._entries.state(module, self._entries.local).select(names) if names else Tensors({})
+            return Trained(update, (resumed.state() if resumed else NO_TENSORS) | self._entries.personal(module), made)
 
     def _trained_by(
         self,
@@ -301,12 +311,7 @@ class TorchModel:
                 found = trained_by(function, module, loader, context)
             read = sum(map(len, epoch(0))) if isinstance(steps, range) else len(data)
             update = Update(self._entries.state(module), read, found.pop("loss", None), found, steering.mean())
-            return Trained(update, self._personal_layers(module), steering.steps or None)
-
-    def _context(self, data: Dataset, batch_size: int, **settings: Any) -> TrainingContext:
-        """Return what a function of the user's is told."""
-        batch_size = (data.loading.get("batch_size") if isinstance(data, ItemDataset) else None) or batch_size
-        return TrainingContext(batch_size=batch_size, device=self._device_here, client=HERE.get() or "", **settings)
+            return Trained(update, self._entries.personal(module), steering.steps or None)
 
     def gradient(
         self, params: Tensors, data: AnyDataset, *, batch_size: int = 32, step: int = 0, seed: int = 0
@@ -379,7 +384,7 @@ class TorchModel:
         from rolecall.learn.pytorch.functions import BatchLoader, measured_by
         from rolecall.learn.pytorch.training import TEST_BATCH, in_order
 
-        context = self._context(data, TEST_BATCH, round=0, epochs=1, lr=0.0, seed=0)
+        context = TrainingContext.of(data, TEST_BATCH, self._device_here, round=0, epochs=1, lr=0.0, seed=0)
         batches, stream = in_order(len(data), context.batch_size), self._batching.stream(data, seed=0, training=False)
         with self._borrowed(params, data, reuse=False) as module, stream.drawing():
             loader = BatchLoader(data, module, lambda epoch: batches, context, stream)
@@ -441,10 +446,3 @@ class TorchModel:
             raise WrongType(f"{self!r}: {what}", "Tensors", type(found).__name__)
         if len(found) == len(self._spec) or not self._entries.fit(self._module, found):
             found.require_spec(self._spec, f"{self!r}: {what}")
-
-
-def _require_torch(needed_for: str) -> None:
-    try:
-        import torch  # noqa: F401
-    except ImportError:
-        raise MissingDependency("torch", needed_for=needed_for, extra="torch") from None

@@ -52,7 +52,7 @@ def draws(module: nn.Module, inputs: Inputs) -> tuple[str, ...]:
 # ---------------------------------------------------------------------------------------------------------- torch pool
 
 _OWN = frozenset(vars(nn.Module()))  # what every module has: its state, hooks and mode
-_PLAIN = (
+PLAIN = (
     *(NoneType, bool, int, float, complex, str, bytes, type, range, slice, Enum, np.dtype, np.generic),
     *(FunctionType, BuiltinFunctionType, MethodType, torch.dtype, torch.device, torch.layout, torch.memory_format),
 )
@@ -81,13 +81,17 @@ class ModulePool:
     def __deepcopy__(self, memo: object) -> Self:
         return self
 
+    def completed(self, params: Tensors) -> Tensors:
+        """Return `params` with the first values of the other entries that training may change."""
+        return self._own | params if self._own else params
+
     @contextmanager
     def borrowed(self, params: Tensors, device: torch.device = CPU, *, reuse: bool = True) -> Iterator[nn.Module]:
         """Lend a copy in the state `params`, the rest as at the start; one whose borrower fails is thrown away.
 
         So is one that is not to be used again, since its borrower may freeze layers, add hooks and the like.
         """
-        values = self._own | params if self._own else params
+        values = self.completed(params)
         if len(values) != len(self._changing):  # what is frozen is to be other than everywhere
             module = copy.deepcopy(self._module)
             module.load_state_dict(values.torch(), strict=False)
@@ -205,7 +209,7 @@ def _beside_state(module: nn.Module) -> list[Any] | None:
 
 def _add(value: Any, found: list[Any], seen: set[int]) -> bool:
     """Add to `found` all that can change in a value; return whether it can be told."""
-    if isinstance(value, _PLAIN):
+    if isinstance(value, PLAIN):
         found.append(value)
         return True
     if id(value) in seen:

@@ -14,8 +14,9 @@ from typing import Any, Final, Protocol, TypeAlias
 import anyio
 import anyio.to_thread
 
-from rolecall.core.context import Computation
+from rolecall.core.context import Batchable, Computation
 from rolecall.core.ids import RoleId
+from rolecall.runtime.messaging.failures import contained
 
 SHORT_S: Final = 0.003
 """Processor time up to which a computation runs on the event loop: handing it to a thread would cost as much."""
@@ -27,6 +28,8 @@ PROBATION: Final = 4
 """Runs between `SHORT_S` and `LONG_S`, as on a busy machine, that are forgiven; short ones after one that was long."""
 LOOK_S: Final = 0.1
 """Time between two looks at whether the worker threads compute, while functions wait for one."""
+GATHER_S: Final = 0.001
+"""A batch of calls is computed when no further call has come for so long."""
 
 _Key: TypeAlias = tuple[RoleId, int, object]
 
@@ -42,6 +45,15 @@ class ComputeBackend(Protocol):
 
     async def save(self, role: RoleId, function: Callable[..., None], args: tuple[Any, ...]) -> None:
         """Run a function that writes an element of a role that is ending: it waits for no other work."""
+
+
+class _CallBatch:
+    """Calls that are computed in one pass, and their results by place once it is `over`."""
+
+    def __init__(self) -> None:
+        self.calls: list[Batchable[Any]] = []
+        self.results: dict[int, Any] = {}
+        self.over = asyncio.Event()
 
 
 class Threads:
@@ -64,10 +76,14 @@ class Threads:
         self._computed_s = 0.0
         self._trust: dict[_Key, tuple[float | None, int]] = {}  # by function: a cost, and the trust it has at that
         self._turn = asyncio.Lock()
+        self._gathering: dict[object, _CallBatch] = {}
+        self._batch_turn = asyncio.Lock()
 
     async def run(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...], cost: float | None) -> Any:
         """Run the function in a worker thread, or on the event loop if it is a computation known to be short."""
         computation = getattr(function, "__wrapped__", function)  # as `contained` has it
+        if isinstance(computation, Batchable) and (result := await self._batched(computation)) is not None:
+            return result
         if not isinstance(computation, Computation):
             return await self._in_thread(function, args)
         key = (role, *_identity(computation))
@@ -82,6 +98,31 @@ class Threads:
     async def save(self, role: RoleId, function: Callable[..., None], args: tuple[Any, ...]) -> None:
         """Run the function in a worker thread beyond those for other work."""
         await anyio.to_thread.run_sync(function, *args)
+
+    async def _batched(self, call: Batchable[Any]) -> Any:
+        """Return the result of a call from a pass with others, or None where it has to be made by itself.
+
+        The first caller makes the pass. If that role is cancelled, the others make their own calls.
+        """
+        batch = self._gathering.setdefault(call.together, _CallBatch())
+        place = len(batch.calls)
+        batch.calls.append(call)
+        if place == 0:
+            try:
+                async with self._batch_turn:  # the calls that come during one pass make up the next
+                    known = 0
+                    while known < len(batch.calls):
+                        known = len(batch.calls)
+                        await asyncio.sleep(GATHER_S)
+                    del self._gathering[call.together]
+                    together = contained(call.together, "batched training")
+                    batch.results.update(enumerate(await self._in_thread(together, (batch.calls,))))
+            finally:
+                if self._gathering.get(call.together) is batch:
+                    del self._gathering[call.together]
+                batch.over.set()
+        await batch.over.wait()
+        return batch.results.get(place)
 
     # ------------------------------------------------------------------------------------------ short functions
 

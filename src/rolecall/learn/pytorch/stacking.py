@@ -1,0 +1,307 @@
+"""`batched=True`: the models of many clients, stacked along a new first dimension, train in one pass by `vmap`.
+
+The step of a small model is mostly Python and torch's dispatcher, which then run once for all clients.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable, Mapping, Sequence
+from functools import partial
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+from torch import nn
+from torch.func import functional_call, vmap
+from torch.utils._pytree import tree_map
+
+from rolecall.core.errors import CallerError, ConfigError, summary_of
+from rolecall.core.tensors import Tensors
+from rolecall.learn.data.dataset import Dataset
+from rolecall.learn.model import NO_TENSORS, Trained, Update, personal, stop_if_cancelled
+from rolecall.learn.pytorch.batching import Batching
+from rolecall.learn.pytorch.devices import Device, device_here
+from rolecall.learn.pytorch.entries import Entries
+from rolecall.learn.pytorch.losses import Criterion
+from rolecall.learn.pytorch.measuring import Measurement, Metrics, accumulators
+from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
+from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, Steering, Steps
+from rolecall.learn.pytorch.reading import BatchReader, Inputs
+from rolecall.learn.pytorch.technique import Technique
+from rolecall.learn.pytorch.training import Batch, one_thread
+
+STACK_BYTES: Final = 16 << 20
+"""Size of the parameters of one stack at most: larger ones leave the processor's cache, and gain nothing."""
+STACK_SAMPLES: Final = 4096
+"""Samples in one step of a stack at most, which bounds the memory of activations."""
+_ELEMENTWISE: Final = (SGD, torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
+
+logger = logging.getLogger(__name__)
+
+
+class StackableModel(NamedTuple):
+    """The parts of a `TorchModel` that training needs."""
+
+    module: nn.Module
+    copies: ModulePool
+    entries: Entries
+    batching: Batching
+    loss: Criterion
+    optimizer: OptimizerFactory
+    technique: Technique
+    metrics: Metrics
+    device: Device
+
+    def check(self, has_own_training: bool) -> None:
+        """Raise `ConfigError` for options with which a stack would give other results than single models."""
+        optimizer = type(self.optimizer([*self.module.parameters()], 0.1))
+        is_half = any(parameter.element_size() < 4 for parameter in self.module.parameters())
+        obstacles = {
+            "a function or method `train` of your own, which trains one module": has_own_training,
+            "accumulate=": self.technique.accumulate != 1,
+            "half or mixed precision, whose results would differ": is_half or self.technique.autocast is not None,
+            f"{optimizer.__name__}, only with SGD, Adam, AdamW and RMSprop": optimizer not in _ELEMENTWISE,
+        }
+        if obstacle := next((name for name, is_there in obstacles.items() if is_there), None):
+            raise ConfigError("TorchModel", f"batched=True does not work with {obstacle}", hint="Leave one of them out")
+
+
+class ClientTraining:
+    """One call of `rolecall.learn.train` that may become part of a stack."""
+
+    def __init__(self, model: StackableModel, params: Tensors, data: Dataset, settings: Mapping[str, Any]) -> None:
+        self.model, self.data, self.settings = model, data, settings
+        memory: Tensors | None = settings["memory"]
+        self.state = model.copies.completed(personal(params, memory))
+        self.memory = memory if settings["keep_optimizer"] and memory else None
+        self.control: Tensors | None = settings["control"]
+        self.is_whole = not isinstance(settings["steps"], range)
+        """Whether it trains for epochs, and not on a few batches."""
+        order = (settings[name] for name in ("epochs", "steps", "batch_size", "seed"))
+        self.batches = [*model.batching.batches(data, *order)]
+
+    def key(self) -> Hashable:
+        """Return a value that is equal for trainings that can share a stack."""
+        counts = tuple(value.item() for name, value in (self.memory or {}).items() if _is_common(name))
+        specs = tuple(None if found is None else found.spec for found in (self.state, self.memory, self.control))
+        sizes = tuple((epoch, len(batch)) for epoch, batch, _ in self.batches)
+        settings = tuple(self.settings[name] for name in ("lr", "mu", "keep_optimizer"))
+        return _kind_of(self.model), settings, self.is_whole, sizes, specs, counts
+
+
+def train_together(calls: Sequence[partial[Trained]]) -> list[Trained | None]:
+    """Make calls of `rolecall.learn.train` in as few stacks as possible.
+
+    Returns None for a call that has to be made by itself: it has no equal, or its stack has failed. So an error reaches
+    the client that causes it, and no other.
+    """
+    one_thread()
+    groups: dict[Hashable, dict[int, ClientTraining]] = {}
+    for at, call in enumerate(calls):
+        model, params, data = call.args
+        try:
+            model.check(data)
+            training = ClientTraining(model.stackable, params, data, call.keywords)
+            groups.setdefault(training.key(), {})[at] = training
+        except Exception as error:
+            _warn_once(model.stackable, error)
+    results: dict[int, Trained] = {}
+    for group in (group for group in groups.values() if len(group) > 1):
+        places, first = [*group], next(iter(group.values()))
+        most = min(STACK_BYTES // first.state.nbytes, STACK_SAMPLES // len(first.batches[0][1]))
+        try:
+            if most < 2:
+                raise CallerError("the model or its batches are too large to gain anything")
+            for some in (places[at : at + most] for at in range(0, len(places), most)):
+                results.update(zip(some, _train_stack([group[at] for at in some]), strict=True))
+        except Exception as error:
+            _warn_once(first.model, error)
+    return [results.get(at) for at in range(len(calls))]
+
+
+def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
+    """Train a copy of the module each of whose changing tensors has one row for each client."""
+    first, model, count = clients[0], clients[0].model, len(clients)
+    if first.batches[0][2].computing is not None:
+        raise CallerError("the module draws random numbers, as dropout does")
+    device, mu = device_here(model.device), first.settings["mu"]
+    with model.copies.borrowed(first.state, device, reuse=False) as module:
+        readers = [BatchReader(client.data, module) for client in clients]
+        optimizer = model.optimizer([*module.parameters()], first.settings["lr"])  # its maker may look at shapes
+        tensors = module.state_dict(keep_vars=True)
+        state = {name: tensors[name] for name in first.state}
+        for name, tensor in state.items():
+            rows = torch.from_numpy(np.stack([client.state[name] for client in clients]))
+            tensor.data = rows.to(device)
+        memory, control = _stacked([c.memory for c in clients]), _stacked([c.control for c in clients])
+        resumed = Resumed(optimizer, memory) if first.settings["keep_optimizer"] else None
+        steering = Steering(module, model.entries.shared, mu, control) if mu or control is not None else None
+        losses, metrics = _descend(module, state, clients, readers, optimizer, steering)
+        params = _rows(model.entries.state(module), count)
+        memories = _rows((resumed.state() if resumed else NO_TENSORS) | model.entries.personal(module), count)
+        means = _rows(steering.mean() if steering else NO_TENSORS, count)
+    read = sum(len(batch) for _, batch, _ in first.batches)
+    samples = [len(client.data) if client.is_whole else read for client in clients]
+    updates = map(Update, params, samples, losses, metrics, means)
+    return [Trained(update, memory, len(first.batches)) for update, memory in zip(updates, memories, strict=True)]
+
+
+def _descend(
+    module: nn.Module,
+    state: dict[str, torch.Tensor],
+    clients: Sequence[ClientTraining],
+    readers: Sequence[BatchReader],
+    optimizer: Steps,
+    steering: Steering | None,
+) -> tuple[list[float], list[dict[str, float]]]:
+    """Make all steps; return the loss and the metrics of each client in its last epoch."""
+
+    def forward(own: dict[str, torch.Tensor], inputs: Inputs) -> Any:
+        by_place, by_name = ((), inputs) if isinstance(inputs, dict) else (inputs, None)
+        return functional_call(module, own, by_place, by_name)
+
+    first, model, parameters = clients[0], clients[0].model, [*module.parameters()]
+    loss, metrics = model.loss.on(parameters[0].device), accumulators(model.metrics) if first.is_whole else {}
+    measurements = [Measurement(metrics, model.loss) for _ in clients if metrics]
+    total, samples = torch.zeros(len(clients), dtype=torch.float64), 0
+    module.train()
+    for step, (epoch, batch, _) in enumerate(first.batches):
+        stop_if_cancelled()
+        read = [_read(reader, client.batches[step]) for reader, client in zip(readers, clients, strict=True)]
+        inputs, targets = (_joined(part) for part in zip(*read, strict=True))
+        outputs = vmap(forward)(state, inputs)
+        losses = _losses(loss, outputs, targets, len(clients))
+        for parameter in parameters:
+            parameter.grad = None
+        losses.sum().backward()  # type: ignore[no-untyped-call]
+        if model.technique.clip_norm is not None:
+            _clip(parameters, model.technique.clip_norm)
+        if steering is not None:
+            steering.add(parameters)
+        optimizer.step()
+        if epoch == first.batches[-1][0]:
+            total, samples = total + losses.detach().cpu().double() * len(batch), samples + len(batch)
+            for at, measurement in enumerate(measurements):
+                measurement.add(*_row((outputs, targets), at))
+    if total.isnan().any():  # of a batch without labels that count, which a single training leaves out of its mean
+        raise CallerError("the loss of a batch is not a number")
+    return (total / samples).tolist(), [each.values() for each in measurements] or [{} for _ in clients]
+
+
+def _read(reader: BatchReader, batch: Batch) -> tuple[Inputs, Any]:
+    with batch[2].reading():
+        return reader.read(batch[1])
+
+
+def _losses(loss: Criterion, outputs: Any, targets: Any, count: int) -> torch.Tensor:
+    """Return the loss of each client."""
+    try:
+        found: torch.Tensor = vmap(loss)(outputs, targets)
+    except (RuntimeError, ValueError, CallerError):  # it looks at values, as that of `bce` does, or has no targets
+        found = torch.stack([loss(*_row((outputs, targets), at)) for at in range(count)])
+    return found.reshape(count)
+
+
+def _clip(parameters: Sequence[nn.Parameter], limit: float) -> None:
+    """Do for each client what `clip_grad_norm_` does."""
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    squares = torch.stack([gradient.reshape(len(gradient), -1).square().sum(1) for gradient in gradients])
+    factors = (limit / (squares.sum(0).sqrt() + 1e-6)).clamp(max=1.0)
+    for gradient in gradients:
+        gradient.movedim(0, -1).mul_(factors)
+
+
+# ----------------------------------------------------------------------------------------------------- stacks and rows
+
+
+def _joined(values: Sequence[Any]) -> Any:
+    """Stack tensors, or those in tuples and dicts."""
+    if isinstance(values[0], torch.Tensor):
+        return torch.stack([*values])
+    return None if values[0] is None else tree_map(lambda *leaves: torch.stack(leaves), *values)
+
+
+def _row(values: Any, at: int) -> Any:
+    return tree_map(lambda value: value[at] if isinstance(value, torch.Tensor) else value, values)
+
+
+def _is_common(name: str) -> bool:
+    """Return whether an entry of a memory is one number for the whole stack, as Adam's count of steps is."""
+    return name.startswith("optimizer.") and name.endswith((".step", "="))
+
+
+def _stacked(values: Sequence[Tensors | None]) -> Tensors | None:
+    found = [value for value in values if value is not None]
+    if not found:
+        return None
+    rows = {name: [each[name] for each in found] for name in found[0]}
+    return Tensors({name: arrays[0] if _is_common(name) else np.stack(arrays) for name, arrays in rows.items()})
+
+
+def _rows(stacked: Tensors, count: int) -> list[Tensors]:
+    if not stacked:
+        return [stacked] * count
+    parts, own = {entry.name: entry.part for entry in stacked.spec}, {name for name in stacked if not _is_common(name)}
+    arrays = [*stacked.items()]
+    return [Tensors({name: rows[at] if name in own else rows for name, rows in arrays}, parts) for at in range(count)]
+
+
+# -------------------------------------------------------------------------------------------------------- equal models
+
+
+class _ModelKind:
+    """Stands for all models that compute the same function of their changing tensors, and train in the same way."""
+
+    def __init__(self, description: object) -> None:
+        self.description, self.has_warned = description, False
+
+
+_KINDS: Final = WeakKeyDictionary[ModulePool, _ModelKind]()
+
+
+def _kind_of(model: StackableModel) -> _ModelKind:
+    """Return the kind of a model. Each role may have made its own model, so that only their contents can tell."""
+    if model.copies not in _KINDS:
+        tensors = model.module.state_dict(keep_vars=True)
+        seen: dict[int, object] = {id(tensors[name]): name for name in model.entries.changing}
+        description = _described(model._replace(copies=None, batching=None), seen)  # type: ignore[arg-type]
+        equal = (kind for kind in [*_KINDS.values()] if kind.description == description)
+        _KINDS[model.copies] = next(equal, None) or _ModelKind(description)
+    return _KINDS[model.copies]
+
+
+def _described(value: Any, seen: dict[int, object]) -> object:
+    """Return the content of a value, to be compared; a value that shows none equals only itself."""
+    if isinstance(value, PLAIN) and not isinstance(value, FunctionType | MethodType):
+        return value
+    if id(value) in seen:
+        return seen[id(value)]
+    seen[id(value)] = len(seen)
+    if isinstance(value, torch.Tensor | np.ndarray):
+        return Tensors({"": value}).digest()
+    if isinstance(value, FunctionType):
+        cells = [cell.cell_contents for cell in value.__closure__ or ()]
+        parts = [id(value.__code__), value.__defaults__, value.__kwdefaults__, *cells]
+    elif isinstance(value, MethodType):
+        parts = [value.__func__, value.__self__]
+    elif isinstance(value, partial):
+        parts = [value.func, value.args, value.keywords]
+    elif isinstance(value, dict):
+        parts = [*value, *value.values()]
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = [*value]
+    elif hasattr(value, "__dict__") and not isinstance(value, ModuleType | logging.Logger):
+        parts = [vars(value)]
+    else:
+        parts = [id(value)]
+    return type(value), [_described(part, seen) for part in parts]
+
+
+def _warn_once(model: StackableModel, error: Exception) -> None:
+    kind = _KINDS.get(model.copies) or _KINDS.setdefault(model.copies, _ModelKind(object()))
+    if not kind.has_warned:
+        kind.has_warned = True
+        logger.warning("%s: batched=True: clients train one by one: %s", type(model.module).__name__, summary_of(error))

@@ -1,0 +1,169 @@
+"""`batched=True`: clients train in one pass, and learn what they would have learned one by one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import Dataset
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, etree, fedavg, fednova, fedprox, scaffold
+from rolecall.learn import MLP, ArrayDataset, TorchModel
+
+PASSES: list[None] = []
+
+
+class Net(nn.Module):
+    """Counts its passes of training."""
+
+    def __init__(self, between: Callable[[], nn.Module] = nn.Tanh, outputs: int = 3, scale: float = 1.0) -> None:
+        super().__init__()
+        self.base, self.between, self.head, self.scale = nn.Linear(6, 6), between(), nn.Linear(6, outputs), scale
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if torch.is_grad_enabled():
+            PASSES.append(None)
+        return self.head(self.between(self.base(x))) * self.scale
+
+
+def tied() -> Net:
+    net = Net(partial(nn.Linear, 6, 6))
+    net.between.weight = net.base.weight
+    return net
+
+
+class Branching(nn.Module):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x if x.sum() > 0 else -x
+
+
+class Noisy(Dataset[Any]):
+    def __init__(self, data: ArrayDataset) -> None:
+        self.data = data
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def __getitem__(self, at: int) -> Any:
+        return {"x": torch.tensor(self.data.x[at]) + torch.randn(6), "label": int(self.data.y[at])}
+
+
+class Hits:
+    count = 0
+
+    def update(self, outputs: torch.Tensor, targets: torch.Tensor) -> None:
+        self.count += int((outputs.argmax(1) == targets).sum())
+
+    def compute(self) -> int:
+        return self.count
+
+
+def decaying_matrices(parameters: list[nn.Parameter], lr: float) -> torch.optim.Optimizer:
+    return torch.optim.AdamW([{"params": [p], "weight_decay": 0.5 * (p.ndim > 1)} for p in parameters], lr / 10)
+
+
+def shares(*sizes: int) -> list[ArrayDataset]:
+    samples = [np.random.default_rng(at).normal(size=(size, 6)).astype(np.float32) for at, size in enumerate(sizes)]
+    return [ArrayDataset(x, (x[:, 0] > 0).astype(np.int64)) for x in samples]
+
+
+def saved_passes(app: Callable[[bool], rc.App]) -> float:
+    """Run an application without and with `batched`, which must learn the same; return the ratio of their passes."""
+    histories, passes = [], []
+    for batched in False, True:
+        PASSES.clear()
+        histories.append(rc.run_sync(app(batched), seed=3))
+        passes.append(len(PASSES))
+    single, stacked = histories
+    assert stacked.models.keys() == single.models.keys()
+    for role, model in single.models.items():
+        assert stacked.models[role].allclose(model, atol=1e-5), role
+    for name in "train_loss", "train_hits", "trained", "left_out":
+        assert stacked.last(name) == pytest.approx(single.last(name), abs=1e-5)
+    return passes[0] / passes[1]
+
+
+@pytest.mark.parametrize("architecture", [fedavg, fedprox, fednova, scaffold, etree, dpsgd])
+def test_architectures_learn_the_same_in_fewer_passes(architecture: Any) -> None:
+    data = shares(*[50] * 6)
+    assert saved_passes(lambda batched: architecture.app(TorchModel(Net, batched=batched), data, rounds=3)) > 1.5
+
+
+BROUGHT: dict[str, dict[str, Any]] = {
+    "batch normalisation": {"module": partial(Net, partial(nn.BatchNorm1d, 6)), "momentum": 0.9},
+    "tied weights": {"module": tied},
+    "frozen base": {"exchange": "head.*"},
+    "personal head": {"local": "head.*"},
+    "AdamW with groups": {"optimizer": decaying_matrices},
+    "clipping": {"clip_norm": 0.3},
+    "one logit": {"module": partial(Net, outputs=1), "loss": "bce"},
+    "weighted classes": {"loss": nn.CrossEntropyLoss(torch.tensor([1.0, 5.0, 1.0]))},
+    "metrics": {"metrics": {"hits": Hits()}},
+}
+
+
+@pytest.mark.parametrize("name", BROUGHT)
+def test_what_users_bring_is_stacked(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    def app(batched: bool) -> rc.App:
+        model, data = TorchModel(**{"module": Net, **BROUGHT[name]}, batched=batched), shares(*[50] * 7, 20, 20, 70)
+        return fedavg.app(model, data, rounds=3, epochs=2, fraction=0.8, keep_optimizer=True)
+
+    assert saved_passes(app) > 1.5
+    assert not caplog.text
+
+
+def test_each_client_draws_its_own_augmentation() -> None:
+    data = [Noisy(share) for share in shares(*[40] * 4)]
+    assert saved_passes(lambda batched: fedavg.app(TorchModel(Net, batched=batched), data, rounds=2)) > 1.5
+
+
+def scaled(index: int, batched: bool) -> TorchModel:
+    return TorchModel(partial(Net, scale=1.0 + index % 2), batched=batched)
+
+
+def test_models_that_roles_make_share_a_stack_only_if_they_are_equal() -> None:
+    def app(batched: bool) -> rc.App:
+        model = rc.ElementSpec(factory=scaled, options={"index": "$ordinal", "batched": batched})
+        return fedavg.app(model, shares(*[40] * 6), rounds=2)
+
+    assert 1.5 < saved_passes(app) <= 3
+
+
+@pytest.mark.parametrize(("layer", "why"), [(nn.Dropout, "draws random numbers"), (Branching, "data-dependent")])
+def test_modules_that_cannot_be_stacked_train_one_by_one(
+    layer: Any, why: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    saved_passes(lambda batched: fedavg.app(TorchModel(partial(Net, layer), batched=batched), shares(40, 40), rounds=3))
+    [warning] = caplog.messages
+    assert "one by one" in warning and why in warning
+
+
+def test_a_client_that_fails_costs_the_others_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    first, *others = shares(*[40] * 4)
+    data = [*others, ArrayDataset(first.x, first.y + 7)]
+    saved_passes(lambda batched: fedavg.app(TorchModel(Net, batched=batched), data, rounds=2, test=first))
+    assert {message.split()[0] for message in caplog.messages if "failed in round" in message} == {"client4/trainer"}
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("engine", ["sim", "processes"])
+def test_other_engines_learn_the_same(engine: str) -> None:
+    single, stacked = (
+        rc.run_sync(fedavg.app(MLP(inputs=6, batched=batched), shares(*[40] * 6), rounds=2), seed=3, engine=on).final
+        for batched, on in ((False, "local"), (True, engine))
+    )
+    assert single is not None and stacked is not None and stacked.allclose(single, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "options", [{"accumulate": 2}, {"autocast": "bfloat16"}, {"optimizer": torch.optim.Adafactor}, {"train": print}]
+)
+def test_options_that_would_give_other_results_are_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(rc.errors.ConfigError, match="batched=True does not work with"):
+        TorchModel(Net, batched=True, **options)
