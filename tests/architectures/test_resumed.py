@@ -7,11 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, etree, fedavg, fedprox, fedsgd, hfl, scaffold, wagma
+from rolecall.architectures import adpsgd, dpsgd, etree, fedavg, fedprox, fedsgd, gossip, hfl, scaffold, wagma
+from rolecall.architectures.base.peers import Replica
 from rolecall.architectures.base.workloads import AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.records import Metric, Record
@@ -96,3 +98,34 @@ def test_another_model_or_optimizer_is_refused_before_anything_starts(tmp_path: 
         with pytest.raises(ConfigError, match=f"resume.*{problem}"):
             rc.run_sync(app(model), resume=tmp_path)
     assert rc.run_sync(app(optimized("adam")), resume=tmp_path).status == "ok"
+
+
+class Uneven(Replica):
+    """A round takes the first node twenty seconds, and the others one."""
+
+    async def run_local_steps(self, params: rc.Tensors, round: int) -> rc.Tensors:
+        await anyio.sleep(20 if self.id.home == "node1" else 1)
+        return await super().run_local_steps(params, round)
+
+
+class UnevenGossip(Uneven, gossip.GossipNode): ...
+
+
+class UnevenADPSGD(Uneven, adpsgd.ADPSGDWorker): ...
+
+
+@pytest.mark.parametrize("every", [None, 2])
+@pytest.mark.parametrize(("architecture", "worker"), [(gossip, UnevenGossip), (adpsgd, UnevenADPSGD)])
+def test_a_slow_node_holds_no_asynchronous_one_back_and_is_saved_after_these_have_ended(
+    architecture: Any, worker: type[rc.Role], every: int | None, tmp_path: Path
+) -> None:
+    run, left = tmp_path / "run", tmp_path / "left"
+    app = architecture.app(MODEL, shares(4), rounds=10, test_every=1, test=shares(4)[0], trainer=worker, seed=SEED)
+    killed = killed_in_round_7(run, left)
+    observers = [lambda record: killed(record) if getattr(record, "role", "") == "node1/worker" else None]
+    whole = rc.run_sync(app, engine="sim", checkpoints=run, checkpoint_every=every, observers=observers)
+    assert max(metric.time_s for metric in whole.metrics if metric.role == "node2/worker") < 12
+    assert (left / "best-model.safetensors").exists()
+    again = rc.run_sync(app, engine="sim", resume=left)
+    assert {metric.role for metric in again.metrics} == {"node1/worker"}
+    assert again.curve("accuracy")[0][0] >= 4 and again.curve("accuracy")[-1][0] == 10

@@ -126,6 +126,7 @@ class ADPSGDWorker(Replica):
     After the last one it averages once more, so that what it holds in the end is more than its own last step.
     """
 
+    lockstep = False
     aggregator: ExchangeAggregator = rc.one()
     latest: Tensors | None = None  # as the aggregator held it last
 

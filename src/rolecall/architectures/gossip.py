@@ -76,6 +76,7 @@ class GossipState(PeerState):
 class GossipNode(Peer):
     """Trains, pushes, merges; `period_s` is the least time between two of its pushes."""
 
+    lockstep = False
     aggregator: PushAggregator = rc.one()
     state = rc.State(GossipState)
 

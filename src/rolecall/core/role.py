@@ -62,9 +62,13 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
 
     `on_failure` says what it means to the application when the main routine of a role of this class fails, or its node
     is lost, unless the configuration says so: the application fails, or it goes on ("continue").
+
+    `lockstep` says that the main routines of such roles depend on each other's rounds, so that a checkpoint waits until
+    all have made as many. With False no routine waits for this one, and its state is saved at whichever `await` it is.
     """
 
     on_failure: ClassVar[Literal["fail", "continue"]] = "fail"
+    lockstep: ClassVar[bool] = True
     _host: Host = _Unhosted()
 
     def __init_subclass__(cls, **options: Any) -> None:

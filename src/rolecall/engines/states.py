@@ -8,6 +8,7 @@ from typing import Any, Final, TypeAlias
 
 import anyio
 import anyio.to_thread
+from msgspec.structs import replace
 
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
@@ -115,6 +116,7 @@ def _holder_of_final(
 class Checkpointer:
     """Takes the checkpoints of a run: all its routines wait at a safe point after as many rounds each, for a moment.
 
+    No routine waits for those that are not in `lockstep`: among these, the fastest decides when a checkpoint is due.
     `call` calls a service of all agents.
     """
 
@@ -126,12 +128,18 @@ class Checkpointer:
         self._waiting: set[str] = set()
         self.late: set[RoleId] = set()
         """Those whose main routines have begun since the last checkpoint, so that nobody waits for them at the next."""
+        self._asynchronous = {role for role, hosted in run.roles.items() if not hosted.role_class.lockstep}
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
-        self._metrics = list[Metric]()
+        self._metrics, self._last_tests = list[Metric](), dict[RoleId, Metric]()
         self._tested = (self._round, self._round)
         """The last two rounds whose model was tested."""
         run.observers.append(self._observe)
         run.on_routine_ended = self._tell
+
+    @property
+    def _unawaited(self) -> set[RoleId]:
+        """The roles for whose main routines no other waits."""
+        return (self.late | self._asynchronous).intersection(self._places.mains)
 
     def _observe(self, record: Record) -> None:
         if not isinstance(record, Metric) or not any(name in record.values for name in _SCORES):
@@ -182,7 +190,11 @@ class Checkpointer:
         rounds, began_s, begun = self._limit, anyio.current_time(), dict[str, int]()
         while True:
             while not self._waiting:
-                await self._news.wait()
+                with anyio.move_on_after(PERIOD_S if self._asynchronous else None) as period:
+                    await self._news.wait()
+                is_due = period.cancelled_caught and self._checkpoints.every is None
+                if is_due and len(self._unawaited) == self._run.routines:
+                    return  # the fast routines that the limit was reckoned for may have ended
             patience_s = PATIENCE_S + 3 * (anyio.current_time() - began_s)
             with anyio.move_on_after(patience_s):
                 await self._all_wait()
@@ -200,10 +212,10 @@ class Checkpointer:
         while True:
             async with self._taking:
                 begun = await self._hold_at(0)  # or some would be further than the limit when they hear of it
-                mains = {f"{role}.main" for role in self._places.mains if role not in self.late}  # others have ended
+                mains = {f"{role}.main" for role in self._places.mains.keys() - self._unawaited}  # others have ended
                 moved = {name for name, count in begun.items() if count > before.get(name, 0)}
                 moving = [name for name in moved if name in mains or not name.endswith(".main")]
-                stuck = len(moving) < self._run.routines - len(self.late.intersection(self._places.mains))
+                stuck = len(moving) < self._run.routines - len(self._unawaited)
                 await self._hold_at(FOREVER if stuck else max(begun.values(), default=0) + rounds)
             if not stuck:
                 return begun
@@ -240,7 +252,7 @@ class Checkpointer:
 
     async def _all_wait(self) -> None:
         while True:
-            late = [role for role in self.late if role in self._places.mains]
+            late = self._unawaited
             if len(self._waiting) >= self._run.routines - len(late):
                 there = {role for roles in self._places.roles.values() for role in roles}.difference(late)
                 self._waiting = {name for name in self._waiting if RoleId(name.rpartition(".")[0]) in there}
@@ -258,7 +270,11 @@ class Checkpointer:
             return None
         finally:  # now, since the next rounds begin before this one is written
             metrics, self._metrics = self._metrics, []
-        return roles, model, [metric for metric in metrics if metric.values["round"] == self._round]
+        tests = [metric for metric in metrics if metric.values["round"] == self._round]
+        if self._asynchronous:  # they have no round in common: the last test of each counts
+            self._last_tests.update({metric.role: metric for metric in metrics})
+            tests = [replace(test, values={**test.values, "round": self._round}) for test in self._last_tests.values()]
+        return roles, model, tests
 
     async def _states(self) -> tuple[dict[RoleId, TypedValue], Tensors | None]:
         answers, failures = await self._call(Agent.snapshots)
@@ -269,6 +285,8 @@ class Checkpointer:
         if (assigned := next((role for role in roles if role not in self._run.roles), None)) is not None:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")
         states = {role: self._state(role, saved) for role, saved in roles.items()}
+        done = [getattr(states.get(role), "round", None) for role in self._asynchronous]
+        self._round = max((round for round in done if isinstance(round, int)), default=self._round)  # their own count
         with_params = [role for role, state in states.items() if params_of(state) is not None]
         if (holder := _holder_of_final(_started(self._run), states, with_params)) is None:
             return roles, None
