@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import functools
 import random
+import traceback
 from typing import Any
 
 import numpy as np
 import pytest
 
+import rolecall as rc
+from rolecall.architectures import fedavg
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn import ArrayDataset, TorchModel, TrainingContext, gradient_at, train
 from rolecall.learn.data.items import dataset_of
@@ -312,3 +315,31 @@ def test_one_sample_for_each_label() -> None:
     model = TorchModel(plain, train=loop)
     with pytest.raises(IndexError, match="Target 7 is out of bounds"):
         model.fit(model.parameters(), ArrayDataset(np.ones((3, 4), np.float32), np.full(3, 7)))
+
+
+def test_a_function_finds_the_classes_of_the_data_set_and_the_targets_of_its_share() -> None:
+    data: Any = torch.utils.data.TensorDataset(torch.zeros(6, 2), torch.arange(6) % 2)
+    data.classes, data.targets = ["cat", "dog"], [0, 1] * 3
+
+    def counts(module: nn.Module, loader: Any, context: Any) -> dict[str, int]:
+        return {"classes": len(loader.dataset.classes), "dogs": sum(loader.dataset.targets)}
+
+    model = TorchModel(nn.Linear(2, 2), evaluate=counts)
+    score = model.evaluate(model.parameters(), torch.utils.data.Subset(data, [0, 1, 2]))
+    assert score.metrics == {"classes": 2, "dogs": 1}
+
+
+def test_a_typo_in_a_function_is_shown_without_the_frames_of_the_runtime(caplog: pytest.LogCaptureFixture) -> None:
+    model = TorchModel(nn.Linear(2, 2), train=lambda module, loader, context: module.wieght)
+    with pytest.raises(rc.errors.ApplicationFailed) as raised:
+        rc.run_sync(fedavg.app(model, "digits", clients=2, rounds=1))
+    for shown in caplog.text, "".join(traceback.format_exception(raised.value)):
+        assert "module.wieght" in shown and shown.count("  File ") <= 4
+
+
+def test_a_curve_of_numbers_without_a_round_and_a_share_of_two_samples_say_what_is_wrong() -> None:
+    data = torch.utils.data.TensorDataset(torch.zeros(4, 2), torch.arange(4) % 2)
+    with pytest.raises(rc.errors.ApplicationFailed, match="one sample for this client to train on, beside 1 held out"):
+        rc.run_sync(fedavg.app(nn.BatchNorm1d(2), data, clients=2, rounds=1))
+    with pytest.raises(rc.errors.CallerError, match="'trained' was never logged together with 'failures'"):
+        rc.run_sync(fedavg.app(nn.Linear(2, 2), data, clients=2, rounds=1)).curve("trained", over="failures")

@@ -103,8 +103,7 @@ class GossipNode(Peer):
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
         """Return the node's model merged with those it received, and take over the greatest of their ages."""
         good = await self.averageable({who: m.params for who, m in received.items()}, params, self.state.round + 1)
-        mine = AgedModel(params, self.state.age)
-        result = await merging(self, params, merged, mine, [received[who] for who in good])
+        result = await merging(self, params, merged, AgedModel(params, self.state.age), [received[who] for who in good])
         self.state.age = result.age
         return result.params
 

@@ -25,13 +25,14 @@ from rolecall.app.importing import modules, require_guarded, require_no_import, 
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
-from rolecall.core.errors import Aborted, ApplicationFailed, CallerError, ConfigError, nearest
+from rolecall.core.errors import Aborted, ApplicationFailed, CallerError, ConfigError, nearest, telling_frames
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Observer, Record
 from rolecall.core.tensors import Tensors
 from rolecall.engines.checkpoints import checkpoints_for, seed_of, to_resume
 from rolecall.engines.node.reports import own_model
 from rolecall.engines.run_state import RunResult, RunState, left_by
+from rolecall.observe.failures import causes
 from rolecall.observe.trackers import tracked
 from rolecall.runtime.hosting.context import check_target
 from rolecall.runtime.hosting.event_loop import Interrupts, run_aside, run_on_loop
@@ -119,6 +120,9 @@ class History(msgspec.Struct, kw_only=True):
                 raise CallerError(
                     f"history.curve: the metric {key!r} is text. Read it from `history.metrics`. {listed}"
                 )
+        if not found:
+            cure = f"Log both in one call, self.log({over}=..., {name}=...), or read it from `history.metrics`"
+            raise CallerError(f"history.curve: {name!r} was never logged together with {over!r}. {cure}.")
         points = [(float(values[over]), float(values[name])) for values in both]
         if len({m.role for m in found}) == 1:
             return points
@@ -325,6 +329,10 @@ def run_sync(app: App | Deployment | str | Path, *, stop: anyio.Event | None = N
         raise KeyboardInterrupt from None
     except ConfigError as error:
         error.__traceback__ = None  # what was called on the way says nothing about a configuration
+        raise
+    except ApplicationFailed as failure:
+        for cause in causes(failure):
+            cause.__traceback__ = telling_frames(cause)
         raise
 
 

@@ -57,7 +57,7 @@ _CONFIGURATION = (
 
 def exit_code_of(error: BaseException) -> ExitCode:
     """Return the exit code for an error and its causes."""
-    chain = list(_causes(error))
+    chain = list(causes(error))
     for kind, code in _TELLING:
         if any(isinstance(cause, kind) for cause in chain):
             return code
@@ -74,7 +74,7 @@ def exit_code_of(error: BaseException) -> ExitCode:
     return ExitCode.FAILED if any(isinstance(cause, errors.RolecallError) for cause in chain) else ExitCode.INTERNAL
 
 
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def causes(error: BaseException) -> Iterator[BaseException]:
     """Yield the error, its causes, and the members of error groups, outermost first."""
     waiting, seen = [error], 0
     while waiting and seen < _CAUSES_FOLLOWED:
@@ -100,7 +100,7 @@ def failure_of(error: BaseException) -> Failure:
         error=_message(error),
         error_type=type(error).__name__,
         exit_code=int(exit_code_of(error)),
-        traceback=errors.traceback_of(error),
+        traceback=errors.traceback_of(error, whole=True),
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
@@ -140,6 +141,22 @@ class ItemDataset:
         else:
             found = getattr(self._items, name, None)
         return None if found is None or len(found) != len(self._items) else np.asarray(found)[self._indices]
+
+    def attribute(self, name: str) -> Any:
+        """Return an attribute of the user's data set, such as `classes`; of one with a value a sample, those of these.
+
+        Raises `AttributeError` where it has none, and for methods, which would speak of all its samples.
+        """
+        items, indices = self._items, self._indices
+        while _is_of_torch(items, "Subset") and not hasattr(items, name):
+            items, indices = items.dataset, np.asarray(items.indices, np.int64)[indices]
+        found = getattr(items.source if isinstance(items, SampleStream) else items, name)
+        if inspect.ismethod(found) or name in ("dataset", "datasets", "tensors"):
+            raise AttributeError(f"{self.name}.{name} is about all samples, and a client has a share. Read its items.")
+        is_array = getattr(found, "ndim", 0) > 0
+        if not (is_array or isinstance(found, list | tuple)) or len(found) != len(items) or name == "classes":
+            return found
+        return getattr(found, "iloc", found)[indices] if is_array else [found[at] for at in indices]
 
     def column(self, part: int) -> Array:
         """Return all samples (0) or all labels (1)."""

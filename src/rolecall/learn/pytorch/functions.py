@@ -113,6 +113,11 @@ class _Items(TorchData[Any]):
     def __len__(self) -> int:
         return len(self._data)
 
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # copies look for such names before they have `_data`
+            raise AttributeError(name)
+        return self._data.attribute(name)
+
     def __getitem__(self, index: int) -> Any:
         return self.__getitems__([index])[0]
 

@@ -47,6 +47,8 @@ class BatchReader:
         cause, cure = (
             ("has only one sample", "Give it more") if len(self._data) == 1 else ("is read one by one", "Read more")
         )
+        if len(self._data) == 1 and (held_out := getattr(self._data, "held_out", None)):
+            cause += f" for this client to train on, beside {len(held_out)} held out for tests"
         needed = "and batch normalisation trains on two or more at a time"
         return CallerError(f"data set {self._name!r} {cause}, {needed}. {cure}, or normalise by nn.GroupNorm.")
 
