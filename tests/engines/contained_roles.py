@@ -36,3 +36,38 @@ class Inside(rc.Role):
         quota = next(path for name in ("cpu.max", "cpu/cpu.cfs_quota_us") if (path := cgroups / name).exists())
         self.log(user=os.getuid(), is_writable=is_writable, quota=int(quota.read_text().split()[0]))
         self.log(gpus=os.environ.get("NVIDIA_VISIBLE_DEVICES", ""))
+
+
+class Mortal(rc.Role):
+    """Ends its container when asked; the run goes on."""
+
+    on_failure = "continue"
+
+    @rc.service
+    async def die(self) -> None:
+        os._exit(3)
+
+    @rc.service
+    async def place(self) -> str:
+        return os.getcwd()  # every worker has another
+
+
+class Survivor(rc.Role):
+    """Returns in how many places a role has answered, before its end and after."""
+
+    mortals: rc.Group[Mortal] = rc.many()
+
+    async def setup(self) -> None:
+        self.gone = anyio.Event()
+
+    @mortals.on_leave
+    async def left(self, who: rc.RoleId) -> None:
+        self.gone.set()
+
+    @rc.task
+    async def run(self) -> int:
+        before = await self.mortals.at(0).place()
+        await self.mortals.within(quorum=0).call(Mortal.die)
+        await self.gone.wait()
+        await self.mortals.wait(1)
+        return len({before, await self.mortals.at(0).place()})

@@ -131,6 +131,9 @@ def test_a_run_removes_its_containers_and_what_a_killed_one_leaves_is_listed_and
     assert [run["id"] for run in events("clean", "removed")] == [left["id"]]
     assert events("ps", "--all", "left") == []
     assert len(docker_engine.left) == 2  # the container and the network of the living one
+    container = docker_engine.docker("ps", "-q")
+    _, *check = json.loads(docker_engine.docker("inspect", "--format", "{{json .Config.Healthcheck.Test}}", container))
+    docker_engine.docker("exec", container, *check)  # Docker itself asks after 30 s
 
     living.send_signal(signal.SIGINT)
     assert '"stopped"' in living.communicate()[0].splitlines()[-1]
@@ -424,6 +427,17 @@ def test_a_swarm_runs_it_too(docker_engine: Any, tmp_path: Path) -> None:
         failing = inside(docker_engine, "fail", engine=engine.host)
         with pytest.raises(rc.errors.ApplicationFailed, match=r"its task \w+ has ended: .*\(3\); its last words: out"):
             rc.run_sync(failing, engine="swarm")
+
+        replaced = msgspec.structs.replace(
+            inside(docker_engine, boxes=2, engine=engine.host),
+            roles={
+                "box1": {"survivor": rc.RoleSpec("contained_roles:Survivor")},
+                "box2": {"mortal": rc.RoleSpec("contained_roles:Mortal")},
+            },
+            relationships={"box1": {"mortals": "box*/mortal"}},
+            start="box1/survivor.run",
+        )
+        assert rc.run_sync(replaced, engine="swarm").returned == {"box1/survivor.run": 2}
         assert engine.left == before
         assert engine.docker("service", "ls", "-q") == engine.docker("secret", "ls", "-q") == ""
     finally:

@@ -21,12 +21,13 @@ from rolecall.app.importing import modules, own_file
 from rolecall.core.errors import ConfigError
 from rolecall.engines.docker import DOCKER_ERRORS, docker_engine, reason_of, remove_run, run_labels, runs_on
 from rolecall.engines.images import image_of
-from rolecall.engines.node.process import WorkerConfig
+from rolecall.engines.node.process import ALIVE_FILE, ALIVE_S, WorkerConfig
 from rolecall.engines.run_state import RunState
 from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.wire.transport.sockets import address_toward
 
 _COMMAND: Final = "from rolecall.engines.node.process import main_of_container; main_of_container()"
+_HEALTH: Final = f"import os, sys, time; sys.exit(time.time() - os.path.getmtime({ALIVE_FILE!r}) > {6 * ALIVE_S})"
 _SHARED_BYTES: Final = 1 << 30
 """How much memory the processes of a container may share, such as those of a `DataLoader` of torch."""
 _MODULES_MAX_BYTES: Final = 64 << 20
@@ -54,6 +55,7 @@ class ContainerLauncher:
     """Starts containers in a network of their own, each with a worker that gets all it needs by standard input."""
 
     kind = "container"
+    replacements = 0
 
     def __init__(self, run: RunState) -> None:
         self._run, self._spec = run, run.app.containers
@@ -205,6 +207,7 @@ class ContainerLauncher:
             "User": spec.user,
             "Env": ["HOME=/tmp", "USER=rolecall", "PYTHONUNBUFFERED=1"],  # the user has no name in the image
             "Labels": {**self._labels, "rolecall.nodes": ",".join(nodes)[:1_000]},
+            "Healthcheck": {"Test": ["CMD", "python", "-S", "-c", _HEALTH]},
             "OpenStdin": True, "StdinOnce": True, "AttachStdin": True, "AttachStdout": True, "AttachStderr": True,
             "HostConfig": {
                 "NetworkMode": f"rolecall-{self._id}",

@@ -26,7 +26,7 @@ class ProcessEngine(WorkerEngine):
 class ProcessLauncher:
     """Forks workers from a server that has imported what they need."""
 
-    kind, host = "process", LOOPBACK
+    kind, host, replacements = "process", LOOPBACK, 0
 
     def __init__(self, run: RunState) -> None:
         self._run, self._server = run, ForkServer()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from base64 import b64encode
 from contextlib import suppress
 from functools import partial
@@ -36,6 +37,7 @@ class SwarmLauncher(ContainerLauncher):
     """Starts services of one task on the networks of their machines; each gets all it needs as a secret."""
 
     kind = "task"
+    replacements = 3
 
     async def _make_network(self) -> None:
         """Take the address at which machines of the swarm reach this one, which may be none of them."""
@@ -60,6 +62,7 @@ class SwarmLauncher(ContainerLauncher):
         if len(packed) > _SECRET_MAX_BYTES:
             problem = f"its modules and certificates have {len(packed):,} bytes; a swarm takes {_SECRET_MAX_BYTES:,}"
             raise ConfigError(what, problem, hint="Put the modules into the image: `containers: {image: ...}`")
+        name += f"-{secrets.token_hex(2)}"  # the service that this one replaces may still be there
         data, labels = b64encode(packed).decode(), self._labels
         secret = await self._asked(what, lambda: self._docker.secrets.create(name, data, b64=True, labels=labels))
         task = self._task(worker, {"SecretID": secret["ID"], "SecretName": name})
@@ -89,7 +92,7 @@ class SwarmLauncher(ContainerLauncher):
             },
             "Resources": {"Limits": share, "Reservations": {**share, "GenericResources": gpus}},
             "Placement": {"Constraints": list(spec.constraints)},
-            "RestartPolicy": {"Condition": "none"},
+            "RestartPolicy": {"Condition": "none"},  # the engine replaces it: a swarm cannot know which may begin anew
             "Networks": [{"Target": "host"}],
         }
 

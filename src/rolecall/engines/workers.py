@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections import Counter
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from rolecall.app.importing import ImportPolicy
 from rolecall.app.portable import portable
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ConfigError, RolecallError
+from rolecall.core.role import Role
 from rolecall.engines.handle import Credentials, OnControl, not_ours, require_joiner
 from rolecall.engines.linked import LinkedEngine
 from rolecall.engines.node.output import Output
@@ -36,6 +38,8 @@ LAST_WORDS_S: Final = 0.2
 LOOPBACK: Final = "127.0.0.1"
 EXIT_S: Final = 10.0
 """How long a worker may take to end when all its roles have: for its threads, and for what it does at exit."""
+REPLACE_S: Final = 1.0
+"""The pause before a worker is replaced, in which the other nodes learn of its loss."""
 
 
 class WorkerHost:
@@ -64,6 +68,8 @@ class Launcher(Protocol):
     """The kind of its workers: "process" or "container"."""
     host: str
     """The address of this machine that workers reach; any but LOOPBACK wants TLS."""
+    replacements: int
+    """How often a worker that ends while the run goes on is replaced."""
 
     async def __aenter__(self) -> Self: ...
     async def __aexit__(self, *error: object) -> bool | None: ...
@@ -84,7 +90,7 @@ class WorkerEngine(LinkedEngine):
     def __init__(self, run: RunState, on_control: OnControl | None = None, *, workers: int | str | None = None) -> None:
         super().__init__(run, on_control)
         self._workers: dict[str, WorkerHost] = {}  # by node
-        self._count = workers
+        self._count, self._replaced = workers, Counter[str]()
         self._limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
 
     @abstractmethod
@@ -202,7 +208,7 @@ class WorkerEngine(LinkedEngine):
             for node in nodes:
                 await anyio.to_thread.run_sync(self._certify, node)
         await worker.launcher.start(worker, self._config(worker, threads))
-        self._node.spawn(partial(self._watch, worker), f"end of {name}")
+        self._node.spawn(partial(self._watch, worker, threads), f"end of {name}")
 
     def _certify(self, node: str) -> None:
         """Issue the certificate of a node, unless it has come before."""
@@ -215,13 +221,43 @@ class WorkerEngine(LinkedEngine):
         require_joiner(self._app, name, () if former is not None and former.over.is_set() else self._workers)
         if name not in self._launcher_of:
             raise not_ours(name)
+        await self._start_late(name, [name], former)
+
+    async def _start_late(
+        self, name: str, nodes: list[str], former: WorkerHost | None, threads: int | None = None
+    ) -> None:
+        """Start a worker while the run goes on; return when its nodes have their roles."""
         if former is not None:
             await former.output.ended()
             former.output.close()
-        self._conductor.expect(name)
-        await self._start_worker(name, [name])
-        await self._conductor.all_joined([name])
-        await self._conductor.admitted(name)
+        for node in nodes:
+            self._conductor.expect(node)
+        await self._start_worker(name, nodes, threads)
+        await self._conductor.all_joined(nodes)
+        for node in nodes:
+            await self._conductor.admitted(node)
+
+    async def _replace(self, worker: WorkerHost, threads: int | None) -> None:
+        """Start the nodes of a worker that has ended anew, where its launcher does so and the run goes on."""
+        most = worker.launcher.replacements
+        if self._replaced[worker.name] >= most:
+            return
+        await anyio.sleep(REPLACE_S)
+        nodes = [node for node in worker.nodes if self._workers[node] is worker and self._may_begin_anew(node)]
+        if not nodes or self._is_over or self._run.failure is not None or self._run.stop.is_set():
+            return
+        self._replaced[worker.name] += 1
+        count = f"{self._replaced[worker.name]} of at most {most} times"
+        self._run.log("warning", worker.name, f"its {worker.launcher.kind} is replaced ({count})")
+        try:
+            await self._start_late(worker.name, nodes, worker, threads)
+        except Exception as error:
+            self._run.log("error", worker.name, f"it could not be replaced: {error}")
+
+    def _may_begin_anew(self, node: str) -> bool:
+        """Return whether a node has no main routine in lockstep, whose peers would wait for it in a later round."""
+        classes = [hosting.role_class for hosting in self._run.deployed.hostings.get(node, ())]
+        return not any(found.lockstep and found.main is not Role.main for found in classes)
 
     def _config(self, worker: WorkerHost, threads: int | None) -> WorkerConfig:
         host, port = self._address
@@ -287,7 +323,7 @@ class WorkerEngine(LinkedEngine):
             self._node.spawn(partial(self._kill, self._workers[peer]), f"kill {peer}")
         super()._cut_off(peer, why)
 
-    async def _watch(self, worker: WorkerHost) -> None:
+    async def _watch(self, worker: WorkerHost, threads: int | None) -> None:
         """Declare the nodes of a worker that ends lost, with how it ended and its last lines as the reason."""
         await worker.over.wait()
         if self._is_over:
@@ -301,3 +337,4 @@ class WorkerEngine(LinkedEngine):
         for node in worker.nodes:
             if self._workers[node] is worker:
                 self._conductor.lose(node, why)
+        await self._replace(worker, threads)

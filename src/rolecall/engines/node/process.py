@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import sys
@@ -31,6 +32,9 @@ from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.transport.identity import TlsFiles
 
 ENTRY: Final = "rolecall.engines.node.process:main"
+ALIVE_FILE: Final = "/tmp/rolecall-alive"
+ALIVE_S: Final = 5.0
+"""How often the event loop of a container touches `ALIVE_FILE`, for Docker's health check."""
 
 
 class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,7 +88,16 @@ def main_of_container(file: str | None = None) -> None:
             path.write_bytes(content)
         os.chdir(directory)
         sys.path.insert(0, directory)
-        run_on_loop(_run, config)
+        run_on_loop(_run_in_container, config)
+
+
+async def _run_in_container(config: WorkerConfig) -> None:
+    def touch() -> None:
+        asyncio.get_running_loop().call_later(ALIVE_S, touch)
+        Path(ALIVE_FILE).touch()  # in memory, so it does not block
+
+    touch()
+    await _run(config)
 
 
 async def _run(config: WorkerConfig) -> None:
