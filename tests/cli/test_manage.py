@@ -213,7 +213,8 @@ def test_roles_move_and_are_found_where_they_are(rolecall: Rolecall, adding: dic
     assert rolecall("resume", "n1/adder").out == "n1/adder goes on.\n"
     done = rolecall("drain", "n2")
     assert "n2/adder is on n1; calls have waited " in done.out and done.out.endswith("n2 has no roles.\n")
-    assert rolecall("move", "n2/adder", "--to", "n2").code == 0
+    assert "not drained" in rolecall("drain", "n1").err
+    assert rolecall("move", "n2/adder", "--to", "n2", "--timeout", "60").code == 0
 
 
 def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Rolecall, state: Path) -> None:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import collections
 import random
 import threading
+import weakref
 from typing import Any
 
+import anyio
 import msgspec
 import numpy as np
 import torch
 
 import rolecall as rc
+from rolecall.core.context import HERE
+from rolecall.learn import ArrayDataset
 
 
 def adam() -> torch.optim.Optimizer:
@@ -73,6 +78,112 @@ class Carrier(rc.Role):
         return [repr(number), *map(repr, draws), repr(state), repr((self.module.seen, self.notes, counts, self.rate))]
 
 
+class Counting(torch.nn.Linear):
+    """A module with a snapshot of its own."""
+
+    steps = 0
+
+    def snapshot(self) -> int:
+        return self.steps
+
+    def restore(self, steps: int) -> None:
+        self.steps = steps
+
+
+class Scaler:
+    """Has a snapshot only once it is fitted."""
+
+    def snapshot(self) -> np.ndarray:
+        return self.mean
+
+    def restore(self, mean: np.ndarray) -> None:
+        self.mean = mean
+
+
+class Tuner(Carrier):
+    """Changes more of its elements than their tensors, and makes its optimizer in `setup()`."""
+
+    net: Counting = rc.element(default=lambda: Counting(2, 1))
+    scaler: Scaler = rc.element(default=Scaler)
+    best: Any = rc.element(default=lambda: (0, 0.0))
+    todo: Any = rc.element(default=lambda: ["all"])
+    replay: Any = rc.element(default=lambda: collections.defaultdict(list))
+    kept: Any = None
+
+    async def setup(self) -> None:
+        self.adam = torch.optim.Adam(self.net.parameters())
+        if self.kept:
+            self.adam.load_state_dict(self.kept)
+
+    def snapshot(self) -> dict[str, Any]:
+        return self.adam.state_dict()
+
+    def restore(self, snapshot: dict[str, Any]) -> None:
+        assert self.net.steps == 1, "elements come first"
+        self.kept = snapshot
+
+    async def use(self) -> list[str]:
+        if not self.net.steps:
+            self.net.double().eval().bias.requires_grad_(False)
+            self.best, self.todo, self.scaler.mean = (3, 0.9), None, np.zeros(2)
+            self.replay["seen"] += [np.zeros(1) for _ in range(9_000)]
+        self.net.steps += 1
+        self.scaler.mean += 1
+        self.net(torch.ones(2).double()).backward()
+        self.adam.step()
+        module = [*self.net.parameters()], self.net.weight.grad, self.net.training, self.net.steps
+        return [repr(module), repr((self.best, self.todo, self.scaler.mean, len(self.replay["seen"])))]
+
+
+class Slow(Carrier):
+    """Has a round of 100 s, at whose end an element gets its first struct; and a message that cannot travel."""
+
+    box = rc.Inbox(Note)
+    me: Slow = rc.one("carrier")
+
+    async def main(self) -> None:
+        if not self.notes:
+            await anyio.sleep(100)
+            self.notes.append(Note("late"))
+            for text in 7, "whole":
+                await self.me.box.put(Note(text))  # type: ignore[arg-type]
+            await self.safe_point()
+
+    async def use(self) -> list[str]:
+        return [note.text for note in (*self.notes, *(note for _, note in self.box.drain()))]
+
+
+class Heavy(Carrier):
+    """Says how many of its modules this process still holds; removes the file that its weights began with."""
+
+    weights: np.ndarray = rc.element()
+    made: list[Any] = []
+
+    async def use(self) -> list[str]:
+        await anyio.Path("start.safetensors").unlink(missing_ok=True)
+        self.made.append(weakref.ref(self.module))
+        return [str(self.weights), str(sum(found() is not None for found in self.made))]
+
+
+class Silo(rc.Role):
+    """Reads other data on each node."""
+
+    data: ArrayDataset = rc.element(default=lambda: ArrayDataset([[float(HERE.get() == "b")]], [0]))
+
+
+class Pinned(rc.Role):
+    movable = False
+
+
+class Student(rc.Role):
+    """Fills an element by itself."""
+
+    teacher: Any = rc.element(optional=True)
+
+    async def setup(self) -> None:
+        self.teacher = torch.nn.Linear(1, 1)
+
+
 class Holder(rc.Role):
     """Has an element with a content that cannot leave its process."""
 
@@ -90,7 +201,7 @@ class Porter(rc.Role):
         """Use the elements on one node or on two."""
         await self.carrier.use()
         if away:
-            await self.nodes[rc.RoleId("a/node")].move(self.carrier.id, "b")
+            await self.nodes[rc.RoleId("a/node")].move(self.carrier.id, "b", timeout_s=200)
         return await self.carrier.use()
 
     @rc.task

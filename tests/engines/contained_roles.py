@@ -71,3 +71,37 @@ class Survivor(rc.Role):
         await self.gone.wait()
         await self.mortals.wait(1)
         return len({before, await self.mortals.at(0).place()})
+
+
+class Collector(rc.Role):
+    """Keeps what it finds by a relative path and in the environment."""
+
+    found: list[str] = rc.element()
+
+    async def main(self) -> None:
+        self.found += [await anyio.Path("out/given").read_text(), os.environ["GREETING"]]
+
+
+class Offloader(rc.Role):
+    """Moves a role into a container whose mount is missing at first, and back; then the container ends."""
+
+    nodes: rc.Group[rc.NodeRole] = rc.many()
+
+    async def setup(self) -> None:
+        self.gone = anyio.Event()
+
+    @nodes.on_leave
+    async def left(self, who: rc.RoleId) -> None:
+        self.gone.set()
+
+    @rc.task
+    async def run(self, mount: str) -> None:
+        role, home = rc.RoleId("a/mortal"), self.nodes[rc.RoleId("a/node")]
+        try:
+            await home.move(role, "containers")
+        except rc.errors.ConfigError:
+            await anyio.Path(mount).mkdir()
+        await home.move(role, "containers")
+        await self.nodes[rc.RoleId("spare/node")].move(role, "a")
+        self.log(is_back=1)
+        await self.gone.wait()

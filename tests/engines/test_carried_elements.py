@@ -5,16 +5,23 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.core.records import Record, StatusChange
+from rolecall.core.records import DeadLetter, Record, StatusChange
+from rolecall.wire import save_value
 
 HERE = str(Path(__file__).parent)
 
 
-def carrying(start: str, **options: Any) -> rc.App:
-    roles = {"carrier": rc.RoleSpec("carrying_roles:Carrier"), "holder": rc.RoleSpec("carrying_roles:Holder")}
+def carrying(
+    start: str, carrier: str = "Carrier", holder: str = "Holder", elements: Any = None, **options: Any
+) -> rc.App:
+    roles = {
+        "carrier": rc.RoleSpec(f"carrying_roles:{carrier}", elements=elements or {}),
+        "holder": rc.RoleSpec(f"carrying_roles:{holder}"),
+    }
     return rc.App(
         name="carrying",
         seed=1,
@@ -28,10 +35,11 @@ def carrying(start: str, **options: Any) -> rc.App:
 
 @pytest.mark.may_block("simulated nodes import on the loop of the simulation")
 @pytest.mark.parametrize("engine", ["local", "sim", "processes"])
-async def test_they_go_on_where_they_were(monkeypatch: pytest.MonkeyPatch, engine: str) -> None:
+@pytest.mark.parametrize("carrier", ["Carrier", "Tuner"])
+async def test_they_go_on_where_they_were(monkeypatch: pytest.MonkeyPatch, engine: str, carrier: str) -> None:
     monkeypatch.syspath_prepend(HERE)
-    stayed = await rc.run(carrying("carry", away=False))
-    moved = await rc.run(carrying("carry", away=True), engine=engine)
+    stayed = await rc.run(carrying("carry", carrier, away=False))
+    moved = await rc.run(carrying("carry", carrier, away=True), engine=engine)
     assert moved.returned == stayed.returned
 
 
@@ -46,3 +54,27 @@ async def test_what_cannot_go_along_keeps_the_role_from_being_paused(monkeypatch
     )
     changes = [record.status for record in records if isinstance(record, StatusChange) and record.role == "a/holder"]
     assert "pausing" not in changes
+
+
+def test_a_deadline_lets_a_long_round_end_and_a_message_that_cannot_travel_costs_only_itself() -> None:
+    records: list[Record] = []
+    history = rc.run_sync(carrying("carry", "Slow", away=True), engine="sim", observers=[records.append])
+    assert history.returned["b/porter.carry"] == ["late", "whole"]
+    assert [record.channel for record in records if isinstance(record, DeadLetter)] == ["box"]
+
+
+def test_a_role_needs_no_file_on_the_other_node_and_leaves_no_memory_behind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    save_value(tmp_path / "start.safetensors", np.ones(2))
+    weights = rc.ElementSpec(factory=np.zeros, options={"shape": 2}, restore="start.safetensors")
+    history = rc.run_sync(carrying("carry", "Heavy", elements={"weights": weights}, away=True))
+    assert history.returned["b/porter.carry"] == ["[1. 1.]", "1"]
+
+
+@pytest.mark.parametrize(
+    ("holder", "why"), [("Silo", "reads other data"), ("Pinned", "movable = False"), ("Student", "has put a Linear")]
+)
+def test_a_role_that_would_be_another_over_there_stays(holder: str, why: str) -> None:
+    assert why in rc.run_sync(carrying("refused", holder=holder)).returned["b/porter.refused"]

@@ -28,6 +28,7 @@ from rolecall.app.conversion import app_of
 from rolecall.app.files import save
 from rolecall.cli import app as cli
 from rolecall.core.records import Metric, Record
+from rolecall.wire import load_value
 from rolecall.wire.transport.certificates import create_authority, issue
 
 from ..docs.test_code_blocks import run_page
@@ -100,6 +101,14 @@ def test_images_are_built_without_internet_and_found_again_as_the_page_says(
             if "__pycache__" not in file.parts:
                 archive.write(file.locate(), str(file))
     app = inside(docker_engine, image=None, mounts=[], base="offline", extras=[], wheels=str(tmp_path))
+    for wrong, why in (
+        ({"extras": ["troch"]}, "Did you mean 'torch'"),
+        ({"wheels": "/no/such"}, "no wheel in /no/such"),
+        ({"packages": ["tqdm"]}, f"tqdm=={metadata.version('tqdm')}"),  # which is not among the wheels
+    ):
+        changed = msgspec.structs.replace(app, containers=msgspec.structs.replace(app.containers, **wrong))
+        with pytest.raises(rc.errors.ConfigError, match=why):
+            rc.run_sync(changed, engine="containers")
     assert rc.run_sync(app, engine="containers").last("user") == 10001
 
     [built] = docker_engine.docker("image", "ls", "-q", "rolecall").split()
@@ -452,3 +461,40 @@ def test_a_role_moves_into_a_container_and_out_of_it(docker_engine: Any) -> None
     book = rc.run_sync(app, engine="processes").returned["c/mover.around"]
     whole = {who: list(range(40)) for who in WRITERS}
     assert (book.calls, book.events, book.messages) == (whole, whole, whole)
+
+
+def test_relative_paths_lead_to_mounts_and_a_file_that_would_be_lost_is_refused(
+    docker_engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "given").write_text("data")
+
+    def run(file: str) -> None:
+        app = inside(docker_engine, mounts=[*docker_engine.containers["mounts"], "out:rw"], env={"GREETING": "hi"})
+        role = rc.RoleSpec("contained_roles:Collector", elements={"found": rc.ElementSpec(value=[], save=file)})
+        rc.run_sync(msgspec.structs.replace(app, roles={"box1": {"collector": role}}), engine="containers")
+
+    for file, why in ("found", "removed with its container"), ("out/found", "may not write to"):
+        with pytest.raises(rc.errors.RolecallError, match=why):
+            run(file)
+    (tmp_path / "out").chmod(0o777)
+    run("out/found")
+    assert load_value(tmp_path / "out" / "found", list[str]) == ["data", "hi"]
+
+
+def test_a_spare_that_was_refused_is_tried_again_and_may_end_when_it_is_empty(
+    docker_engine: Any, tmp_path: Path
+) -> None:
+    def switch_off(record: Record) -> None:
+        if isinstance(record, Metric):
+            docker_engine.docker("kill", docker_engine.docker("ps", "-q"))
+
+    app = msgspec.structs.replace(
+        inside(docker_engine, mounts=[*docker_engine.containers["mounts"], str(tmp_path / "late")]),
+        nodes={"a": rc.NodeSpec(), "spare": rc.NodeSpec(engine="containers", join="later")},
+        roles={"a": {name.lower(): rc.RoleSpec(f"contained_roles:{name}") for name in ("Mortal", "Offloader")}},
+        relationships={"a/offloader": {"nodes": "*/node"}, "*/node": {"manager": "a/offloader"}},
+        start=rc.Call("a/offloader.run", {"mount": str(tmp_path / "late")}),
+    )
+    assert rc.run_sync(app, engine="processes", observers=[switch_off]).status == "ok"

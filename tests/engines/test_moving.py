@@ -15,7 +15,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.core.records import DeadLetter, Record, Status
-from rolecall.engines.node import parcels
+from rolecall.engines.node import shipments
 from rolecall.sim.faults.schedule import RandomFaults
 from rolecall.sim.transport.frames import PassingFrame
 from rolecall.testing.harness import Simulation
@@ -182,7 +182,17 @@ async def test_it_is_there_again_when_the_node_that_it_was_lost_with_comes_back(
     assert roles == [f"{node}/node", *own[node]]
 
 
-STEPS = ("expect_role", "prepare_role", "take_state", "let_go", "turn", "hand_messages", "take_messages", "take_up")
+LONGER = "To wait longer, give the move `--timeout SECONDS` or `timeout_s=`."
+STEPS = (
+    "expect_role",
+    "prepare_role",
+    "take_state",
+    "commit_move",
+    "rebind",
+    "hand_messages",
+    "take_messages",
+    "start_moved",
+)
 
 
 @pytest.mark.simulation
@@ -204,8 +214,8 @@ async def test_a_node_crashes_at_each_step(step: str, victim: str) -> None:
                 await sim.finished()
             return
         [outcome] = (await sim.finished()).returned.values()
-    before_it_leaves = STEPS.index(step) < STEPS.index("let_go")
-    lives_on = before_it_leaves if victim == "b" else step == "take_up"
+    before_it_leaves = STEPS.index(step) < STEPS.index("commit_move")
+    lives_on = before_it_leaves if victim == "b" else step == "start_moved"
     assert outcome == ("lives, and has noted 1" if lives_on else "lost")
 
 
@@ -221,14 +231,14 @@ async def test_what_cannot_move_stays_and_says_why() -> None:
         "ConfigError: node 'd': there is no such node. The nodes are: a, b, c.",
         "UnknownRole: There is no role 'a/ledgr'. Did you mean 'a/ledger'?",
         "LifecycleError: a/node is the node's own role; it lives as long as the node.",
-        "LifecycleError: a/stuck cannot move now: its main routine has not awaited `self.safe_point()`.",
-        "LifecycleError: a/busy cannot move now: a/busy.work has not ended.",
+        f"LifecycleError: a/stuck cannot move now: its main routine has not awaited `self.safe_point()`. {LONGER}",
+        f"LifecycleError: a/busy cannot move now: a/busy.work has not ended. {LONGER}",
     ]
 
 
 @pytest.mark.simulation
 async def test_a_state_that_is_too_large_for_a_message_goes_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parcels, "PART_BYTES", 300_000)
+    monkeypatch.setattr(shipments, "PART_BYTES", 300_000)
     app = ledger_app("bc", 8)
     app.roles["a"]["ledger"] = rc.RoleSpec("moving_roles:Ledger", options={"size": 250_000})  # numbers of 4 bytes
     sizes: list[int] = []

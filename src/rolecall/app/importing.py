@@ -9,6 +9,7 @@ import fractions
 import hashlib
 import importlib
 import importlib.util
+import os
 import pathlib
 import pkgutil
 import sys
@@ -30,6 +31,7 @@ from rolecall.app.spec import KeyPath, SourceMap
 from rolecall.core.elements import factories
 from rolecall.core.errors import ConfigError, nearest, summary_of
 from rolecall.core.files import script_name
+from rolecall.runtime.hosting.contents import SCRATCH
 
 _imported: ContextVar[str | None] = ContextVar("rolecall_imported", default=None)
 _importing: Final = threading.RLock()
@@ -249,7 +251,7 @@ def _module(name: str, search: Sequence[str] = ()) -> types.ModuleType:
     except ModuleNotFoundError as error:
         if error.name is not None and (name == error.name or name.startswith(f"{error.name}.")):
             raise NotFound(f"there is no module {error.name}", _similar(error.name, search)) from None
-        raise NotFound(f"the module {name} needs {error.name}, which is not installed") from error
+        raise NotFound(f"the module {name} needs {error.name}, which is not installed", _packages_hint()) from error
     except (Exception, SystemExit) as error:
         step, place = error.__traceback__, ""
         while step is not None:  # the last line outside of the import system
@@ -275,6 +277,10 @@ def _check_origin(module: types.ModuleType, search: Sequence[str]) -> None:
                         "Rename one of them, or run the two applications in processes of their own",
                     )
                 return
+
+
+def _packages_hint() -> str:
+    return "Add it to the image: `containers: {packages: [...]}`" if SCRATCH in os.environ else ""
 
 
 def _similar(name: str, search: Sequence[str]) -> str:
@@ -305,7 +311,7 @@ def _own_names(module: types.ModuleType) -> list[str]:
 HARMLESS: Final = {
     f"{kind.__module__}:{kind.__qualname__}": kind
     for kind in (
-        int, complex, bytearray, range, slice, Counter, OrderedDict, defaultdict, deque,
+        int, float, complex, list, dict, set, bytearray, range, slice, Counter, OrderedDict, defaultdict, deque,
         datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone,
         decimal.Decimal, fractions.Fraction, pathlib.PosixPath, pathlib.PurePosixPath,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,7 @@ from rolecall.app import portable  # noqa: F401 - registers how the argument of 
 from rolecall.app.resolution import final_role, one_more
 from rolecall.app.spec import App, RoleSpec
 from rolecall.core.channels import service
+from rolecall.core.context import deadline
 from rolecall.core.errors import LifecycleError, summary_of
 from rolecall.core.ids import RoleId
 from rolecall.core.topics import Topic
@@ -147,12 +149,13 @@ class NodeRole(ManagementRole):
     # ------------------------------------------------------------------------------------------ moving
 
     @service(allow=MANAGER, concurrent=True)
-    async def move(self, role: RoleId, to: str) -> MovedRole:
+    async def move(self, role: RoleId, to: str, timeout_s: float | None = None) -> MovedRole:
         """Move a role of this node to another one; return when it goes on there.
 
         Others reach it as before, and lose no message. Its state goes with it, and so do the contents of its elements;
         its `setup()` runs over there, `teardown()` here. Its main routine and its resumable tasks leave at their next
-        safe point and are entered again from the state; its other handlers end first.
+        safe point and are entered again from the state; its other handlers end first. They may take until `timeout_s`
+        or a deadline of the caller, where there is one.
 
         Raises:
             ConfigError: there is no such node, or it does not import what the role is made of.
@@ -162,7 +165,8 @@ class NodeRole(ManagementRole):
         waiting = self._waiting(self._instance(role))
         if waiting is not None:
             raise LifecycleError(f"{role} cannot be moved by a call for which its own handler {waiting} waits.")
-        return await self._move(role, to)
+        with deadline(math.inf if timeout_s is None else timeout_s):
+            return await self._move(role, to)
 
     async def _move(self, role: RoleId, to: str) -> MovedRole:
         raise LifecycleError(f"{role} cannot move: node {self._node.name!r} belongs to no run.")

@@ -46,7 +46,7 @@ class NotPortable(Exception):
         self.hint = hint
 
 
-def packed(value: Any) -> list[Any]:
+def packed(value: Any, most_arrays: int = DEFAULT_LIMITS.tensors) -> list[Any]:
     """Return the table of an object; it shares memory with the arrays in it.
 
     Raises:
@@ -58,8 +58,8 @@ def packed(value: Any) -> list[Any]:
     except RecursionError:
         raise NotPortable(f"{_described(value)} is nested too deeply") from None
     arrays = sum(entry[0] in _ARRAYS for entry in packer.table)
-    if arrays > DEFAULT_LIMITS.tensors:
-        problem = f"{_described(value)} holds {arrays:,} arrays, and {DEFAULT_LIMITS.tensors:,} can be sent at once"
+    if arrays > most_arrays:
+        problem = f"{_described(value)} holds {arrays:,} arrays, and {most_arrays:,} can be sent at once"
         raise NotPortable(problem, "Stack them into one array")
     return packer.table
 

@@ -185,7 +185,8 @@ class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     """The containers of the engines `containers` and `swarm`.
 
     - `image`: an image with rolecall in it. Without one, an image is built from `base`, which has Python and pip, with
-      the `extras` of rolecall, and kept; `wheels` is a directory of packages, for builds without internet.
+      the `extras` of rolecall and further `packages`, and kept; `wheels` is a directory for builds without internet.
+    - `env`: environment variables of the containers.
     - `mounts`: what containers see of the machine: `/data`, `/data:/there` or `/data:/there:rw`.
     - `memory_mb`, `cpus`, `gpus`: the limits of each container, and the number of its GPUs.
     - `constraints`: what the machines of a swarm must have: `node.labels.gpu==true`.
@@ -196,7 +197,9 @@ class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     image: str | None = None
     base: str = "python:3.11-slim"
     extras: Sequence[str] = field(default_factory=lambda: ["torch", "data"])
+    packages: Sequence[str] = field(default_factory=list)
     wheels: str | None = None
+    env: Mapping[str, str] = field(default_factory=dict)
     mounts: Sequence[str] = field(default_factory=list)
     memory_mb: int | None = None
     cpus: float | None = None

@@ -15,10 +15,17 @@ from rolecall.observe.events import Printer
 if TYPE_CHECKING:
     from rolecall.control.client import Client
 
+Timeout = Annotated[
+    float | None,
+    typer.Option(
+        "--timeout", metavar="SECONDS", min=0.001, help="How long each role may take to end its work and move."
+    ),
+]
 
-async def _move(printer: Printer, client: Client, role: RoleId, source: str, to: str) -> str:
+
+async def _move(printer: Printer, client: Client, role: RoleId, source: str, to: str, timeout_s: float | None) -> str:
     """Move a role, and print where it is and for how long it has taken no calls; return where."""
-    moved = await client.call(f"{source}/node", "move", {"role": role, "to": to})
+    moved = await client.call(f"{source}/node", "move", {"role": role, "to": to, "timeout_s": timeout_s})
     pause_s, to = moved["pause_s"], moved["node"]
     facts = {"role": role, "from": source, "to": to, "pause_s": pause_s}
     printer.event("moved", facts, f"{role} is on {to}; calls have waited {pause_s * 1000:,.0f} ms at most.")
@@ -33,6 +40,7 @@ async def move(
     to: Annotated[
         str, typer.Option("--to", metavar="NODE", autocompletion=complete_names, help="The node to go on on.")
     ],
+    timeout_s: Timeout = None,
 ) -> None:
     """Move roles to another node, where they go on with their state.
 
@@ -43,7 +51,7 @@ async def move(
     """
     async with targets.of_role(roles).connected() as client:
         for role, source in (await client.roles(roles)).items():
-            await _move(printer, client, role, source, to)
+            await _move(printer, client, role, source, to, timeout_s)
 
 
 @targeted
@@ -54,9 +62,10 @@ async def drain(
     to: Annotated[
         list[str] | None,
         typer.Option(
-            "--to", metavar="NODE", autocompletion=complete_names, help="Where to; any other node by default."
+            "--to", metavar="NODE", autocompletion=complete_names, help="Where to; by default any not drained."
         ),
     ] = None,
+    timeout_s: Timeout = None,
 ) -> None:
     """Move all roles of a node away, each to the node that has the fewest.
 
@@ -65,12 +74,17 @@ async def drain(
     async with targets.of(node).connected() as client:
         known = client.nodes  # one that joins later is started when the first role comes
         there = {n: await client.roles_on(n) if n in known else [] for n in to or known if n != node}
+        leaving = [role for role in await client.roles_on(node) if role.name != "node"]
+        if not to:  # a node that all its roles have left was drained, and may be switched off at any time
+            homes = {role.home for roles in (leaving, *there.values()) for role in roles if role.name != "node"}
+            there = {n: roles for n, roles in there.items() if n not in homes or any(r.name != "node" for r in roles)}
         if not there:
-            raise ConfigError(f"node {node!r}", "there is no other node that its roles could go to")
+            problem = "there is no other node that its roles could go to, among those known here and not drained"
+            raise ConfigError(f"node {node!r}", problem, hint="Name one with --to")
         counts = {name: len(found) for name, found in there.items()}
-        for role in [role for role in await client.roles_on(node) if role.name != "node"]:
+        for role in leaving:
             target = min(counts, key=lambda name: counts[name])
-            await _move(printer, client, role, node, target)
+            await _move(printer, client, role, node, target, timeout_s)
             counts[target] += 1
     printer.event("drained", {"node": node}, f"{node} has no roles.")
 
@@ -83,6 +97,7 @@ async def offload(
         str, typer.Argument(metavar="ROLE|NODE", autocompletion=complete_names, help="A role, or a node for all there.")
     ],
     into: Annotated[str, typer.Option("--into", metavar="ENGINE", help="Such as containers.")] = "containers",
+    timeout_s: Timeout = None,
 ) -> None:
     """Move a role, or all of a node, into a container that is started for it.
 
@@ -95,7 +110,7 @@ async def offload(
         places = await client.roles(what) if "/" in what else dict.fromkeys(await client.roles_on(what), what)
         for role, source in places.items():
             if role.name != "node":
-                into = await _move(printer, client, role, source, into)
+                into = await _move(printer, client, role, source, into, timeout_s)
 
 
 @targeted

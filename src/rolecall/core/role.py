@@ -65,10 +65,12 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
 
     `lockstep` says that the main routines of such roles depend on each other's rounds, so that a checkpoint waits until
     all have made as many. With False no routine waits for this one, and its state is saved at whichever `await` it is.
+    With `movable = False` a role stays on its node, as one must whose data may not leave their machine.
     """
 
     on_failure: ClassVar[Literal["fail", "continue"]] = "fail"
     lockstep: ClassVar[bool] = True
+    movable: ClassVar[bool] = True
     _host: Host = _Unhosted()
 
     def __init_subclass__(cls, **options: Any) -> None:

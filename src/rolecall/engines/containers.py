@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import socket
 import sys
@@ -24,6 +25,7 @@ from rolecall.engines.images import image_of
 from rolecall.engines.node.process import ALIVE_FILE, ALIVE_S, WorkerConfig
 from rolecall.engines.run_state import RunState
 from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
+from rolecall.runtime.hosting.contents import SCRATCH
 from rolecall.wire.transport.sockets import address_toward
 
 _COMMAND: Final = "from rolecall.engines.node.process import main_of_container; main_of_container()"
@@ -72,6 +74,7 @@ class ContainerLauncher:
         try:
             self._docker = await self._stack.enter_async_context(docker_engine(self._spec.engine))
             self._stack.push_async_callback(self._remove_all)
+            self._env = await anyio.to_thread.run_sync(self._environment)
             await self._make_network()
             self._image = await image_of(self._docker, self._spec)
             await self._find_gpus()
@@ -173,21 +176,23 @@ class ContainerLauncher:
 
     async def _packed(self, worker: WorkerHost, config: WorkerConfig) -> tuple[bytes, str, str]:
         """Return the configuration of a worker with all files that it needs, and its name for people and for Docker."""
-        self._warn_of_lost_files(worker.nodes)
+        links = await anyio.to_thread.run_sync(self._links)
         given = await anyio.to_thread.run_sync(self._files, Path(config.certs or ""), worker.nodes)
-        config = msgspec.structs.replace(config, listen="0.0.0.0", certs="certs", files=given)
-        name = f"rolecall-{self._id}-{worker.name.replace(' ', '-')}"
+        config = msgspec.structs.replace(config, listen="0.0.0.0", certs="certs", files=given, links=links)
+        name = f"rolecall-{self._id}-{worker.name.replace(' ', '-')}-{secrets.token_hex(2)}"  # it may come again
         return msgspec.msgpack.encode(config), f"{self.kind} of {worker.name}", name
 
-    def _warn_of_lost_files(self, nodes: list[str]) -> None:
-        """Say what is saved in a container, unless a directory of this machine may be written there."""
-        if any(mount.endswith(":rw") for mount in self._spec.mounts):
-            return
-        for node in nodes:
-            for role, spec in self._run.app.roles.get(node, {}).items():
-                for name in [name for name, element in spec.elements.items() if element.save]:
-                    problem = f"element {name!r}: what it saves goes with its container. Mount a directory with `:rw`"
-                    self._run.log("warning", f"{node}/{role}", problem)
+    def _links(self) -> dict[str, str]:
+        """Return where the mounts below the working directory are in a container, by their relative paths."""
+        places = {Path(mount["Source"]): mount["Target"] for mount in map(mounted, self._spec.mounts)}
+        here = Path.cwd()
+        below = {path for path in places if here in path.parents}
+        return {str(path.relative_to(here)): places[path] for path in below if below.isdisjoint(path.parents)}
+
+    def _environment(self) -> dict[str, str]:
+        """Return the environment variables of a container; its user has no name in the image."""
+        data = {name: os.path.abspath(os.environ[name]) for name in ("ROLECALL_DATA",) if os.environ.get(name)}
+        return {"HOME": "/tmp", "USER": "rolecall", "PYTHONUNBUFFERED": "1", SCRATCH: "/tmp", **data, **self._spec.env}
 
     def _files(self, certs: Path, nodes: list[str]) -> dict[str, bytes]:
         """Return the certificates of some nodes, and the modules that the application has brought."""
@@ -205,7 +210,7 @@ class ContainerLauncher:
             "Entrypoint": ["python", "-c", _COMMAND],
             "Cmd": [],
             "User": spec.user,
-            "Env": ["HOME=/tmp", "USER=rolecall", "PYTHONUNBUFFERED=1"],  # the user has no name in the image
+            "Env": [f"{name}={value}" for name, value in self._env.items()],
             "Labels": {**self._labels, "rolecall.nodes": ",".join(nodes)[:1_000]},
             "Healthcheck": {"Test": ["CMD", "python", "-S", "-c", _HEALTH]},
             "OpenStdin": True, "StdinOnce": True, "AttachStdin": True, "AttachStdout": True, "AttachStderr": True,

@@ -5,13 +5,14 @@ from __future__ import annotations
 import gzip
 import hashlib
 import io
+import logging
 import os
 import re
 import subprocess
 import tarfile
 from base64 import b64decode
 from collections.abc import Iterator
-from importlib.metadata import PackageNotFoundError, requires, version
+from importlib.metadata import PackageNotFoundError, metadata, requires, version
 from importlib.resources import files
 from pathlib import Path
 from typing import Final
@@ -19,10 +20,10 @@ from typing import Final
 import aiodocker
 import anyio.to_thread
 import msgspec
-from packaging.requirements import Requirement
+from packaging.requirements import InvalidRequirement, Requirement
 
 from rolecall.app.spec import Containers
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, nearest
 from rolecall.engines.docker import DOCKER_ERRORS, REASON_CHARACTERS, reason_of
 
 _DOCKER_HUB: Final = "docker.io"
@@ -34,6 +35,8 @@ _HELPER_S: Final = 60.0
 """How long a credential helper may take: it may ask for the password of a keyring."""
 _REFUSALS: Final = re.compile("denied|unauthorized|authentication required|no basic auth|forbidden", re.IGNORECASE)
 """The words of engines when a registry wants other credentials."""
+
+logger = logging.getLogger(__name__)
 
 
 async def image_of(docker: aiodocker.Docker, spec: Containers) -> str:
@@ -78,16 +81,17 @@ async def _is_there(docker: aiodocker.Docker, image: str) -> bool:
 async def _built(docker: aiodocker.Docker, spec: Containers) -> str:
     """Return the image with this rolecall and its requirements; it is named by a hash of what it is built from."""
     context = await anyio.to_thread.run_sync(_context, spec)
-    tag = f"rolecall:{hashlib.blake2b(context + spec.base.encode(), digest_size=8).hexdigest()}"
+    await _provide(docker, spec.base, "Name one that it has: `containers: {base: ...}`")
+    base: str = (await docker.images.inspect(spec.base))["Id"]  # its name may stand for another image tomorrow
+    tag = f"rolecall:{hashlib.blake2b(context + base.encode(), digest_size=8).hexdigest()}"
     if await _is_there(docker, tag):
         return tag
-    await _provide(docker, spec.base, "Name one that it has: `containers: {base: ...}`")
     lines: list[str] = []
     build = docker.images.build(
         fileobj=io.BytesIO(gzip.compress(context, mtime=0)),
         encoding="gzip",
         tag=tag,
-        buildargs={"BASE": spec.base},
+        buildargs={"BASE": spec.base, **await anyio.to_thread.run_sync(_proxies)},
         labels={"rolecall": version("rolecall")},
         stream=True,
         forcerm=True,
@@ -107,20 +111,46 @@ async def _built(docker: aiodocker.Docker, spec: Containers) -> str:
 def _context(spec: Containers) -> bytes:
     """Return the build context: the Dockerfile, this package, its requirements, and the wheels."""
     package = Path(str(files("rolecall")))
-    extras = [{"extra": extra} for extra in ("", *spec.extras)]
-    wanted = [Requirement(text) for text in requires("rolecall") or ()]
-    needed = [wish for wish in wanted if wish.marker is None or any(map(wish.marker.evaluate, extras))]
-    pinned = dict.fromkeys(map(_pinned, needed))
+    if spec.wheels and not any(Path(spec.wheels).glob("*.whl")):
+        raise ConfigError(
+            "containers.wheels", f"there is no wheel in {spec.wheels}", hint="`pip download` fetches them"
+        )
     written = io.BytesIO()
     with tarfile.open(fileobj=written, mode="w") as tar:
         _add(tar, "Dockerfile", (package / "engines" / "Dockerfile").read_bytes())
-        _add(tar, "needed/requirements.txt", "\n".join(sorted(pinned)).encode())
+        _add(tar, "needed/requirements.txt", "\n".join(sorted(_requirements(spec))).encode())
         _add(tar, "needed/wheels/.keep", b"")
         for path in sorted(Path(spec.wheels).glob("*.whl")) if spec.wheels else ():
             _add(tar, f"needed/wheels/{path.name}", path.read_bytes())
         for name, content in _tree(package, "rolecall"):
             _add(tar, name, content)
     return written.getvalue()
+
+
+def _requirements(spec: Containers) -> set[str]:
+    """Return the packages of the image; raise `ConfigError` for unknown extras and malformed requirements."""
+    known = metadata("rolecall").get_all("Provides-Extra") or []
+    if unknown := next((extra for extra in spec.extras if extra not in known), None):
+        problem = f"rolecall has no extra {unknown!r}.{nearest(unknown, known)}"
+        raise ConfigError("containers.extras", problem, hint="Name other packages in `containers.packages`")
+    try:
+        own = [Requirement(text) for text in spec.packages]
+    except InvalidRequirement as error:
+        raise ConfigError("containers.packages", str(error), hint="Write them as for `pip install`") from None
+    extras = [{"extra": extra} for extra in ("", *spec.extras)]
+    wanted = [Requirement(text) for text in requires("rolecall") or ()]
+    needed = [wish for wish in wanted if wish.marker is None or any(map(wish.marker.evaluate, extras))]
+    return {*map(_pinned, needed), *(_pinned(wish) if str(wish) == wish.name else str(wish) for wish in own)}
+
+
+def _proxies() -> dict[str, str]:
+    """Return the proxies that `docker build` would pass on."""
+    try:
+        proxies = _settings().proxies.get("default", {})
+    except (OSError, msgspec.MsgspecError) as error:
+        logger.warning("the image is built without the proxies of Docker's config.json, which is unreadable: %s", error)
+        return {}
+    return {name.replace("Proxy", "_proxy"): address for name, address in proxies.items()}
 
 
 def _pinned(wish: Requirement) -> str:
@@ -149,14 +179,17 @@ def _tree(directory: Path, prefix: str) -> Iterator[tuple[str, bytes]]:
 class _Entry(msgspec.Struct):
     auth: str = ""
     identitytoken: str = ""
+    username: str = ""
+    password: str = ""
 
 
 class _Settings(msgspec.Struct, rename="camel"):
-    """The parts of `config.json`, the settings of the command `docker`, that name credentials."""
+    """The parts of `config.json`, the settings of the command `docker`, that name credentials and proxies."""
 
     auths: dict[str, _Entry] = {}
     creds_store: str = ""
     cred_helpers: dict[str, str] = {}
+    proxies: dict[str, dict[str, str]] = {}
 
 
 class _Kept(msgspec.Struct, rename="pascal"):
@@ -199,18 +232,24 @@ def login_for(image: str) -> Login:
     return Login(registry, image, "the holder of a token" if is_token else repr(user), credentials)
 
 
-def _credentials(server: str) -> tuple[str, str] | None:
-    """Return a user and a password, or no user and a token."""
+def _settings() -> _Settings:
     directory = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
     try:
-        settings = msgspec.json.decode((directory / "config.json").read_bytes(), type=_Settings)
+        return msgspec.json.decode((directory / "config.json").read_bytes(), type=_Settings)
     except FileNotFoundError:
-        return None
+        return _Settings()
+
+
+def _credentials(server: str) -> tuple[str, str] | None:
+    """Return a user and a password, or no user and a token."""
+    settings = _settings()
     if helper := settings.cred_helpers.get(server, settings.creds_store):
         return _ask(f"docker-credential-{helper}", server)
     entry = next((entry for name, entry in settings.auths.items() if _host(name) == _host(server)), _Entry())
     if entry.identitytoken:
         return "", entry.identitytoken
+    if entry.username and not entry.auth:
+        return entry.username, entry.password
     user, colon, password = b64decode(entry.auth).decode().partition(":")
     return (user, password) if colon else None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Final
 
@@ -55,6 +55,8 @@ class RolePlaces:
         self._coming: dict[str, list[RoleId]] = {}
         """The roles that nodes are being given."""
         self._moving: defaultdict[RoleId, anyio.Lock] = defaultdict(anyio.Lock)
+        self._under_way = Counter[str]()
+        """How many roles are on their way to each node."""
         self._followed: dict[RoleId, asyncio.Task[Any]] = {}
         """The roles that have moved and that some nodes may still look for elsewhere."""
 
@@ -102,7 +104,7 @@ class RolePlaces:
 
         `to` may also be an engine: then it is a node that joins later there, the first of those with the fewest roles.
 
-        Up to the moment when its node lets go of it, a failure leaves the role where it was. After that it goes on on
+        Up to the moment when its node releases it, a failure leaves the role where it was. After that it goes on on
         the other node, or is lost with one of the two.
 
         Raises:
@@ -110,22 +112,31 @@ class RolePlaces:
             UnknownRole: it is not on that node, perhaps since somebody else has just moved it.
             RolecallError: the role cannot leave its node, or the other cannot have it.
         """
+        if role.name == NATIVE:
+            raise ConfigError(str(role), "a node's own role stays with the node")
         there = [name for name, engine in self.later.items() if engine == to]
         if there and to not in self.roles:
-            to = min(there, key=lambda name: len(self.roles.get(name, ())))
+            to = min(there, key=lambda name: len(self.roles.get(name, ())) + self._under_way[name])
+        self._under_way[to] += 1
+        try:
+            await self._require_node(to)
+            async with self._moving[role]:
+                return await self._move(role, to, source)
+        finally:
+            self._under_way -= Counter([to])
+
+    async def _require_node(self, to: str) -> None:
+        """Start a node that joins later; raise `ConfigError` where there is no such node."""
         async with self._moving[RoleId.of(to, NATIVE)]:
             if to in self.later and to not in self.roles and self.join is not None:
                 await self.join(to)
         if to not in self.roles:
-            problem = f"there is no such node.{nearest(to, self.roles)}"
-            hint = f"The nodes are: {', '.join(sorted(self.roles))}"
+            known = sorted({*self.roles, *self.later})
+            problem = f"there is no such node.{nearest(to, known)}"
+            hint = f"The nodes are: {', '.join(known)}"
             if to in ("containers", "swarm"):
                 hint = f"Let the application have one: `spare: {{engine: {to}, join: later}}`"
             raise ConfigError(f"node {to!r}", problem, hint=hint)
-        if role.name == NATIVE:
-            raise ConfigError(str(role), "a node's own role stays with the node")
-        async with self._moving[role]:
-            return await self._move(role, to, source)
 
     async def _move(self, role: RoleId, to: str, source: str) -> MovedRole:
         if role in self._followed:  # else a message could overtake another that is under way to where it was before
@@ -137,13 +148,13 @@ class RolePlaces:
         left, policy = False, None
         try:
             await self._agent(to).expect_role(role, source)
-            policy = await self._agent(source).hand_over(role, to)
+            policy = await self._agent(source).prepare_move(role, to)
             async with self.changing:
                 target, left = self._agent(to), True  # from here on there is no way back
                 with anyio.fail_after(CHANGE_S, shield=True):  # who asked for it may have gone
                     began_s = await self._change(role, source, to)
             with anyio.fail_after(CHANGE_S, shield=True):
-                await target.take_up(role)
+                await target.start_moved(role)
         except BaseException as error:
             with anyio.move_on_after(UNDO_S, shield=True):
                 await (self._lose(role, source, to, error, policy) if left else self._undo(role, source, to))
@@ -153,13 +164,13 @@ class RolePlaces:
     async def _undo(self, role: RoleId, source: str, to: str) -> None:
         """Let a role stay where it is."""
         with contextlib.suppress(RolecallError):
-            await self._agent(source).stay(role)
+            await self._agent(source).abort_move(role)
         with contextlib.suppress(RolecallError):
-            await self._agent(to).turn_back(role)
+            await self._agent(to).abort_arrival(role)
 
     async def _change(self, role: RoleId, source: str, to: str) -> float:
         """Tell all nodes that a role, which has ended its work, has moved; return since when it takes none."""
-        left = await self._agent(source).let_go(role, to)
+        left = await self._agent(source).commit_move(role, to)
         began_s = anyio.current_time() - left.paused_s
         self.roles.get(source, {}).pop(role, None)
         self.roles.setdefault(to, {})[role] = None
@@ -167,11 +178,11 @@ class RolePlaces:
             self.mains[role] = to
         concerned = {source, to, *left.partners}
         others = asyncio.create_task(
-            self._tell(Agent.turn, role, to, nodes=[node for node in self._nodes if node not in concerned])
+            self._tell(Agent.rebind, role, to, nodes=[node for node in self._nodes if node not in concerned])
         )
         self._followed[role] = others
         others.add_done_callback(lambda _: self._followed.pop(role))
-        await self._tell(Agent.turn, role, to, nodes=[node for node in self._nodes if node in concerned])
+        await self._tell(Agent.rebind, role, to, nodes=[node for node in self._nodes if node in concerned])
         await self._agent(source).hand_messages(role, to)
         return began_s
 

@@ -167,7 +167,8 @@ class RunState:
         """Return whether the application goes on without a node: without each of its roles, or those that it had."""
         own = [RoleId.of(node, name) for name in self.app.roles.get(node, {})]
         there = own if roles is None else [role for role in roles if role in self.roles]
-        return all(map(self.tolerates, there)) and (bool(own or there) or self.app.on_failure == "continue")
+        is_spare = node in self.app.nodes and self.app.nodes[node].join == "later"
+        return all(map(self.tolerates, there)) and (bool(own or there) or is_spare or self.app.on_failure == "continue")
 
     def not_set_up(self, role: RoleId, error: Exception) -> None:
         """Log that a role could not be set up; raise its failure unless the configuration says to go on.

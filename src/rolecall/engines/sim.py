@@ -56,10 +56,10 @@ class SimulatedAgent(LocalAgent):
     address_of: Callable[[str], str]
 
     @service(allow="manager", concurrent=True)
-    async def turn(self, role: RoleId, to: str) -> None:
+    async def rebind(self, role: RoleId, to: str) -> None:
         if to != self.simulated.name:
             self.linked.add_contacts({to: self.address_of(to)})
-        await super().turn(role, to)
+        await super().rebind(role, to)
 
     async def _resolved(self, request: DeployRequest) -> Deployment:
         deployed, node = await super()._resolved(request), self.simulated

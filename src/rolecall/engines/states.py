@@ -130,6 +130,7 @@ class Checkpointer:
         """Those whose main routines have begun since the last checkpoint, so that nobody waits for them at the next."""
         self._asynchronous = {role for role, hosted in run.roles.items() if not hosted.role_class.lockstep}
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
+        self._writing = anyio.CapacityLimiter(1)
         self._metrics, self._last_tests = list[Metric](), dict[RoleId, Metric]()
         self._tested = (self._round, self._round)
         """The last two rounds whose model was tested."""
@@ -174,6 +175,7 @@ class Checkpointer:
                     self._waiting.clear()
                     self.late.clear()
                     await self._call(Agent.go_on, self._limit)
+                with anyio.CancelScope(shield=True):  # `finish` may halt the rounds meanwhile
                     await self._write(taken)
 
     def _rounds(self, round_s: float) -> int:
@@ -302,15 +304,18 @@ class Checkpointer:
     async def _write(self, taken: _Taken | None) -> None:
         if taken is None:
             return
+        round = self._round
         try:
-            await anyio.to_thread.run_sync(self._write_now, *taken)
+            await anyio.to_thread.run_sync(self._write_now, round, *taken, limiter=self._writing)
         except RolecallError as error:
             self._warn(str(error))
 
-    def _write_now(self, roles: dict[RoleId, TypedValue], model: Tensors | None, metrics: list[Metric]) -> None:
+    def _write_now(
+        self, round: int, roles: dict[RoleId, TypedValue], model: Tensors | None, metrics: list[Metric]
+    ) -> None:
         tested = Series(metrics)
         accuracy, loss = tested.tested("accuracy"), tested.tested("loss")
         score = accuracy if accuracy is not None else -loss if loss is not None else None
         name, seed = self._run.app.name, self._run.app.seed or 0
-        checkpoint = Checkpoint(application=name, seed=seed, round=self._round, roles=roles, score=score)
+        checkpoint = Checkpoint(application=name, seed=seed, round=round, roles=roles, score=score)
         self._checkpoints.write(checkpoint, model)

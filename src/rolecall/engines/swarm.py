@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from base64 import b64encode
 from contextlib import suppress
 from functools import partial
@@ -62,7 +61,6 @@ class SwarmLauncher(ContainerLauncher):
         if len(packed) > _SECRET_MAX_BYTES:
             problem = f"its modules and certificates have {len(packed):,} bytes; a swarm takes {_SECRET_MAX_BYTES:,}"
             raise ConfigError(what, problem, hint="Put the modules into the image: `containers: {image: ...}`")
-        name += f"-{secrets.token_hex(2)}"  # the service that this one replaces may still be there
         data, labels = b64encode(packed).decode(), self._labels
         secret = await self._asked(what, lambda: self._docker.secrets.create(name, data, b64=True, labels=labels))
         task = self._task(worker, {"SecretID": secret["ID"], "SecretName": name})
@@ -82,7 +80,7 @@ class SwarmLauncher(ContainerLauncher):
                 "Image": self._image,
                 "Command": ["python", "-c", _COMMAND],
                 "User": spec.user,
-                "Env": {"HOME": "/tmp", "USER": "rolecall", "PYTHONUNBUFFERED": "1"},
+                "Env": self._env,
                 "Labels": {**self._labels, "rolecall.nodes": ",".join(worker.nodes)[:1_000]},
                 "Init": True,
                 "ReadOnly": True,

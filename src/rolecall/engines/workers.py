@@ -207,7 +207,11 @@ class WorkerEngine(LinkedEngine):
         if self._tls is not None:
             for node in nodes:
                 await anyio.to_thread.run_sync(self._certify, node)
-        await worker.launcher.start(worker, self._config(worker, threads))
+        try:
+            await worker.launcher.start(worker, self._config(worker, threads))
+        finally:
+            if worker.id is None:  # it was refused, and may be tried again
+                worker.over.set()
         self._node.spawn(partial(self._watch, worker, threads), f"end of {name}")
 
     def _certify(self, node: str) -> None:
@@ -228,7 +232,8 @@ class WorkerEngine(LinkedEngine):
     ) -> None:
         """Start a worker while the run goes on; return when its nodes have their roles."""
         if former is not None:
-            await former.output.ended()
+            with anyio.move_on_after(LAST_WORDS_S):
+                await former.output.ended()
             former.output.close()
         for node in nodes:
             self._conductor.expect(node)

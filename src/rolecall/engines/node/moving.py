@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, cast
 
@@ -11,48 +11,55 @@ import anyio
 import anyio.to_thread
 import msgspec
 
-from rolecall.app.importing import names_in
 from rolecall.app.node_role import NodeRole
 from rolecall.app.resolution import Deployment, one_more
 from rolecall.app.spec import App, RoleSpec
 from rolecall.core.channels import service
 from rolecall.core.context import caller
 from rolecall.core.declarations import Declarations, declarations
-from rolecall.core.errors import NotAllowed, RolecallError, UnknownRole
+from rolecall.core.errors import ConfigError, NotAllowed, RolecallError, UnknownRole
 from rolecall.core.ids import RoleId
-from rolecall.engines.node.parcels import Content, Parcel, Pieces, Shipment, segments_of, table_of
 from rolecall.engines.node.reports import TypedValue
-from rolecall.runtime.hosting.contents import inner_of
+from rolecall.engines.node.shipments import (
+    Pieces,
+    Shipment,
+    ShippedContent,
+    ShippedValue,
+    require_portable,
+    segments_of,
+)
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.elements import change_elements, each_element, load_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
-from rolecall.wire import Segment, encode
+from rolecall.wire import Segment
+from rolecall.wire.serialization.extensions import keeping_torch
 
 
-class Belongings(msgspec.Struct, frozen=True):
+class MovedState(msgspec.Struct, frozen=True):
     """All that moves with a role: its state, the contents of its elements, and whether its main routine goes on.
 
     `sizes` are those of the segments that they are in. `former` are the nodes that it has been on, `rounds` what its
-    routines have begun since the last checkpoint.
+    routines have begun since the last checkpoint, `classes` the names that the contents import.
     """
 
     sizes: list[int]
-    snapshot: Parcel
-    contents: dict[str, Content]
+    snapshot: ShippedValue
+    contents: dict[str, ShippedContent]
     main_goes_on: bool
     former: list[str]
     rounds: dict[str, int]
+    classes: list[str]
 
 
 class Waiting(msgspec.Struct, frozen=True):
     """The messages that waited for a role where it was: of inboxes, and of event handlers by their numbers."""
 
     sizes: list[int]
-    inboxes: dict[str, Parcel]
-    events: dict[str, Parcel]
+    inboxes: dict[str, ShippedValue]
+    events: dict[str, ShippedValue]
 
 
 class LeftRole(msgspec.Struct, frozen=True):
@@ -68,8 +75,6 @@ class _Arrival:
     def __init__(self, source: str) -> None:
         self.source = source
         self.instance: RoleInstance | None = None
-        self.classes: Sequence[str] = ()
-        """Those that the contents of its elements may name."""
         self.pieces: Pieces = []
         self.main_goes_on = False
 
@@ -99,10 +104,10 @@ class MovingAgent(NodeRole):
     # ------------------------------------------------------------------------------------------ leaving
 
     @service(allow="manager", concurrent=True)
-    async def hand_over(self, role: RoleId, to: str) -> str | None:
+    async def prepare_move(self, role: RoleId, to: str) -> str | None:
         """End what a role does, and send its state to another node, which expects it.
 
-        It waits then, until `let_go` or `stay`. Returns `on_failure` of a role that this node alone knows.
+        It waits then, until `commit_move` or `abort_move`. Returns `on_failure` of a role that this node alone knows.
 
         Raises:
             RolecallError: it cannot leave, or the other node cannot have it; the role goes on here.
@@ -111,21 +116,26 @@ class MovingAgent(NodeRole):
         called, elements = self._node.local_name(role), instance.hosting.elements
         targets = {name: self._node.target(called, name) for name in self._node.configured(called)}
         found = {name: target for name, target in targets.items() if target}
-        classes = await each_element(instance, elements, self._classes_in)
-        await target.prepare_role(role, self._spec_of(role), found, sorted(set().union(*classes.values())))
+        if not type(instance.role).movable:
+            raise ConfigError(str(role), "its class says `movable = False`, so it stays on its node")
+        if not self._is_local:
+            await each_element(instance, elements, require_portable)
+        await target.prepare_role(role, self._spec_of(role), found)
         async with anyio.create_task_group() as tasks:
             for partner in self._partners(role):
                 tasks.start_soon(self._hear_of, partner)
         paused_s = await instance.withdraw()
         try:
             shipment = self._shipment()
-            snapshot = shipment.add(instance.snapshot(), snapshot_type(type(instance.role)), f"{role}: state")
+            with keeping_torch():
+                snapshot = shipment.add(instance.snapshot(), snapshot_type(type(instance.role)), f"{role}: state")
             contents = await each_element(instance, elements, shipment.add_content)
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
             goes_on, begun = instance.main_goes_on, self._node.gate.begun if self._node.gate is not None else {}
             rounds = {routine: count for routine, count in begun.items() if routine.startswith(f"{role}.")}
-            await target.take_state(role, Belongings(shipment.sizes, snapshot, contents, goes_on, former, rounds))
+            state = MovedState(shipment.sizes, snapshot, contents, goes_on, former, rounds, sorted(shipment.classes))
+            await target.take_state(role, state)
         except BaseException:
             instance.stay()
             raise
@@ -139,16 +149,11 @@ class MovingAgent(NodeRole):
     async def _hear_of(self, node: str) -> None:
         """Wait until a node answers, or is lost."""
         with contextlib.suppress(RolecallError):
-            await self._mover(node).answer()
+            await self._mover(node).ping()
 
     @service(concurrent=True)
-    async def answer(self) -> None:
+    async def ping(self) -> None:
         """Answer, so that a role which is about to move is not paused while this node is silent."""
-
-    def _classes_in(self, value: Any, where: str) -> list[str] | None:
-        """Return which classes the content of an element needs on the other node; raise where it cannot go there."""
-        content = inner_of(value)
-        return None if content is None or self._is_local else names_in(table_of(content, where))
 
     @property
     def _is_local(self) -> bool:
@@ -164,13 +169,13 @@ class MovingAgent(NodeRole):
             await target.take_part(role, part)
 
     @service(allow="manager")
-    async def stay(self, role: RoleId) -> None:
+    async def abort_move(self, role: RoleId) -> None:
         """Let a role go on here after all."""
         if self._withdrawn.pop(role, None) is not None:
             self._instance(role).stay()
 
     @service(allow="manager")
-    async def let_go(self, role: RoleId, to: str) -> LeftRole:
+    async def commit_move(self, role: RoleId, to: str) -> LeftRole:
         """Release a role, which is on the other node from now on."""
         instance = self._instance(role)
         partners = self._partners(role)
@@ -200,20 +205,17 @@ class MovingAgent(NodeRole):
 
     def _carried(
         self, shipment: Shipment, messages: list[tuple[RoleId, Any]], hint: Any, role: RoleId, channel: str
-    ) -> Parcel:
+    ) -> ShippedValue:
         """Add messages to a shipment; those from this process that cannot travel become dead letters."""
-        where = f"{role}.{channel}"
-        try:
-            return shipment.add(messages, hint, where)
-        except RolecallError as error:
-            found = []
-            for message in messages:
-                try:
-                    encode([message], hint, where=where)
-                    found.append(message)
-                except RolecallError:
-                    self._node.dead_letter("message", role, channel, error)
-            return shipment.add(found, hint, where)
+        where, sound = f"{role}.{channel}", []
+        for message in messages:
+            try:
+                trial = self._shipment()  # decoded, too: an error on the other node would cost the role
+                trial.add([message], hint, where).opened(trial.segments, hint, where)
+                sound.append(message)
+            except RolecallError as error:
+                self._node.dead_letter("message", role, channel, error)
+        return shipment.add(sound, hint, where)
 
     def _answered_late(self, instance: RoleInstance, channel: str, answers: dict[RoleId, Any]) -> None:
         """Send answers after a role that made a group call here, and has moved before they came."""
@@ -246,22 +248,15 @@ class MovingAgent(NodeRole):
         self._arrivals[role] = _Arrival(source)
 
     @service(concurrent=True)
-    async def prepare_role(
-        self, role: RoleId, spec: RoleSpec, relationships: dict[str, Target], classes: list[str]
-    ) -> None:
-        """Make a role that is expected from the caller's node, with its elements, while it still works there.
-
-        `classes` are those of the objects in the contents of elements that will follow.
-        """
+    async def prepare_role(self, role: RoleId, spec: RoleSpec, relationships: dict[str, Target]) -> None:
+        """Make a role that is expected from the caller's node, with its elements, while it still works there."""
         arrival, app = self._arrival(role), self._require_app()
-        named = {"contents": {"$object": [["name", name] for name in classes]}} if classes else {}
-        await self._admit(app, role, msgspec.structs.replace(spec, options={**spec.options, **named}))
-        arrival.classes = classes
+        await self._admit(app, role, spec)
         hosting, _ = await anyio.to_thread.run_sync(one_more, app, role, spec)
         self._node.relate_all(self._node.local_name(role), relationships)
         self._specs = {**(self._specs or {}), role: spec}
         arrival.instance = RoleInstance(self._node, hosting)
-        await load_elements(arrival.instance, hosting.elements)
+        await load_elements(arrival.instance, hosting.elements, has_moved=True)
 
     @service(concurrent=True)
     async def take_part(self, role: RoleId, pieces: Pieces) -> None:
@@ -269,18 +264,20 @@ class MovingAgent(NodeRole):
         self._arrival(role).pieces += pieces
 
     @service(concurrent=True)
-    async def take_state(self, role: RoleId, belongings: Belongings) -> None:
+    async def take_state(self, role: RoleId, state: MovedState) -> None:
         """Give a role that has been made here its state; messages for it are taken from now on."""
         arrival = self._arrival(role)
-        instance, segments = self._made(arrival, role), await arrival.segments(belongings.sizes)
-        instance.restore(belongings.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state"))
-        where = {name: f"{role}.{name}" for name in belongings.contents}
-        changes = {n: partial(c.given, segments, arrival.classes, where[n]) for n, c in belongings.contents.items()}
+        instance, segments = self._made(arrival, role), await arrival.segments(state.sizes)
+        if state.classes:
+            named = {"contents": {"$object": [["name", name] for name in state.classes]}}
+            await self._admit(self._require_app(), role, RoleSpec(self._spec_of(role).class_, named))
+        changes = {n: partial(c.load, segments, state.classes, f"{role}.{n}") for n, c in state.contents.items()}
         await change_elements(instance, changes)
-        instance.arrived, arrival.main_goes_on = True, belongings.main_goes_on
-        self._former[role] = belongings.former
+        instance.restore(state.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state"))
+        instance.arrived, arrival.main_goes_on = True, state.main_goes_on
+        self._former[role] = state.former
         if self._node.gate is not None:
-            self._node.gate.begun.update(belongings.rounds)
+            self._node.gate.begun.update(state.rounds)
         self._node.arrive(instance)
 
     @service(concurrent=True)
@@ -290,8 +287,8 @@ class MovingAgent(NodeRole):
         instance, segments = self._made(arrival, role), await arrival.segments(waiting.sizes)
         types = _message_types(instance.declared)
 
-        def read(parcels: Mapping[str, Parcel]) -> dict[str, list[tuple[RoleId, Any]]]:
-            return {name: parcel.opened(segments, types[name], f"{role}.{name}") for name, parcel in parcels.items()}
+        def read(values: Mapping[str, ShippedValue]) -> dict[str, list[tuple[RoleId, Any]]]:
+            return {name: shipped.opened(segments, types[name], f"{role}.{name}") for name, shipped in values.items()}
 
         instance.settle_in(QueuedMessages(read(waiting.inboxes), read(waiting.events)))
         await self._heard()
@@ -309,7 +306,7 @@ class MovingAgent(NodeRole):
             instance.late.keep(channel, {**older, **instance.late.take(channel)})
 
     @service(allow="manager", concurrent=True)
-    async def take_up(self, role: RoleId) -> None:
+    async def start_moved(self, role: RoleId) -> None:
         """Start a role that has come; raises what its `setup()` raises."""
         arrival = self._arrivals.pop(role)
         instance = self._made(arrival, role)
@@ -318,11 +315,11 @@ class MovingAgent(NodeRole):
             instance.start_main(partial(self._main_ended, instance))
 
     @service(allow="manager", concurrent=True)
-    async def turn_back(self, role: RoleId) -> None:
+    async def abort_arrival(self, role: RoleId) -> None:
         """Forget a role that does not come after all."""
         arrival = self._arrivals.pop(role, None)
         if arrival is not None and arrival.instance is not None:
-            self._node.turn_back(arrival.instance)
+            self._node.abort_arrival(arrival.instance)
             await arrival.instance.clear_out()
 
     @service(allow="manager", concurrent=True)
@@ -362,7 +359,7 @@ class MovingAgent(NodeRole):
     # ------------------------------------------------------------------------------------------ all others
 
     @service(allow="manager", concurrent=True)
-    async def turn(self, role: RoleId, to: str) -> None:
+    async def rebind(self, role: RoleId, to: str) -> None:
         """Learn that a role has moved; return when nothing is under way to where it was any more."""
         if self.links is not None:
             await self.links.network.turn(role, to)

@@ -58,6 +58,8 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The directory with the certificates of its nodes, where links leave this machine."""
     files: dict[str, bytes] = {}
     """Files that the worker writes before it begins, by name: certificates and modules to import."""
+    links: dict[str, str] = {}
+    """Symbolic links that it makes beside them, so that relative paths lead to what is mounted."""
 
 
 def log_levels() -> dict[str, int]:
@@ -86,6 +88,10 @@ def main_of_container(file: str | None = None) -> None:
             path = Path(directory, name)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
+        for name, target in config.links.items():
+            if not (path := Path(directory, name)).exists():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.symlink_to(target)
         os.chdir(directory)
         sys.path.insert(0, directory)
         run_on_loop(_run_in_container, config)

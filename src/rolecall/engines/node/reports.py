@@ -21,6 +21,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.wire import decode, encode
 from rolecall.wire.link.frames import WireError
 from rolecall.wire.serialization.codec import encodable
+from rolecall.wire.serialization.extensions import keeping_torch
 
 if TYPE_CHECKING:
     from rolecall.runtime.hosting.role_host import RoleInstance
@@ -82,7 +83,8 @@ class TypedValue(msgspec.Struct, frozen=True):
     @classmethod
     def encoded(cls, value: Any, hint: Any, where: str) -> TypedValue:
         """Return a value encoded as its declared type, so that instances of subclasses stay that."""
-        head, *arrays = encode(value, hint, where=where)
+        with keeping_torch():
+            head, *arrays = encode(value, hint, where=where)
         return cls(bytes(head), [np.frombuffer(raw, np.uint8) for raw in arrays])
 
     def of_type(self, hint: Any, where: str) -> Any:

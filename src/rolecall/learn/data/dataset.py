@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 from itertools import count, islice
 from typing import Any, Protocol, TypeAlias, runtime_checkable
@@ -78,6 +79,14 @@ class ArrayDataset:
         at = at if at.size else at.astype(np.int64)  # an empty list is an array of floats to numpy
         users = None if self.users is None else self.users[at]
         return ArrayDataset(self.x[at], self.y[at], self.classes, users=users, name=self.name)
+
+    def fingerprint(self) -> str:
+        """Return a hash of the size and of some samples, by which a role that moves knows its data again."""
+        some = slice(None, None, max(1, len(self) // 16))
+        hashed = hashlib.blake2b(repr(self.x.shape).encode(), digest_size=8)
+        for array in self.x[some], self.y[some]:
+            hashed.update(b"" if array.dtype.hasobject else array.tobytes())
+        return hashed.hexdigest()
 
     def __repr__(self) -> str:
         shape = "x".join(map(str, self.x.shape[1:])) or "1"

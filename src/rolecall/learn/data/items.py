@@ -142,6 +142,11 @@ class ItemDataset:
             found = getattr(self._items, name, None)
         return None if found is None or len(found) != len(self._items) else np.asarray(found)[self._indices]
 
+    def fingerprint(self) -> str:
+        """Return a hash of the places of the samples, and of their labels as far as no item has to be read for them."""
+        labels = _labels(self._items) if "torch" in sys.modules else None
+        return ArrayDataset(self._indices, self._indices if labels is None else labels[self._indices]).fingerprint()
+
     def attribute(self, name: str) -> Any:
         """Return an attribute of the user's data set, such as `classes`; of one with a value a sample, those of these.
 

@@ -5,14 +5,18 @@ With a `directory` files are there, wherever links lead, and `DataError` is rais
 
 from __future__ import annotations
 
+import copy
+import os
 import random
 import sys
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import is_dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, get_args
+from types import NoneType
+from typing import Any, Final, Literal, TypeAlias, get_args
 
 import msgspec
 import numpy as np
@@ -21,20 +25,24 @@ from rolecall.core.annotations import function_hints
 from rolecall.core.errors import DataError
 from rolecall.core.tensors import Tensors
 from rolecall.wire import encode, load_value, save_value
-from rolecall.wire.serialization.extensions import is_torch
+from rolecall.wire.serialization.extensions import is_torch, keeping_torch
+
+SCRATCH: Final = "ROLECALL_SCRATCH"
+"""The environment variable that names a directory whose file system ends with this process, as in a container."""
 
 
 def save(path: str, value: Any, directory: str | None = None) -> None:
     """Write the content of an element to a safetensors file; parameters keep their names there.
 
-    That is its `snapshot()`, where it has `restore(snapshot)` too; its `parameters()`, where it has
-    `load(parameters)`; the `state_dict()` of a torch module; or else the element itself.
+    That is the `state_dict()` of a torch module; its `snapshot()`, where it has `restore(snapshot)` too; its
+    `parameters()`, where it has `load(parameters)`; or else the element itself.
 
     Raises:
         NotEncodable: the content cannot travel.
         DataError: the file cannot be written.
     """
-    save_value(_place(path, directory), _content(value))
+    with keeping_torch():
+        save_value(_place(path, directory), _content(value))
 
 
 def restored(path: str, value: Any, directory: str | None = None, declared: Any = Any) -> Any:
@@ -47,9 +55,9 @@ def restored(path: str, value: Any, directory: str | None = None, declared: Any 
         DataError: the file is missing or damaged, or the element does not take what is in it.
         WrongType: it holds something of another type than the element would save.
     """
-    before = _content(value)
-    content: Any = load_value(_place(path, directory), _content_type(value, before, declared))
-    return _with_content(value, before, content, path)
+    content: Any = load_value(_place(path, directory), content_type(value, declared))
+    before = _content(value) if isinstance(content, Tensors) else None
+    return _with_content(value, before, copy.deepcopy(content), path)  # a copy may be written
 
 
 def _with_content(value: Any, before: Any, content: Any, where: str) -> Any:
@@ -73,11 +81,19 @@ def require_savable(path: str, value: Any, directory: str | None = None) -> None
 
     Raises:
         NotEncodable: the content cannot travel.
-        DataError: the directory does not exist.
+        DataError: the directory does not exist, cannot be written, or would be gone afterwards.
     """
     parent = _place(path, directory).parent
     if not parent.is_dir():
         raise DataError(path, f"there is no directory {parent} to save it in")
+    scratch = os.environ.get(SCRATCH)
+    hint = (
+        "Save it in a directory of `containers.mounts` with `:rw` that `containers.user` may write" if scratch else ""
+    )
+    if not os.access(parent, os.W_OK):
+        raise DataError(path, f"this node may not write to {parent}", hint)
+    if scratch and parent.stat().st_dev == Path(scratch).stat().st_dev:
+        raise DataError(path, "the file would be removed with its container", hint)
     encode(_content(value), where=type(value).__qualname__)
 
 
@@ -108,13 +124,18 @@ def _content(value: Any) -> Any:
     return value if pair is None else getattr(value, pair[0])()
 
 
-def _content_type(value: Any, before: Any, declared: Any) -> Any:
-    """Return what a file is read as; an annotation tells the types of items too, unlike a new element."""
+def content_type(value: Any, declared: Any) -> Any:
+    """Return the type that the content of an element is read as: as annotated, else that of its content now."""
     pair = _pair(value)
     if pair is not None and not _is_module(value):
+        declared = None
         with suppress(NameError, AttributeError):  # it is there for type checkers only, or written in C
             declared = function_hints(getattr(type(value), pair[0]), type(value)).get("return")
-    return declared if get_args(declared) else Any if before is None else type(before)
+        if declared not in (None, Any):
+            return declared
+    if get_args(declared) and not _is_module(value):
+        return declared
+    return Any if (now := _content(value)) is None else type(now)
 
 
 def _pair(value: Any) -> tuple[str, str] | None:
@@ -134,41 +155,81 @@ def _is_module(value: Any) -> bool:
 # ------------------------------------------------------------------------------------------------------- to other nodes
 
 
-class Inner(msgspec.Struct, frozen=True):
-    """A content that has no declared type, and goes to another node as `rolecall.app.portable` sends objects.
+ContentKind: TypeAlias = Literal["whole", "methods", "state", "fingerprint"]
 
-    It is the inner state of an object that torch, numpy or Python provide, or with `whole` the element itself.
+
+class Content(msgspec.Struct, frozen=True):
+    """The part of an element that goes along in a move; `of` is the name of the element's class.
+
+    By its kind, `value` is the element itself; the result of its `snapshot()` or `parameters()`; the state of an object
+    that torch, numpy or Python provide; or the `fingerprint()` of data, which the other node reads by itself.
     """
 
+    kind: ContentKind
     value: Any
-    whole: bool = False
+    of: str
 
 
 _DATA: Final = (
-    int, float, str, bytes, bytearray, list, dict, set, deque, np.ndarray, np.generic, Tensors, msgspec.Struct,
+    NoneType, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, deque, np.ndarray, np.generic,
+    Tensors, msgspec.Struct,
 )  # fmt: skip
-"""The types of elements that are their own content."""
+"""The types of elements that are their own content, beside tensors and dataclasses."""
 
 
-def inner_of(value: Any) -> Inner | None:
-    """Return what an element takes along to another node, if it has no declared type."""
-    if _is_module(value):
-        state = value.state_dict()
-        return None if all(map(is_torch, state.values())) else Inner(state)
-    if _pair(value) is not None:
-        return None
+def kind_of(value: Any) -> ContentKind | None:
+    """Return how an element goes to another node, None where it is only made anew there."""
+    if _pair(value) is not None and not _is_module(value):
+        return "methods"
+    if _inner_state(value) is not None:
+        return "state"
+    if callable(getattr(value, "fingerprint", None)):
+        return "fingerprint"
+    return "whole" if isinstance(value, _DATA) or is_torch(value) or is_dataclass(type(value)) else None
+
+
+def content_of(value: Any) -> Content | None:
+    """Return the content of an element, if it has any."""
+    kind, state, of = kind_of(value), _inner_state(value), type(value).__qualname__
+    if kind == "state" and state is not None:
+        return Content(kind, state[0](), of)
+    return (
+        None if kind is None else Content(kind, value.fingerprint() if kind == "fingerprint" else _content(value), of)
+    )
+
+
+def require_same_class(value: Any, of: str, where: str) -> None:
+    """Raise `DataError` unless an element that was made anew is of the class whose content has come."""
+    if (found := type(value).__qualname__) != of:
+        hint = "Keep it in a plain attribute, and return its state from the role's `snapshot()`"
+        raise DataError(where, f"the role has put a {of} there, and its configuration makes a {found}", hint)
+
+
+def load_content(value: Any, content: Content, where: str) -> Any:
+    """Return a new element with the content that it had elsewhere, or the content in its place.
+
+    Raises:
+        DataError: the element does not take it, or is other data than it was.
+    """
+    if content.kind == "whole":
+        return content.value
+    if content.kind == "methods":
+        return _with_content(value, None, content.value, where)
+    if content.kind == "fingerprint" and value.fingerprint() != content.value:
+        hint = "Give that node the same files, and seed what splits them; or leave the role where its data are"
+        raise DataError(where, "the other node reads other data than the role has", hint)
     if (state := _inner_state(value)) is not None:
-        return Inner(state[0]())
-    return Inner(value, whole=True) if isinstance(value, _DATA) or is_torch(value) else None
-
-
-def declared_content(value: Any) -> Any:
-    """Return what an element takes along otherwise; None for nothing."""
-    return _content(value) if _is_module(value) or _pair(value) is not None else None
+        try:
+            state[1](content.value)
+        except Exception as error:  # of the element
+            raise DataError(where, f"does not fit {type(value).__name__}: {error}") from error
+    return value
 
 
 def _inner_state(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
     """Return what gives and takes the state of optimizers, schedulers and the like, and of generators of numbers."""
+    if _is_module(value):
+        return partial(_module_state, value), partial(_load_module_state, value)
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         return value.state_dict, value.load_state_dict
     if isinstance(value, random.Random):
@@ -183,24 +244,41 @@ def _inner_state(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]
     return None
 
 
-def given(value: Any, declared: Any, read: Callable[[Any], Any], where: str) -> Any:
-    """Return an element with a content that `read` returns as the type that it is given; or the content in its place.
+def _module_state(module: Any) -> dict[str, Any]:
+    """Return the `state_dict()` of a torch module, and what training changes beside it."""
+    state, parts = module.state_dict(), dict(module.named_modules())
+    return {
+        "state": state,
+        "modes": {name: part.training for name, part in parts.items()},
+        "parameters": {name: (value.requires_grad, _dense(value.grad)) for name, value in module.named_parameters()},
+        "buffers": {name: value for name, value in module.named_buffers() if name not in state},
+        "metrics": {  # of torchmetrics
+            name: {**part.metric_state, "_update_count": part.update_count}
+            for name, part in parts.items()
+            if hasattr(type(part), "metric_state")
+        },
+        "own": [module.snapshot()] if _pair(module) == ("snapshot", "restore") else [],
+    }
 
-    Raises:
-        DataError: the element does not take it.
-    """
-    before = _content(value)
-    return _with_content(value, before, read(_content_type(value, before, declared)), where)
+
+def _dense(gradient: Any) -> Any:
+    return None if gradient is None else gradient.to_dense()  # nn.Embedding(sparse=True)
 
 
-def given_inner(value: Any, inner: Inner, where: str) -> Any:
-    """Return an element with an `Inner` content; raises as `given` does."""
-    if inner.whole:
-        return inner.value
-    try:
-        if (state := _inner_state(value)) is None:
-            raise TypeError("it has no such state here")
-        state[1](inner.value)
-    except Exception as error:  # of the element
-        raise DataError(where, f"does not fit {type(value).__name__}: {error}") from error
-    return value
+def _load_module_state(module: Any, kept: dict[str, Any]) -> None:
+    for own in kept["own"]:  # first: it may make the layers that the state has
+        module.restore(own)
+    for name, value in (*module.named_parameters(), *module.named_buffers()):
+        if name in kept["buffers"]:
+            value.data = kept["buffers"][name].to(value.device)
+        elif name in kept["state"] and kept["state"][name].dtype != value.dtype:
+            value.data = value.data.to(kept["state"][name].dtype)
+    module.load_state_dict(kept["state"])
+    for name, value in module.named_parameters():
+        value.requires_grad, gradient = kept["parameters"].get(name, (value.requires_grad, None))
+        value.grad = None if gradient is None else gradient.to(value.device)
+    for name, part in module.named_modules():
+        part.training = kept["modes"].get(name, part.training)
+        if name in kept["metrics"]:
+            vars(part).update(kept["metrics"][name])
+            part.to(part.device)

@@ -65,8 +65,10 @@ def _drawing(source: ElementSource, seed: int) -> AbstractContextManager[None]:
     return PrivateRandom(seed).drawing(once=True)
 
 
-async def load_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSource]) -> None:
+async def load_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSource], has_moved: bool = False) -> None:
     """Fill every element the class declares; the eager ones now, the others as what loads them.
+
+    A role that `has_moved` brings the contents of its own eager elements, and needs no file to restore them from.
 
     Raises:
         ElementError: one is missing, of the wrong type, or failed to load; or the configuration fills one
@@ -78,6 +80,8 @@ async def load_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSo
             raise ElementError(instance.id, name, f"the role declares no such element.{nearest(name, declared)}")
     for name, declaration in declared.items():
         source = sources.get(name) or _default(instance, declaration)
+        if has_moved and declaration.load == "eager" and source.shared is None:
+            source = msgspec.structs.replace(source, restore=None)
         setattr(instance.role, name, await _filled(instance, declaration, source))
 
 
@@ -108,27 +112,25 @@ async def each_element(
     found: dict[str, T] = {}
     for name, declared in instance.declared.elements.items():
         value = getattr(instance.role, name)
-        if isinstance(value, _Lazy):
-            value = await value() if value.loaded else None
         is_shared = name in sources and sources[name].shared is not None
-        if value is None or declared.load == "fresh" or is_shared:
+        if declared.load == "fresh" or is_shared or (isinstance(value, _Lazy) and not value.loaded):
             continue
+        value = await value() if isinstance(value, _Lazy) else value
         taken = await instance.node.computing.load(instance.id, take, (value, f"{instance.id}.{name}"))
         if taken is not None:
             found[name] = taken
     return found
 
 
-async def change_elements(instance: RoleLifecycle, changes: Mapping[str, Callable[[Any, Any], Any]]) -> None:
-    """Put what functions return in the places of elements; they get the element and its declared type.
+async def change_elements(instance: RoleLifecycle, changes: Mapping[str, Callable[[Any], Any]]) -> None:
+    """Put what functions return in the places of elements; they get the element.
 
     They are called in a worker thread.
     """
     for name, change in changes.items():
         before = getattr(instance.role, name)
         value = await before() if isinstance(before, _Lazy) else before
-        args = value, instance.declared.elements[name].types[0]
-        value = await instance.node.computing.load(instance.id, change, args)
+        value = await instance.node.computing.load(instance.id, change, (value,))
         if isinstance(before, _Lazy):
             before.replace(value)
         else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -251,6 +252,7 @@ class RoleLifecycle(ABC):
 
         The main routine and resumable tasks end at their next safe point, other handlers and calls by themselves. Until
         the main routine has, the role works as ever. Returns when it began to take no work, on the loop's clock.
+        A deadline of the caller takes the place of `WITHDRAW_S` and `QUIET_S`.
 
         Raises:
             LifecycleError: it is not ready, or something has not ended within `WITHDRAW_S`; it goes on here then.
@@ -259,20 +261,22 @@ class RoleLifecycle(ABC):
             raise LifecycleError(f"{self.id} cannot move: it is {self.status.value}.")
         self.leaving = True
         self._wake()
+        has_deadline = anyio.current_effective_deadline() != math.inf
         try:
-            with anyio.fail_after(WITHDRAW_S):
+            with anyio.fail_after(None if has_deadline else WITHDRAW_S):
                 if self._main_over is not None:
                     await self._main_paused.wait()
                 await self._calls_ended()
             paused_s = anyio.current_time()
-            with anyio.fail_after(QUIET_S):  # its callers wait, perhaps those that it waits for itself
+            with anyio.fail_after(None if has_deadline else QUIET_S):  # its callers wait, and it may wait for them
                 await self.pause()
                 await self._calls_ended()
         except BaseException as error:
             busy = self._busy()
             self.stay()
             if isinstance(error, TimeoutError):
-                raise LifecycleError(f"{self.id} cannot move now: {busy}.") from None
+                cure = "To wait longer, give the move `--timeout SECONDS` or `timeout_s=`"
+                raise LifecycleError(f"{self.id} cannot move now: {busy}. {cure}.") from None
             raise
         return paused_s
 

@@ -349,9 +349,9 @@ class Node(NodeContext):
         self.directory.arrive(instance)
         self._instances[instance.id] = instance
 
-    def turn_back(self, instance: RoleInstance) -> None:
+    def abort_arrival(self, instance: RoleInstance) -> None:
         """Remove a role that does not move here after all."""
-        self.directory.turn_back(instance)
+        self.directory.abort_arrival(instance)
         self._instances.pop(instance.id, None)
 
     @property

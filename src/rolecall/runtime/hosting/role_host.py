@@ -286,6 +286,7 @@ class RoleInstance(RoleLifecycle):
             await self._end_tasks(self.why_lost)
             if self.status is Status.MOVED:
                 await self._tear_down()
+        self.role.__dict__ = {"_host": self}  # cycles would keep its models and data until the next full collection
         self.cleared.set()
 
     def hold_events(self, subscriber: RoleId) -> None:

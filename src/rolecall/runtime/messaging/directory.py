@@ -133,7 +133,7 @@ class Directory:
         """Bind a role that moves to this node, at once or when it leaves another that shares this directory."""
         (self._arriving if instance.id in self._instances else self._instances)[instance.id] = instance
 
-    def turn_back(self, instance: LocalRole) -> None:
+    def abort_arrival(self, instance: LocalRole) -> None:
         """Remove the binding of a role that does not move to this node after all."""
         for bound in (self._arriving, self._instances):
             if bound.get(instance.id) is instance:

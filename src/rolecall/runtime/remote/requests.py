@@ -46,7 +46,7 @@ class AnnouncedMessage:
         self.reserved = False
 
 
-class NotHeld(RolecallError):
+class RoleNotOnPeer(RolecallError):
     """Raised for a request of a role that is not on the node that makes it, as far as this one has heard."""
 
     def __init__(self, role: RoleId, where: str) -> None:
@@ -59,7 +59,7 @@ class NotHeld(RolecallError):
 
 
 class EarlyRequest(QueueAdmission):
-    """Such a request, while it waits for the news that its role has moved.
+    """A request from a role that is not known to be on that peer; it waits for the news that the role has moved.
 
     `receive` is called with its frame and payload then; `refuse` with its frame and `why`, if no such news comes.
     """
@@ -67,8 +67,8 @@ class EarlyRequest(QueueAdmission):
     __slots__ = ("_frame", "_network", "_receive", "_segments", "_since_s", "_timer", "_why")
 
     def __init__(
-        self, network: PeerLinks, frame: Any, segments: Sequence[memoryview], why: NotHeld,
-        receive: Callable[[Any, Sequence[memoryview]], None], refuse: Callable[[Any, NotHeld], None],
+        self, network: PeerLinks, frame: Any, segments: Sequence[memoryview], why: RoleNotOnPeer,
+        receive: Callable[[Any, Sequence[memoryview]], None], refuse: Callable[[Any, RoleNotOnPeer], None],
     ) -> None:  # fmt: skip
         loop = asyncio.get_running_loop()
         super().__init__(loop.create_future(), self._end)

@@ -19,7 +19,7 @@ from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import QueueAdmission
 from rolecall.runtime.messaging.topics import LocalInbox
 from rolecall.runtime.remote.inboxes import moved
-from rolecall.runtime.remote.requests import REQUESTS_MAX, AnnouncedMessage, EarlyRequest, NotHeld, RemoteAnswer
+from rolecall.runtime.remote.requests import REQUESTS_MAX, AnnouncedMessage, EarlyRequest, RemoteAnswer, RoleNotOnPeer
 from rolecall.runtime.remote.sending import PeerLinks
 from rolecall.runtime.remote.subscriptions import RemoteItems, RemoteReports, RemoteSubscriber
 from rolecall.wire import ArgsCodec, Segment, decode, encode, size_bytes
@@ -141,7 +141,7 @@ class PeerRequestServer:
             ready, parent = partial(self._ready, frame.id), RemoteHandling.of(frame.chain)
             reserve = partial(mailbox.reserve, frame.size, ready, parent)
             self._announce(frame.id, AnnouncedMessage(frame.size, mailbox, submit, mailbox.label), reserve)
-        except NotHeld as why:
+        except RoleNotOnPeer as why:
             self._keep(frame, segments, why)
         except BaseException as error:
             pass_interrupt(error)
@@ -337,7 +337,7 @@ class PeerRequestServer:
                 self._announce(frame.id, AnnouncedMessage(frame.size, inbox.buffer, submit, where), reserve)
             else:
                 self._put(inbox, where, caller, frame.id, segments)
-        except NotHeld as why:
+        except RoleNotOnPeer as why:
             self._keep(frame, segments, why)
         except BaseException as error:
             pass_interrupt(error)
@@ -385,7 +385,7 @@ class PeerRequestServer:
             self._sender(frame.subscriber, frame.to, frame.topic, former=False)
             sink = RemoteSubscriber(self._network, self._peer, frame, partial(self._sinks.pop, frame.id, None))
             sink.topic.attach(sink, sink.condition)
-        except NotHeld as why:
+        except RoleNotOnPeer as why:
             self._keep(frame, (), why)
         except BaseException as error:
             pass_interrupt(error)
@@ -415,16 +415,16 @@ class PeerRequestServer:
     # ------------------------------------------------------------------------------------------ both
 
     def _sender(self, role: str, to: str, name: str, *, former: bool = True) -> RoleId:
-        """Return the id of a role that makes a request; raise `NotHeld` unless it is on the peer.
+        """Return the id of a role that makes a request; raise `RoleNotOnPeer` unless it is on the peer.
 
         What a role has sent before it moved away may come afterwards, with `former`.
         """
         remote = self._network.node.directory.remote(RoleId(role))
         if remote is None or self._peer not in (remote.home, remote.next, remote.former if former else None):
-            raise NotHeld(RoleId(role), f"{to}.{name}")
+            raise RoleNotOnPeer(RoleId(role), f"{to}.{name}")
         return remote.id
 
-    def _keep(self, frame: Any, segments: Sequence[memoryview], why: NotHeld) -> None:
+    def _keep(self, frame: Any, segments: Sequence[memoryview], why: RoleNotOnPeer) -> None:
         """Keep a request until this node hears that its role has moved to the peer; refuse it if that cannot be."""
         if self._network.node.directory.remote(why.role) is not None:
             early = EarlyRequest(self._network, frame, segments, why, self._heard, self._refuse)
@@ -437,7 +437,7 @@ class PeerRequestServer:
         del self._requests[frame.id]
         self.receive(frame, segments)
 
-    def _refuse(self, frame: Any, why: NotHeld) -> None:
+    def _refuse(self, frame: Any, why: RoleNotOnPeer) -> None:
         if isinstance(early := self._requests.get(frame.id), EarlyRequest):
             del self._requests[frame.id]
             early.withdraw()

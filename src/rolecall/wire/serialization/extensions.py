@@ -11,7 +11,8 @@ import math
 import sys
 import threading
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
@@ -130,7 +131,7 @@ def widened(bits: npt.NDArray[Any]) -> npt.NDArray[np.float32]:
 
 Segment: typing.TypeAlias = bytes | memoryview
 
-_TENSORS, _ARRAY = 1, 2  # codes of extensions; MessagePack itself has those below zero
+_TENSORS, _ARRAY, _TORCH = 1, 2, 3  # codes of extensions; MessagePack itself has those below zero
 _COPIED_BYTES = 256 << 10  # as large as a payload can be that shares its chunk with others
 _SPARED_BYTES = 256  # not worth an object of its own
 _NUMPY = (np.ndarray, np.generic)
@@ -166,9 +167,20 @@ class EncodingContext(threading.local):
 
     segments: list[Segment] | None = None
     dtypes: list[str] | None = None  # of the segments after the first, where someone wants to know
+    keeps_torch = False
 
 
 outgoing = EncodingContext()
+
+
+@contextmanager
+def keeping_torch() -> Iterator[None]:
+    """Encode tensors of torch so that they come back as such where no type is declared: for states, not messages."""
+    before, outgoing.keeps_torch = outgoing.keeps_torch, True
+    try:
+        yield
+    finally:
+        outgoing.keeps_torch = before
 
 
 def enc_hook(value: Any) -> Any:
@@ -201,7 +213,8 @@ def _packed_tensors(value: Tensors) -> Ext:
 
 def _packed_array(value: Any) -> Ext:
     dtype, array = raw_parts(value)
-    return Ext(_ARRAY, _pack_header(_ArrayHeader(_leave(dtype, raw_bytes(array)), dtype, array.shape)))
+    code = _TORCH if outgoing.keeps_torch and is_torch(value) else _ARRAY
+    return Ext(code, _pack_header(_ArrayHeader(_leave(dtype, raw_bytes(array)), dtype, array.shape)))
 
 
 def _leave(dtype: str, raw: memoryview) -> int:
@@ -233,8 +246,9 @@ def ext_hook(code: int, data: memoryview) -> Any:
         if code == _TENSORS:
             header, dtypes = _known_header(bytes(data)) if len(data) < _CACHED_MAX else _checked_header(data)
             return _unpacked_tensors(header, dtypes)
-        if code == _ARRAY:
-            return _unpacked_array(_array_header.decode(data))
+        if code in (_ARRAY, _TORCH):
+            array = _unpacked_array(_array_header.decode(data))
+            return _as_torch(array) if code == _TORCH and "torch" in sys.modules else array
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Malformed(f"The header of an array is damaged: {error}.") from None
     raise Malformed(f"MessagePack extension {code} is not known here.")
@@ -312,7 +326,7 @@ def dec_hook(hint: Any, found: Any) -> Any:
     if getattr(target, "_is_protocol", False) and not getattr(target, "_is_runtime_protocol", False):
         raise TypeError(f"{type_name(target)} is a Protocol without @runtime_checkable, and cannot be checked")
     if issubclass(target, np.ndarray):
-        return _as_array(hint, target, found)
+        return _as_array(hint, target, found.numpy() if is_torch(found) else found)
     if issubclass(target, np.generic) and not issubclass(target, TEXT):
         return _as_scalar(target, found)
     if isinstance(found, target):

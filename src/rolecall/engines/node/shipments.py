@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, Literal, TypeAlias
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
 
 import msgspec
 import numpy as np
@@ -12,8 +14,17 @@ import numpy.typing as npt
 from rolecall.app.importing import names_in
 from rolecall.app.portable import NotPortable, packed, unpacked
 from rolecall.core.errors import ConfigError
-from rolecall.runtime.hosting.contents import Inner, declared_content, given, given_inner, inner_of
+from rolecall.runtime.hosting.contents import (
+    Content,
+    ContentKind,
+    content_of,
+    content_type,
+    kind_of,
+    load_content,
+    require_same_class,
+)
 from rolecall.wire import Segment, decode, encode
+from rolecall.wire.serialization.extensions import keeping_torch
 from rolecall.wire.serialization.limits import Malformed, WireLimits
 
 PART_BYTES: Final = 64 << 20
@@ -27,7 +38,7 @@ Pieces: TypeAlias = list[npt.NDArray[np.uint8]]
 """Pieces of a shipment, none of which is of two segments."""
 
 
-class Parcel(msgspec.Struct, frozen=True):
+class ShippedValue(msgspec.Struct, frozen=True):
     """A value of a shipment: the numbers of its segments, or within a process the value itself."""
 
     first: int = 0
@@ -41,33 +52,45 @@ class Parcel(msgspec.Struct, frozen=True):
         return decode(segments[self.first : self.end], hint, where=where, limits=_ANY_SIZE)
 
 
-class Content(msgspec.Struct, frozen=True):
-    """The content of an element: a value of a declared type, or an `Inner` content as the table of an object."""
+class ShippedContent(msgspec.Struct, frozen=True):
+    """The `Content` of an element: that of its methods as their declared type, any other as the table of an object."""
 
-    parcel: Parcel
-    inner: Literal["", "state", "whole"]
+    shipped: ShippedValue
+    kind: ContentKind
+    of: str
 
-    def given(self, segments: Sequence[Segment], classes: Sequence[str], where: str, value: Any, declared: Any) -> Any:
+    def load(self, segments: Sequence[Segment], classes: Sequence[str], where: str, value: Any) -> Any:
         """Return an element of another node with this content, or the content in its place.
 
         Raises:
             ConfigError: it holds objects of other than the `classes` that the node has admitted.
             DataError: the element does not take it.
         """
-        if not self.inner:
-            return given(value, declared, lambda hint: self.parcel.opened(segments, hint, where), where)
-        found = self.parcel.opened(segments, Any, where)
-        if self.parcel.end:
-            if others := set(names_in(found)).difference(classes):
+        if self.kind != "whole":
+            require_same_class(value, self.of, where)
+        if not self.shipped.end:
+            found = self.shipped.local
+        elif self.kind == "methods":  # a copy, since arrays arrive read-only
+            found = copy.deepcopy(self.shipped.opened(segments, content_type(value, Any), where))
+        else:
+            table = self.shipped.opened(segments, Any, where)
+            if others := set(names_in(table)).difference(classes):
                 raise ConfigError(where, f"its content has objects of {min(others)}, which was not announced")
-            found = unpacked(found)
-        return given_inner(value, Inner(found, self.inner == "whole"), where)
+            found = unpacked(table)
+        return load_content(value, Content(self.kind, found, self.of), where)
 
 
-def table_of(content: Inner, where: str) -> list[Any]:
+def require_portable(value: Any, where: str) -> None:
+    """Raise `ConfigError` for an element that is plain data and cannot travel, before its role is paused for it."""
+    if kind_of(value) == "whole":
+        with suppress(RuntimeError):  # the role is changing it; the shipment itself will tell
+            _table_of(value, where)
+
+
+def _table_of(content: Any, where: str) -> list[Any]:
     """Return a content as `rolecall.app.portable` sends objects; raise `ConfigError` if it cannot travel."""
     try:
-        return packed(content.value)
+        return packed(content, _ANY_SIZE.tensors)
     except NotPortable as error:
         hint = error.hint or "Give the element `snapshot()` and `restore()`"
         raise ConfigError(where, f"what the element contains cannot go to another node: {error}", hint=hint) from None
@@ -78,34 +101,39 @@ class Shipment:
 
     def __init__(self, *, local: bool) -> None:
         self._local = local
-        self._segments: list[Segment] = []
+        self.segments: list[Segment] = []
+        self.classes: set[str] = set()
+        """The names that the contents import on the other node."""
 
     @property
     def sizes(self) -> list[int]:
         """The sizes of all segments."""
-        return [len(segment) for segment in self._segments]
+        return [len(segment) for segment in self.segments]
 
-    def add(self, value: Any, hint: Any, where: str) -> Parcel:
+    def add(self, value: Any, hint: Any, where: str) -> ShippedValue:
         """Add a value of a declared type; raise `NotEncodable` if it cannot travel."""
         if self._local:
-            return Parcel(local=value)
-        first = len(self._segments)
-        self._segments += encode(value, hint, where=where)
-        return Parcel(first, len(self._segments))
+            return ShippedValue(local=value)
+        first = len(self.segments)
+        self.segments += encode(value, hint, where=where)
+        return ShippedValue(first, len(self.segments))
 
-    def add_content(self, value: Any, where: str) -> Content | None:
-        """Add the content of an element, if it has any; raises as `table_of` does."""
-        if (inner := inner_of(value)) is not None:
-            content = inner.value if self._local else table_of(inner, where)
-            return Content(self.add(content, Any, where), "whole" if inner.whole else "state")
-        content = declared_content(value)
-        return None if content is None else Content(self.add(content, Any, where), "")
+    def add_content(self, value: Any, where: str) -> ShippedContent | None:
+        """Add the content of an element, if it has any; raise `ConfigError` or `NotEncodable` if it cannot travel."""
+        if (content := content_of(value)) is None:
+            return None
+        if self._local or content.kind == "methods":
+            with keeping_torch():
+                return ShippedContent(self.add(content.value, Any, where), content.kind, content.of)
+        table = _table_of(content.value, where)
+        self.classes.update(names_in(table))
+        return ShippedContent(self.add(table, Any, where), content.kind, content.of)
 
     def parts(self) -> Iterator[Pieces]:
         """Yield the bytes of all segments in order, as they lie in memory."""
         part: Pieces = []
         room = PART_BYTES
-        for segment in self._segments:
+        for segment in self.segments:
             rest = memoryview(segment)
             while rest:
                 part.append(np.frombuffer(rest[:room], np.uint8))
