@@ -129,3 +129,13 @@ def test_a_slow_node_holds_no_asynchronous_one_back_and_is_saved_after_these_hav
     again = rc.run_sync(app, engine="sim", resume=left)
     assert {metric.role for metric in again.metrics} == {"node1/worker"}
     assert again.curve("accuracy")[0][0] >= 4 and again.curve("accuracy")[-1][0] == 10
+
+
+def test_a_run_that_fails_goes_on_with_the_round_that_has_failed(tmp_path: Path) -> None:
+    def app(rates: list[float]) -> rc.App:
+        return fedavg.app(MODEL, shares(3), rounds=10, lr=lambda round: rates[round - 1], seed=SEED)
+
+    with pytest.raises(rc.errors.ApplicationFailed, match="IndexError"):
+        rc.run_sync(app([0.1] * 7), checkpoints=tmp_path, checkpoint_every=5)
+    again = rc.run_sync(app([0.1] * 10), resume=tmp_path / "failed-checkpoint.safetensors")
+    assert (again.metrics[0].values["round"], again.digest) == (8, rc.run_sync(app([0.1] * 10)).digest)

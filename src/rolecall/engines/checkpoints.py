@@ -7,6 +7,8 @@
 | `model.safetensors`           | the parameters after the last one: `load_state_dict` takes them              |
 | `best-model.safetensors`      | those after the best one                                                     |
 
+A run that fails adds `failed-checkpoint.safetensors`: the states in the middle of the round that has failed.
+
 Each takes the place of the one before when it is whole. The first of a run that begins anew moves those of another run
 to a directory beside them, `earlier`, so that none is lost where somebody forgot to go on from it. Only the last such
 directory is kept; one with another name stays.
@@ -38,7 +40,7 @@ from rolecall.runtime.hosting.role_host import snapshot_type
 from rolecall.wire import load_value, save_value
 
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
-_FILES = (*_MODEL.values(), *(_CHECKPOINT.format(name) for name in _MODEL))
+_FILES = (*_MODEL.values(), *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
 
 logger = logging.getLogger(__name__)
 
@@ -109,6 +111,12 @@ class Checkpoints:
         except OSError as error:
             raise DataError(last, f"cannot be written: {error.strerror or error}") from error
         self._best = best
+
+    def write_failed(self, checkpoint: Checkpoint) -> None:
+        """Write the states of a run that has failed, unless the directory still has another run; raises `DataError`."""
+        if self._is_own or not any((self.directory / name).exists() for name in _FILES):
+            file = self.directory / _CHECKPOINT.format("failed")
+            save_value(file, msgspec.structs.replace(checkpoint, best=self._best, data=self._data))
 
     def _begin(self) -> Path | None:
         """Take over the best of the run that this goes on from; return where what another has left is now."""

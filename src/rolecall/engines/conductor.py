@@ -338,6 +338,8 @@ class Conductor:
         try:
             with anyio.fail_after(RESCUE_S):
                 await self._keep(with_failed=True)
+                if self._checkpointer is not None:
+                    await self._checkpointer.rescue()
         except (RolecallError, TimeoutError) as error:
             self._run.log("warning", DEPLOYMENT, f"the states of the roles are lost: {error}")
 

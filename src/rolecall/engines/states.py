@@ -15,6 +15,7 @@ from rolecall.core.declarations import declarations
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record
+from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.checkpoints import Checkpoint, Checkpoints
 from rolecall.engines.moving import RolePlaces
@@ -251,6 +252,23 @@ class Checkpointer:
                 self._warn("not all roles came to its end in time")
             else:
                 await self._write(await self._taken())
+
+    async def rescue(self) -> None:
+        """Save the roles of a run that has failed as they are, beside the last checkpoint between two rounds.
+
+        That takes the role that counts the rounds, and no main routines: these would be in different rounds.
+        """
+        if any(hosted.role_class.main is not Role.main for hosted in self._run.roles.values()):
+            return
+        try:
+            roles, model = await self._states()
+            if model is not None and all(role in roles for role in _started(self._run)):
+                done = self._round + max((await self._hold_at(0)).values(), default=0) - 1
+                name, seed = self._run.app.name, self._run.app.seed or 0
+                checkpoint = Checkpoint(application=name, seed=seed, round=max(self._round, done), roles=roles)
+                await anyio.to_thread.run_sync(self._checkpoints.write_failed, checkpoint, limiter=self._writing)
+        except RolecallError as error:
+            logger.warning("checkpoints: there is none of the round that has failed: %s", error)
 
     async def _all_wait(self) -> None:
         while True:
