@@ -1,11 +1,15 @@
 """Measure what training costs on the engine `local`, where all nodes share a process, beside a plain loop.
 
-    nox -s bench -- training                                     # both workloads; add --quick for a look
+    nox -s bench -- training                                     # all workloads; add --quick for a look
     python benchmarks/local_training.py peers                    # one of them
     python benchmarks/local_training.py --beside OTHER/bin/python  # and another version of rolecall, by its interpreter
 
 `peers`: D-PSGD (Lian et al. 2017), 16 nodes in a ring, an MLP 64-1000-10 (300 kB), one step of batch 8 a round. The
-loop makes the same steps and the same means in torch, with a module for each node.
+loop makes the same steps and the same means in torch, with a module for each node. `peers-batched`: the same with
+`batched=True`.
+
+`batched`: federated averaging, 128 clients, an MLP 64-64-10, 40 steps of batch 8 a round, with `batched=True`. Its
+"loop" is the same run without.
 
 `clients`: federated averaging, 100 clients of Fashion-MNIST, of whom half train LeNet-5 for an epoch in each round, and
 a test of the mean. The loop does the same in one thread.
@@ -26,6 +30,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeAlias
 
 from rich.console import Console
@@ -47,7 +52,7 @@ class Workload:
     ratio_max: float
 
 
-def peers(rounds: int, ended: Callable[[], None]) -> None:
+def peers(rounds: int, ended: Callable[[], None], batched: bool = False) -> None:
     """Run D-PSGD; a round ends when the last node has reported it."""
     import rolecall as rc
     from rolecall.architectures import dpsgd
@@ -57,7 +62,7 @@ def peers(rounds: int, ended: Callable[[], None]) -> None:
 
     shares = [shard("digits", "iid", index, NODES) for index in range(NODES)]
     app = dpsgd.app(
-        rc.ElementSpec(class_=MLP, options={"hidden": HIDDEN}), shares,
+        rc.ElementSpec(class_=MLP, options={"hidden": HIDDEN, "batched": batched}), shares,
         topology="ring", rounds=rounds, batch_size=BATCH_SIZE, lr=LR, test_every=1, seed=SEED,
     )  # fmt: skip
     reports: Counter[object] = Counter()
@@ -103,19 +108,13 @@ def clients(rounds: int, ended: Callable[[], None]) -> None:
     """Run federated averaging; a round ends with the test of its model."""
     import rolecall as rc
     from rolecall.architectures import fedavg
-    from rolecall.core.records import Metric
     from rolecall.learn.models import LeNet5
 
     app = fedavg.app(
         rc.ElementSpec(class_=LeNet5, options={"dataset": "fashion-mnist"}), "fashion-mnist",
         clients=CLIENTS, fraction=FRACTION, rounds=rounds, batch_size=CLIENT_BATCH_SIZE, seed=SEED,
     )  # fmt: skip
-
-    def observe(record: object) -> None:
-        if isinstance(record, Metric) and "accuracy" in record.values:
-            ended()
-
-    rc.run_sync(app, observers=[observe])
+    rc.run_sync(app, observers=[partial(after_test, ended)])
 
 
 def clients_loop(rounds: int, ended: Callable[[], None]) -> None:
@@ -132,8 +131,28 @@ def clients_loop(rounds: int, ended: Callable[[], None]) -> None:
         ended()
 
 
+def small_clients(rounds: int, ended: Callable[[], None], batched: bool = False) -> None:
+    """Run federated averaging of 128 small perceptrons."""
+    import rolecall as rc
+    from rolecall.architectures import fedavg
+    from rolecall.learn import MLP, load
+
+    digits = load("digits")
+    shares = [digits.subset(range(at, at + 320)) for at in range(0, 1024, 8)]
+    app = fedavg.app(MLP(batched=batched), shares, test="digits", rounds=rounds, batch_size=BATCH_SIZE, seed=SEED)
+    rc.run_sync(app, observers=[partial(after_test, ended)])
+
+
+def after_test(ended: Callable[[], None], record: object) -> None:
+    """End a round when its model has been tested."""
+    if "accuracy" in getattr(record, "values", ()):
+        ended()
+
+
 WORKLOADS = {
-    "peers": Workload(peers_loop, peers, rounds=100, ratio_max=3.0),
+    "peers": Workload(peers_loop, peers, rounds=100, ratio_max=1.5),
+    "peers-batched": Workload(peers_loop, partial(peers, batched=True), rounds=100, ratio_max=1.5),
+    "batched": Workload(small_clients, partial(small_clients, batched=True), rounds=10, ratio_max=0.25),
     "clients": Workload(clients_loop, clients, rounds=2, ratio_max=0.75),
 }
 
@@ -141,7 +160,7 @@ WORKLOADS = {
 def main() -> None:
     """Measure, and print."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"{' or '.join(WORKLOADS)}; default: both")
+    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"{' or '.join(WORKLOADS)}; default: all")
     parser.add_argument("--turns", type=int, default=3, help="how often each is measured")
     parser.add_argument("--rounds", type=int, help="rounds of each turn, after one that does not count")
     parser.add_argument("--beside", metavar="PYTHON", help="the interpreter of another version to compare with")

@@ -112,7 +112,7 @@ def test_what_a_function_is_given() -> None:
     (first, *training), (second, *testing) = seen
     assert first == TrainingContext(7, 2, 20, 0.3, 9, torch.device("cpu"), "")
     assert training == [True, torch.Tensor, 20, 5, 90, 20]
-    assert second.round == 0 and testing == [False, torch.Tensor, 10, 1, 10, 500]
+    assert second.round == 0 and testing == [False, torch.Tensor, 10, 1, 10, 250]
 
 
 @pytest.mark.parametrize(

@@ -858,3 +858,35 @@ def test_a_scripted_module_is_refused_since_its_copies_do_not_train() -> None:
             ConfigError, match=r"torch\.jit cannot be copied.*Give the nn\.Module that it was made from"
         ):
             TorchModel(given)
+
+
+TESTING_THREADS: set[int] = set()
+
+
+class Watched(nn.Linear):
+    """Notes the threads that it computes in; one that `remembers` adds the number of its calls."""
+
+    calls = 0
+
+    def __init__(self, remembers: bool) -> None:
+        super().__init__(4, 3)
+        self.remembers = remembers
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        TESTING_THREADS.add(threading.get_ident())
+        if self.remembers:
+            self.calls += 1
+        return super().forward(x + self.calls)
+
+
+@pytest.mark.parametrize("remembers", [False, True])
+def test_a_slow_test_has_several_threads_and_the_same_bits(remembers: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    data = ArrayDataset(np.random.default_rng(1).normal(size=(2_900, 4)), np.arange(2_900) % 3)
+    model, scores = TorchModel(Watched(remembers)), []
+    monkeypatch.setattr("rolecall.learn.pytorch.training.THREADED_S", 0.0)
+    for cores in 1, 3:
+        TESTING_THREADS.clear()
+        monkeypatch.setattr("rolecall.learn.pytorch.training.usable_cores", lambda cores=cores: cores)
+        scores.append(model.evaluate(model.parameters(), data))
+    assert scores[0] == scores[1]
+    assert (len(TESTING_THREADS) == 1) == remembers

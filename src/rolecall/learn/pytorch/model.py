@@ -377,6 +377,7 @@ class TorchModel:
                 stream=self._batching.stream(data, seed=0, training=False),
                 measurement=Measurement(self._metrics, self._loss),
                 technique=self._technique,
+                borrow=partial(self._borrowed, params, data),
             )
 
     def _tested_by(self, function: Function, params: Tensors, data: Dataset) -> Score:

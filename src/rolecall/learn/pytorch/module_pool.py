@@ -195,6 +195,15 @@ def _places(module: nn.Module) -> Iterator[_Place]:
                     yield _Place(name, table, key, tensor, tensor.data_ptr(), array)
 
 
+def memories(module: nn.Module) -> list[Any] | None:
+    """Return all that a forward pass may change in a module, to be compared; None where that cannot be told."""
+    kept = _beside_state(module)
+    if kept is None or any(getattr(part, "max_norm", None) for part in module.modules()):  # nn.Embedding rescales rows
+        return None
+    persistent = module.state_dict()
+    return [*kept, Tensors({name: value for name, value in module.named_buffers() if name in persistent})]
+
+
 def _beside_state(module: nn.Module) -> list[Any] | None:
     """Return what the module keeps beside its state, to be compared; None where that cannot be told."""
     found: list[Any] = []

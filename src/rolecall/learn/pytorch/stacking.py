@@ -6,7 +6,7 @@ The step of a small model is mostly Python and torch's dispatcher, which then ru
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
@@ -21,6 +21,7 @@ from torch.utils._pytree import tree_map
 from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset
+from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.model import NO_TENSORS, Trained, Update, personal, stop_if_cancelled
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
@@ -168,10 +169,8 @@ def _descend(
     measurements = [Measurement(metrics, model.loss) for _ in clients if metrics]
     total, samples = torch.zeros(len(clients), dtype=torch.float64), 0
     module.train()
-    for step, (epoch, batch, _) in enumerate(first.batches):
+    for (epoch, batch, _), (inputs, targets) in zip(first.batches, _steps(clients, readers), strict=True):
         stop_if_cancelled()
-        read = [_read(reader, client.batches[step]) for reader, client in zip(readers, clients, strict=True)]
-        inputs, targets = (_joined(part) for part in zip(*read, strict=True))
         outputs = vmap(forward)(state, inputs)
         losses = _losses(loss, outputs, targets, len(clients))
         for parameter in parameters:
@@ -191,9 +190,27 @@ def _descend(
     return (total / samples).tolist(), [each.values() for each in measurements] or [{} for _ in clients]
 
 
-def _read(reader: BatchReader, batch: Batch) -> tuple[Inputs, Any]:
-    with batch[2].reading():
-        return reader.read(batch[1])
+def _steps(clients: Sequence[ClientTraining], readers: Sequence[BatchReader]) -> Iterator[tuple[Any, Any]]:
+    """Yield the stacked inputs and targets of each step.
+
+    Arrays are read for many steps at once: a read for each client and step would take as long as the steps.
+    """
+    sizes, count = [len(batch) for _, batch, _ in clients[0].batches], 1
+    if not any(isinstance(client.data, ItemDataset) for client in clients):
+        count = max(1, STACK_BYTES // (len(clients) * np.asarray(clients[0].data.x[: sizes[0]]).nbytes))
+    for some in (slice(at, at + count) for at in range(0, len(sizes), count)):
+        read = [_read(reader, client.batches[some]) for reader, client in zip(readers, clients, strict=True)]
+        inputs, targets = (_joined(part) for part in zip(*read, strict=True))
+        if count == 1:
+            yield inputs, targets
+        else:
+            steps = zip(inputs.split(sizes[some], 1), targets.split(sizes[some], 1), strict=True)
+            yield from ((x.contiguous(), y.contiguous()) for x, y in steps)
+
+
+def _read(reader: BatchReader, batches: Sequence[Batch]) -> tuple[Inputs, Any]:
+    with batches[0][2].reading():
+        return reader.read(np.concatenate([indices for _, indices, _ in batches]))
 
 
 def _losses(loss: Criterion, outputs: Any, targets: Any, count: int) -> torch.Tensor:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext
-from typing import TypeAlias
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -20,13 +24,26 @@ from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.model import Score, stop_if_cancelled
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
-from rolecall.learn.pytorch.module_pool import DrawStream
+from rolecall.learn.pytorch.module_pool import DrawStream, memories
 from rolecall.learn.pytorch.optimizers import Steering, Steps
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.technique import Technique
+from rolecall.runtime.hosting.computing import usable_cores
 
-TEST_BATCH = 500
+TEST_BATCH = 250
+"""Samples that are tested at a time: with more, the activations of a small convolutional network need new pages."""
+TEST_THREADS = 4
+"""Threads of one test at most, each with a copy of the module."""
+THREADED_S = 0.005
+"""Time of a batch from which further threads pay."""
 
+Borrow: TypeAlias = Callable[[], AbstractContextManager[nn.Module]]
+_threaded = threading.Lock()
+"""Held by the one test of this process that has further threads."""
+
+# glibc keeps freed blocks for reuse up to the size of the largest that was ever freed (32 MiB at most), and gives
+# larger ones back. Without this one, the activations of each batch get new pages: a third of the time of a test.
+np.empty(31 << 20, np.uint8)
 
 _threads: list[int] = []
 """How many threads torch had before."""
@@ -214,23 +231,63 @@ def score(
     stream: DrawStream,
     measurement: Measurement,
     technique: Technique,
+    borrow: Borrow,
 ) -> Score:
-    """Test the module on all samples, in order."""
-    module.eval()
-    reader = BatchReader(data, module)
+    """Test the module on all samples, in order; `borrow` lends further copies of it, for further threads."""
     losses, hits = _Mean(), _Mean()
-    for batch in in_order(len(data), TEST_BATCH):
-        stop_if_cancelled()
-        with stream.drawing():
-            with stream.reading():
-                inputs, targets = reader.read(batch)
-            outputs = technique.run(module, inputs)
-            losses.add(loss(outputs, targets).item(), loss.counted(outputs, targets, len(batch)))
+
+    def add(outputs: Any, targets: Any, samples: int) -> None:
+        losses.add(loss(outputs, targets).item(), loss.counted(outputs, targets, samples))
         found = loss.hits(outputs, targets)
         hits.add(found.cpu().to(torch.float64).mean().item(), found.numel())  # Apple's GPUs have no float64
         measurement.add(outputs, targets)
+
+    _test_batches(module.eval(), data, stream, technique, borrow, add)
     metrics = measurement.values()
     return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics)
+
+
+def _test_batches(
+    module: nn.Module,
+    data: Dataset,
+    stream: DrawStream,
+    technique: Technique,
+    borrow: Borrow,
+    add: Callable[[Any, Any, int], None],
+) -> None:
+    """Pass the outputs, targets and size of each batch to `add`, in order.
+
+    All clients wait while a server tests. So slow batches are computed side by side, each by one thread as ever, which
+    gives the same bits unless the module draws or remembers anything.
+    """
+
+    @torch.no_grad()
+    def forward(copy: nn.Module, inputs: Inputs) -> Any:
+        return technique.run(copy, inputs)
+
+    def test(batches: list[Indices], copies: list[nn.Module], apply: Callable[..., Iterable[Any]] = map) -> None:
+        for some in (batches[at : at + len(copies)] for at in range(0, len(batches), len(copies))):
+            stop_if_cancelled()
+            with stream.drawing():
+                with stream.reading():
+                    inputs, targets = zip(*map(reader.read, some), strict=True)
+                for found in zip(apply(forward, copies, inputs), targets, map(len, some), strict=True):
+                    add(*found)
+
+    reader, (first, *rest) = BatchReader(data, module), in_order(len(data), TEST_BATCH)
+    threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
+    may_spread = threads > 1 and stream.computing is None and asyncio._get_running_loop() is None
+    before = memories(module) if may_spread and all(value.is_cpu for value in module.parameters()) else None
+    began_s = time.perf_counter()
+    test([first], [module])
+    pays = before is not None and time.perf_counter() - began_s > THREADED_S and memories(module) == before
+    with ExitStack() as stack:
+        if pays and _threaded.acquire(blocking=False):
+            stack.callback(_threaded.release)
+            copies = [module, *(stack.enter_context(borrow()).eval() for _ in range(threads - 1))]
+            test(rest, copies, stack.enter_context(ThreadPoolExecutor(threads, initializer=one_thread)).map)
+        else:
+            test(rest, [module])
 
 
 @torch.no_grad()

@@ -200,7 +200,8 @@ def content_of(value: Any) -> Content | None:
 
 def require_same_class(value: Any, of: str, where: str) -> None:
     """Raise `DataError` unless an element that was made anew is of the class whose content has come."""
-    if (found := type(value).__qualname__) != of:
+    found, later = type(value).__qualname__, getattr(type(value), "cls_to_become", None)  # of torch's lazy layers
+    if of not in (found, later and later.__qualname__):
         hint = "Keep it in a plain attribute, and return its state from the role's `snapshot()`"
         raise DataError(where, f"the role has put a {of} there, and its configuration makes a {found}", hint)
 
