@@ -43,6 +43,33 @@ class Branching(nn.Module):
         return x if x.sum() > 0 else -x
 
 
+class Centring(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(6))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.mean: torch.Tensor = 0.9 * self.mean + 0.1 * x.detach().mean(0)
+        return x - self.mean
+
+
+class Listing(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(6, 6)
+        self.weights = [self.weight]
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return super().forward(x) / self.weights[0].norm()
+
+
+class Padded(nn.Embedding):
+    def __init__(self) -> None:
+        super().__init__(2, 6, padding_idx=0)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + super().forward((x[:, 0] > 0).long())
+
+
 class Noisy(Dataset[Any]):
     def __init__(self, data: ArrayDataset) -> None:
         self.data = data
@@ -91,7 +118,7 @@ def saved_passes(app: Callable[[bool], rc.App]) -> float:
 
 @pytest.mark.parametrize("architecture", [fedavg, fedprox, fednova, scaffold, etree, dpsgd])
 def test_architectures_learn_the_same_in_fewer_passes(architecture: Any) -> None:
-    data = shares(*[50] * 6)
+    data = shares(*[50] * 12)
     assert saved_passes(lambda batched: architecture.app(TorchModel(Net, batched=batched), data, rounds=3)) > 1.5
 
 
@@ -111,7 +138,7 @@ BROUGHT: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", BROUGHT)
 def test_what_users_bring_is_stacked(name: str, caplog: pytest.LogCaptureFixture) -> None:
     def app(batched: bool) -> rc.App:
-        model, data = TorchModel(**{"module": Net, **BROUGHT[name]}, batched=batched), shares(*[50] * 7, 20, 20, 70)
+        model, data = TorchModel(**{"module": Net, **BROUGHT[name]}, batched=batched), shares(*[50] * 17, 20, 20, 70)
         return fedavg.app(model, data, rounds=3, epochs=2, fraction=0.8, keep_optimizer=True)
 
     assert saved_passes(app) > 1.5
@@ -130,12 +157,21 @@ def scaled(index: int, batched: bool) -> TorchModel:
 def test_models_that_roles_make_share_a_stack_only_if_they_are_equal() -> None:
     def app(batched: bool) -> rc.App:
         model = rc.ElementSpec(factory=scaled, options={"index": "$ordinal", "batched": batched})
-        return fedavg.app(model, shares(*[40] * 6), rounds=2)
+        return fedavg.app(model, shares(*[40] * 12), rounds=2)
 
-    assert 1.5 < saved_passes(app) <= 3
+    assert 1.5 < saved_passes(app) <= 6
 
 
-@pytest.mark.parametrize(("layer", "why"), [(nn.Dropout, "draws random numbers"), (Branching, "data-dependent")])
+@pytest.mark.parametrize(
+    ("layer", "why"),
+    [
+        (nn.Dropout, "draws random numbers"),
+        (Branching, "data-dependent"),
+        (Centring, "assigns"),
+        (Listing, "another gradient"),
+        (Padded, "padding_idx"),
+    ],
+)
 def test_modules_that_cannot_be_stacked_train_one_by_one(
     layer: Any, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -66,7 +66,9 @@ def test_all_that_takes_data_takes_those_of_torch() -> None:
         assert [len(batch) for batch in batches(data, 15)] == [15, 5]
         assert model.fit(model.parameters(), data) == model.fit(model.parameters(), arrays)
         assert model.gradient(model.parameters(), data).values == model.gradient(model.parameters(), arrays).values
-        assert model.evaluate(model.parameters(), data) == model.evaluate(model.parameters(), arrays)
+        found, wanted = (model.evaluate(model.parameters(), tested) for tested in (data, arrays))
+    assert (found.accuracy, found.samples) == (wanted.accuracy, wanted.samples)
+    assert found.loss == pytest.approx(wanted.loss)  # a loader is tested in batches of its own size
 
 
 def test_samples_and_labels_keep_their_dtypes() -> None:

@@ -319,9 +319,12 @@ def test_one_sample_for_each_label() -> None:
 
 def test_a_function_finds_the_classes_of_the_data_set_and_the_targets_of_its_share() -> None:
     data: Any = torch.utils.data.TensorDataset(torch.zeros(6, 2), torch.arange(6) % 2)
-    data.classes, data.targets = ["cat", "dog"], [0, 1] * 3
+    data.classes, data.targets, data.mean = ["cat", "dog"], [0, 1] * 3, torch.zeros(6)
 
     def counts(module: nn.Module, loader: Any, context: Any) -> dict[str, int]:
+        with pytest.raises(rc.errors.CallerError, match="cannot be set"):
+            loader.dataset.augment = True
+        assert len(loader.dataset.mean) == 6
         return {"classes": len(loader.dataset.classes), "dogs": sum(loader.dataset.targets)}
 
     model = TorchModel(nn.Linear(2, 2), evaluate=counts)

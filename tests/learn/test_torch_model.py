@@ -890,3 +890,12 @@ def test_a_slow_test_has_several_threads_and_the_same_bits(remembers: bool, monk
         scores.append(model.evaluate(model.parameters(), data))
     assert scores[0] == scores[1]
     assert (len(TESTING_THREADS) == 1) == remembers
+
+
+def test_a_module_with_hooks_is_tested_by_one_thread_in_batches_of_its_loader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rolecall.learn.pytorch.training.THREADED_S", 0.0)
+    module, seen = nn.Linear(4, 3), set()
+    module.register_forward_hook(lambda layer, inputs, outputs: seen.add((threading.get_ident(), len(outputs))))
+    model, data = TorchModel(module), torch.utils.data.TensorDataset(torch.ones(80, 4), torch.arange(80) % 3)
+    model.evaluate(model.parameters(), torch.utils.data.DataLoader(data, batch_size=8))
+    assert seen == {(threading.get_ident(), 8)}

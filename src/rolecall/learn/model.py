@@ -25,7 +25,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
-from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
+from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
 
 if TYPE_CHECKING:
     import torch
@@ -111,8 +111,7 @@ class TrainingContext(NamedTuple):
         cls, data: Dataset, batch_size: int, device: torch.device, round: int, epochs: int, lr: float, seed: int
     ) -> TrainingContext:
         """Return the context on this node; the batch size of a `DataLoader` that the data came in counts first."""
-        batch_size = (data.loading.get("batch_size") if isinstance(data, ItemDataset) else None) or batch_size
-        return cls(round, epochs, batch_size, lr, seed, device, HERE.get() or "")
+        return cls(round, epochs, loader_batch_size(data) or batch_size, lr, seed, device, HERE.get() or "")
 
 
 class Score(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -85,7 +85,8 @@ class ArrayDataset:
         some = slice(None, None, max(1, len(self) // 16))
         hashed = hashlib.blake2b(repr(self.x.shape).encode(), digest_size=8)
         for array in self.x[some], self.y[some]:
-            hashed.update(b"" if array.dtype.hasobject else array.tobytes())
+            texts = [text for text in array.flat if isinstance(text, str)] if array.dtype.hasobject else None
+            hashed.update(array.tobytes() if texts is None else ascii(texts).encode())
         return hashed.hexdigest()
 
     def __repr__(self) -> str:

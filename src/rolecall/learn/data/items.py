@@ -43,6 +43,8 @@ LABELS: Final = ("labels", "label", "label_ids")
 """Names that the column of the labels may have, where items have names for their parts."""
 
 _AT_ONCE = 256
+_BY_SAMPLE: Final = ("targets", "labels", "data", "samples", "imgs", "x", "y", "X", "Y")
+"""Usual names of the attributes of a data set that have a value for each sample."""
 _LOADING: Final = (
     "num_workers", "persistent_workers", "pin_memory", "prefetch_factor", "timeout", "worker_init_fn",
 )  # fmt: skip
@@ -148,18 +150,20 @@ class ItemDataset:
         return ArrayDataset(self._indices, self._indices if labels is None else labels[self._indices]).fingerprint()
 
     def attribute(self, name: str) -> Any:
-        """Return an attribute of the user's data set, such as `classes`; of one with a value a sample, those of these.
+        """Return an attribute of the user's data set, such as `classes`; of `targets` and the like, this share.
 
         Raises `AttributeError` where it has none, and for methods, which would speak of all its samples.
         """
         items, indices = self._items, self._indices
         while _is_of_torch(items, "Subset") and not hasattr(items, name):
             items, indices = items.dataset, np.asarray(items.indices, np.int64)[indices]
+        if name == "targets" and not hasattr(items, name):
+            return self.column(1)
         found = getattr(items.source if isinstance(items, SampleStream) else items, name)
         if inspect.ismethod(found) or name in ("dataset", "datasets", "tensors"):
             raise AttributeError(f"{self.name}.{name} is about all samples, and a client has a share. Read its items.")
         is_array = getattr(found, "ndim", 0) > 0
-        if not (is_array or isinstance(found, list | tuple)) or len(found) != len(items) or name == "classes":
+        if not (is_array or isinstance(found, list | tuple)) or len(found) != len(items) or name not in _BY_SAMPLE:
             return found
         return getattr(found, "iloc", found)[indices] if is_array else [found[at] for at in indices]
 
@@ -300,6 +304,11 @@ def _labels(items: Any) -> Array | None:
         return None if any(part is None for part in parts) else np.concatenate(cast(list[Array], parts))
     targets = getattr(items, "targets", None)
     return None if targets is None or len(targets) != len(items) else np.asarray(targets)
+
+
+def loader_batch_size(data: Dataset) -> int | None:
+    """Return the batch size of the `DataLoader` that data came in, if they did."""
+    return data.loading.get("batch_size") if isinstance(data, ItemDataset) else None
 
 
 def dataset_of(given: object) -> Dataset:

@@ -31,6 +31,8 @@ class Batching:
     def __init__(self, module: nn.Module, uses_rng: bool | None, own: Collection[bool]) -> None:
         self._module, self._order = module, BatchOrder()
         self._draws: dict[bool, tuple[str, ...]] = dict.fromkeys(own, GENERATORS)
+        if uses_rng is None and _has_hooks(module):  # they often write to globals, so copies take turns as for draws
+            uses_rng = True
         if uses_rng is not None:
             self._draws = dict.fromkeys((True, False), GENERATORS if uses_rng else ())
         self._needs_pairs = has_batch_norm(module) if True in own else None
@@ -93,3 +95,9 @@ class Batching:
             return DrawStream()
         private = PrivateRandom.of_purpose(seed, _TRAINING + step, GENERATORS if has_items else of)
         return DrawStream(private) if of else DrawStream(items=private)
+
+
+def _has_hooks(module: nn.Module) -> bool:
+    """Return whether a module has forward hooks other than torch's own, such as those of `weight_norm`."""
+    tables = (table for part in module.modules() for table in (part._forward_hooks, part._forward_pre_hooks))
+    return any(not str(getattr(hook, "__module__", "")).startswith("torch.") for of in tables for hook in of.values())

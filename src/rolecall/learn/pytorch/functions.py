@@ -118,6 +118,12 @@ class _Items(TorchData[Any]):
             raise AttributeError(name)
         return self._data.attribute(name)
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not name.startswith("_"):
+            cure = "Set it before the run, or change the batches in your function"
+            raise CallerError(f"loader.dataset.{name} cannot be set: clients may share the data set. {cure}.")
+        super().__setattr__(name, value)
+
     def __getitem__(self, index: int) -> Any:
         return self.__getitems__([index])[0]
 
@@ -132,6 +138,7 @@ class _Samples(TorchData[Any]):
 
     def __init__(self, data: Dataset, module: nn.Module) -> None:
         self._reader, self._samples = BatchReader(data, module, CPU), len(data)
+        self.targets = data.y
 
     def __len__(self) -> int:
         return self._samples

@@ -30,7 +30,7 @@ from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Measurement, Metrics, accumulators
 from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, Steering, Steps
-from rolecall.learn.pytorch.reading import BatchReader, Inputs
+from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.technique import Technique
 from rolecall.learn.pytorch.training import Batch, one_thread
 
@@ -127,7 +127,9 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
     """Train a copy of the module each of whose changing tensors has one row for each client."""
     first, model, count = clients[0], clients[0].model, len(clients)
     if first.batches[0][2].computing is not None:
-        raise CallerError("the module draws random numbers, as dropout does")
+        raise CallerError("the module draws random numbers, as dropout does, or has hooks")
+    if any(getattr(part, "padding_idx", None) is not None for part in model.module.modules()):
+        raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
     device, mu = device_here(model.device), first.settings["mu"]
     with model.copies.borrowed(first.state, device, reuse=False) as module:
         readers = [BatchReader(client.data, module) for client in clients]
@@ -162,20 +164,27 @@ def _descend(
 
     def forward(own: dict[str, torch.Tensor], inputs: Inputs) -> Any:
         by_place, by_name = ((), inputs) if isinstance(inputs, dict) else (inputs, None)
-        return functional_call(module, own, by_place, by_name)
+        after = dict(own)
+        outputs = functional_call(module, after, by_place, by_name)
+        if assigned := next((name for name in own if after[name] is not own[name]), None):
+            raise CallerError(f"`forward` assigns {assigned!r} anew. Change it in place, with `copy_`")
+        return outputs
 
     first, model, parameters = clients[0], clients[0].model, [*module.parameters()]
     loss, metrics = model.loss.on(parameters[0].device), accumulators(model.metrics) if first.is_whole else {}
     measurements = [Measurement(metrics, model.loss) for _ in clients if metrics]
-    total, samples = torch.zeros(len(clients), dtype=torch.float64), 0
+    total, samples, is_checked = torch.zeros(len(clients), dtype=torch.float64), 0, False
     module.train()
     for (epoch, batch, _), (inputs, targets) in zip(first.batches, _steps(clients, readers), strict=True):
         stop_if_cancelled()
-        outputs = vmap(forward)(state, inputs)
+        outputs = vmap(forward)(state, inputs if is_checked else tree_map(torch.clone, inputs))  # it may write to them
         losses = _losses(loss, outputs, targets, len(clients))
         for parameter in parameters:
             parameter.grad = None
         losses.sum().backward()  # type: ignore[no-untyped-call]
+        if not is_checked:
+            _require_same(clients[-1], loss, state, *_row((inputs, targets), -1))
+            is_checked = True
         if model.technique.clip_norm is not None:
             _clip(parameters, model.technique.clip_norm)
         if steering is not None:
@@ -188,6 +197,23 @@ def _descend(
     if total.isnan().any():  # of a batch without labels that count, which a single training leaves out of its mean
         raise CallerError("the loss of a batch is not a number")
     return (total / samples).tolist(), [each.values() for each in measurements] or [{} for _ in clients]
+
+
+def _require_same(
+    client: ClientTraining, loss: Criterion, state: dict[str, torch.Tensor], inputs: Inputs, targets: Any
+) -> None:
+    """Raise `CallerError` unless the first step has given the last client of a stack the gradients that it gets alone.
+
+    `vmap` refuses much, and not all: a parameter that a module also keeps in a list is the whole stack there.
+    """
+    with client.model.copies.borrowed(client.state, next(iter(state.values())).device) as module:
+        loss(run(module.train(), inputs), targets).backward()  # type: ignore[no-untyped-call]
+        alone = {name: value.grad.to_dense() for name, value in module.named_parameters() if value.grad is not None}
+        largest = max(gradient.abs().max() for gradient in alone.values())
+        for name, gradient in alone.items():
+            stacked = state[name].grad
+            if stacked is None or (stacked[-1] - gradient).abs().max() > 1e-4 * largest:
+                raise CallerError(f"a stack gives {name!r} another gradient than a single module does")
 
 
 def _steps(clients: Sequence[ClientTraining], readers: Sequence[BatchReader]) -> Iterator[tuple[Any, Any]]:

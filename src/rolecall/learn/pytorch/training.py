@@ -20,7 +20,7 @@ from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensor_buffers import Array, Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset, Indices
-from rolecall.learn.data.items import ItemDataset
+from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
@@ -274,7 +274,8 @@ def _test_batches(
                 for found in zip(apply(forward, copies, inputs), targets, map(len, some), strict=True):
                     add(*found)
 
-    reader, (first, *rest) = BatchReader(data, module), in_order(len(data), TEST_BATCH)
+    size = min(TEST_BATCH, loader_batch_size(data) or TEST_BATCH)  # a user's may be all that memory has room for
+    reader, (first, *rest) = BatchReader(data, module), in_order(len(data), size)
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
     may_spread = threads > 1 and stream.computing is None and asyncio._get_running_loop() is None
     before = memories(module) if may_spread and all(value.is_cpu for value in module.parameters()) else None
