@@ -17,7 +17,9 @@ from rolecall.architectures.base.peers import Replica
 from rolecall.architectures.base.workloads import AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.records import Metric, Record
+from rolecall.engines.checkpoints import Checkpoint
 from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.wire import load_value
 
 from .kinds import ring_allreduce
 from .serial import CLASSES, INPUTS
@@ -125,7 +127,8 @@ def test_a_slow_node_holds_no_asynchronous_one_back_and_is_saved_after_these_hav
     observers = [lambda record: killed(record) if getattr(record, "role", "") == "node1/worker" else None]
     whole = rc.run_sync(app, engine="sim", checkpoints=run, checkpoint_every=every, observers=observers)
     assert max(metric.time_s for metric in whole.metrics if metric.role == "node2/worker") < 12
-    assert (left / "best-model.safetensors").exists()
+    best = load_value(left / "best-checkpoint.safetensors", Checkpoint)
+    assert best.score in [accuracy for _, accuracy in whole.curve("accuracy", role="node1/worker")]
     again = rc.run_sync(app, engine="sim", resume=left)
     assert {metric.role for metric in again.metrics} == {"node1/worker"}
     assert again.curve("accuracy")[0][0] >= 4 and again.curve("accuracy")[-1][0] == 10
@@ -135,7 +138,9 @@ def test_a_run_that_fails_goes_on_with_the_round_that_has_failed(tmp_path: Path)
     def app(rates: list[float]) -> rc.App:
         return fedavg.app(MODEL, shares(3), rounds=10, lr=lambda round: rates[round - 1], seed=SEED)
 
-    with pytest.raises(rc.errors.ApplicationFailed, match="IndexError"):
-        rc.run_sync(app([0.1] * 7), checkpoints=tmp_path, checkpoint_every=5)
-    again = rc.run_sync(app([0.1] * 10), resume=tmp_path / "failed-checkpoint.safetensors")
+    for rounds in 2, 7:
+        with pytest.raises(rc.errors.ApplicationFailed, match="IndexError"):
+            rc.run_sync(app([0.1] * rounds), checkpoints=tmp_path, checkpoint_every=20)
+    again = rc.run_sync(app([0.1] * 10), checkpoints=tmp_path, resume="failed")
+    assert not (tmp_path / "failed-checkpoint.safetensors").exists()
     assert (again.metrics[0].values["round"], again.digest) == (8, rc.run_sync(app([0.1] * 10)).digest)

@@ -125,13 +125,14 @@ class Tuner(Carrier):
     async def use(self) -> list[str]:
         if not self.net.steps:
             self.net.double().eval().bias.requires_grad_(False)
+            self.net.register_buffer("hidden", torch.ones(1), persistent=False)
             self.best, self.todo, self.scaler.mean = (3, 0.9), None, np.zeros(2)
             self.replay["seen"] += [np.zeros(1) for _ in range(9_000)]
         self.net.steps += 1
         self.scaler.mean += 1
         self.net(torch.ones(2).double()).backward()
         self.adam.step()
-        module = [*self.net.parameters()], self.net.weight.grad, self.net.training, self.net.steps
+        module = [*self.net.parameters()], self.net.weight.grad, self.net.training, self.net.steps, self.net.hidden
         return [repr(module), repr((self.best, self.todo, self.scaler.mean, len(self.replay["seen"])))]
 
 

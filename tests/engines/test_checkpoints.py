@@ -247,3 +247,27 @@ def test_what_is_damaged_or_does_not_fit_is_named(tmp_path: Path) -> None:
     for error, message, wrong, options in cases:
         with pytest.raises(error, match=message):
             rc.run_sync(wrong, **options)
+
+
+class Loner(Counter):
+    lockstep = False
+
+
+def test_an_asynchronous_role_beside_one_in_lockstep_neither_waits_nor_counts(tmp_path: Path) -> None:
+    app = counters(counter(rounds=4, pause_s=10), rc.RoleSpec(Loner, {"rounds": 30, "pause_s": 1}))
+    history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=2)
+    assert history.metrics[-1].time_s < 41 and saved(tmp_path).round == 4
+
+
+@pytest.mark.parametrize(("kind", "repeated"), [(Loner, {"a/r1"}), (Counter, {"a/r0", "a/r1"})])
+def test_a_role_that_fails_is_named_and_goes_on_from_its_last_saved_state(
+    kind: type[Counter], repeated: set[str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def app(fails_at: int) -> rc.App:
+        options = [{"rounds": 10, "pause_s": 1, "fails_at": at} for at in (0, fails_at)]
+        return counters(*(rc.RoleSpec(kind, each, on_failure="continue") for each in options))
+
+    rc.run_sync(app(6), engine="sim", checkpoints=tmp_path, checkpoint_every=2)
+    assert "a/r1: failed in main: ValueError: enough" in caplog.text
+    again = rc.run_sync(app(0), engine="sim", resume=tmp_path)
+    assert {metric.role for metric in again.metrics} == repeated and min(rounds_of(again)) >= 4

@@ -21,6 +21,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from aiodocker import DockerError
+from aiodocker.tasks import DockerTasks
 from typer.testing import CliRunner
 
 import rolecall as rc
@@ -420,7 +422,15 @@ def test_a_script_and_the_modules_beside_it_go_along_from_a_machine_without_the_
     assert done.stdout == "hi\n", done.stderr
 
 
-def test_a_swarm_runs_it_too(docker_engine: Any, tmp_path: Path) -> None:
+def test_a_swarm_runs_it_too(docker_engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    listed, errors = DockerTasks.list, [DockerError(503, "The swarm does not have a leader.")]
+
+    async def after_an_election(*args: Any, **options: Any) -> Any:  # which a swarm of one machine never has
+        if errors:
+            raise errors.pop()
+        return await listed(*args, **options)
+
+    monkeypatch.setattr(DockerTasks, "list", after_an_election)
     engine = type(docker_engine)(tmp_path)
     engine.start()
     try:

@@ -86,6 +86,9 @@ class Checkpoints:
         self._is_own = source is not None and source.resolve() == directory.resolve()
         """Whether what is in the directory is of this run."""
         self._best = resumed.best if resumed is not None else None
+        self._written: Path | None = None
+        self.roles = frozenset(resumed.roles if resumed is not None else ())
+        """The roles that have been saved."""
 
     def write(self, checkpoint: Checkpoint, model: Tensors | None) -> None:
         """Write a checkpoint, and the parameters in it.
@@ -100,7 +103,9 @@ class Checkpoints:
         try:
             if not self._is_own:
                 aside = self._begin()
-            save_value(last, msgspec.structs.replace(checkpoint, best=best, data=self._data))
+            save_value(last, self._completed(checkpoint, best))
+            self._written, self.roles = last, self.roles.union(checkpoint.roles)
+            (self.directory / _CHECKPOINT.format("failed")).unlink(missing_ok=True)
             if model is not None:
                 model.save(self.directory / _MODEL["last"])
             if is_best:
@@ -113,10 +118,23 @@ class Checkpoints:
         self._best = best
 
     def write_failed(self, checkpoint: Checkpoint) -> None:
-        """Write the states of a run that has failed, unless the directory still has another run; raises `DataError`."""
-        if self._is_own or not any((self.directory / name).exists() for name in _FILES):
-            file = self.directory / _CHECKPOINT.format("failed")
-            save_value(file, msgspec.structs.replace(checkpoint, best=self._best, data=self._data))
+        """Write the states of a run that has failed; the next checkpoint removes them. Raises as `write` does."""
+        file = self.directory / _CHECKPOINT.format("failed")
+        try:
+            if not self._is_own and (aside := self._begin()) is not None:
+                self._forget(aside)
+            save_value(file, self._completed(checkpoint, self._best))
+        except OSError as error:
+            raise DataError(file, f"cannot be written: {error.strerror or error}") from error
+        logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", file)
+
+    def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
+        """Return a checkpoint as it is written: with the last saved states of the roles that were lost since."""
+        roles = checkpoint.roles
+        if not self.roles <= roles.keys():
+            before = load_value(self._written, Checkpoint) if self._written is not None else self.resumed
+            roles = {**(before.roles if before is not None else {}), **roles}
+        return msgspec.structs.replace(checkpoint, roles=roles, best=best, data=self._data)
 
     def _begin(self) -> Path | None:
         """Take over the best of the run that this goes on from; return where what another has left is now."""
@@ -224,14 +242,14 @@ def seed_of(resume: str | Path, directory: str | Path | None = None) -> int:
 
 
 def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> Path:
-    """Return the file of a checkpoint: `last` or `best` of `directory`, or a file itself.
+    """Return the file of a checkpoint: `last`, `best` or `failed` of `directory`, or a file itself.
 
     Another directory stands for the last checkpoint in it, or in the newest of the runs in it.
 
     Raises:
         ConfigError: there is none.
     """
-    if str(resume) in _MODEL:
+    if str(resume) in (*_MODEL, "failed"):
         if directory is None:
             raise ConfigError(f"resume {resume}", "of which run?", hint='Give checkpoints="its/directory"')
         file = Path(directory, _CHECKPOINT.format(resume))
@@ -247,6 +265,8 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
         untested = file.name == _CHECKPOINT.format("best") and (file.parent / _CHECKPOINT.format("last")).exists()
         hint = "No accuracy or loss was logged with the number of a saved round. Use the last"
         hint = hint if untested else "Its log says why; begin it anew"
+        if not untested and (failed := file.parent / _CHECKPOINT.format("failed")).exists():
+            hint = f"Its run has failed; resume from {failed}"
         raise ConfigError(f"resume {resume}", f"there is no checkpoint {file}", hint=hint)
     raise ConfigError(f"resume {resume}", f"there is no directory {file.parent}", hint="Name that of a run")
 

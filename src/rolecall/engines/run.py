@@ -193,8 +193,8 @@ async def run(
             They are written while the run goes on, and once more at its end. Those of an earlier run are moved to a
             directory in it, `earlier`, unless this one goes on from them; only the last of these is kept.
         checkpoint_every: the number of rounds from one checkpoint to the next; by default there is about one a minute.
-        resume: a checkpoint to go on from: "last" or "best" of the directory `checkpoints`, another such directory,
-            or a file in it. Where there is none yet, "last" begins anew.
+        resume: a checkpoint to go on from: "last", "best" or "failed" of the directory `checkpoints`, another such
+            directory, or a file in it. Where there is none yet, "last" begins anew.
         tensorboard: a directory for TensorBoard, below which the metrics of the run get one of their own.
         mlflow: the address of an MLflow server, or of a database: "sqlite:///mlflow.db".
         wandb: a project of Weights & Biases.
@@ -225,6 +225,7 @@ async def run(
         stop=stop or anyio.Event(),
         states=[states] if isinstance(states, str) else states,
         checkpoints=kept,
+        is_script=deployed is not app,  # commands prepare their applications
     )
     for pattern in state.states:
         check_target(pattern, RoleId("run/states"), "states")
@@ -269,6 +270,8 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         result = left_by(failure)
         if result is not None:
             failure.history = history(result)
+        for cause in causes(failure) if state.is_script else ():
+            cause.__traceback__ = telling_frames(cause)
         raise
     except OSError as error:
         if is_exhausted(error):
@@ -331,8 +334,7 @@ def run_sync(app: App | Deployment | str | Path, *, stop: anyio.Event | None = N
         error.__traceback__ = None  # what was called on the way says nothing about a configuration
         raise
     except ApplicationFailed as failure:
-        for cause in causes(failure):
-            cause.__traceback__ = telling_frames(cause)
+        failure.__traceback__ = None  # nor about the failure of a role, whose cause has the frames that count
         raise
 
 

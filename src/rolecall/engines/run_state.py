@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
@@ -31,6 +32,8 @@ from rolecall.runtime.messaging.directory import NATIVE
 DRAIN_S = 10.0
 """How long main routines and resumable tasks may take to their next safe point when the run is stopped."""
 
+logger = logging.getLogger(__name__)
+
 
 class RunResult(msgspec.Struct):
     """The end of a run: the results of start calls, the states of roles, the digests of all states, and parameters.
@@ -52,6 +55,7 @@ class RunState:
     `checkpoints` is where the run keeps those, and has the one that it goes on from.
 
     Attributes:
+        is_script: no command shows the log, so warnings go to `logging`, too, and tracebacks are kept short.
         application: the application as plain data, see `portable`; only for nodes in other processes.
         addresses: of nodes that others reach elsewhere than the nodes themselves say.
     """
@@ -65,10 +69,11 @@ class RunState:
         stop: anyio.Event,
         states: Sequence[str] = ("*/*",),
         checkpoints: Checkpoints | None = None,
+        is_script: bool = False,
     ) -> None:
         self.deployed, self.app, self.observers = deployed, deployed.app, list(observers)
         self.verify_messages, self.stop, self.states = verify_messages, stop, states
-        self.checkpoints = checkpoints
+        self.checkpoints, self.is_script = checkpoints, is_script
         self.hold_at = None if checkpoints is None else checkpoints.every or 1
         """After how many rounds the routines of a node that gets its roles now wait for a checkpoint."""
         self.application: dict[str, Any] = {}
@@ -100,6 +105,8 @@ class RunState:
     def log(self, level: str, source: str, text: str) -> None:
         """Pass a line of the log to the observers."""
         self.observe(LogLine(self.elapsed_s, level, source, text))
+        if self.is_script and level in ("warning", "error"):
+            logger.log(logging.getLevelNamesMapping()[level.upper()], "%s: %s", source, text)
 
     def audit(self, event: str, **what: Any) -> None:
         """Pass an entry of the audit log to the observers: the event, and who, what and why by name."""
@@ -121,6 +128,7 @@ class RunState:
             script=script_name(),
             arguments=sys.argv,
             hold_at=self.hold_at,
+            is_asynchronous=self.is_asynchronous,
         )
 
     def objects(self, nodes: Collection[str]) -> Iterator[tuple[int, list[Any], set[str]]]:
@@ -146,6 +154,17 @@ class RunState:
     def roles(self) -> dict[RoleId, ResolvedRole]:
         """The roles of the application; those that are assigned while it runs are not among them."""
         return {hosting.id: hosting for hostings in self.deployed.hostings.values() for hosting in hostings}
+
+    @cached_property
+    def lockstep_mains(self) -> set[RoleId]:
+        """The roles whose main routines depend on each other's rounds."""
+        classes = {role: hosted.role_class for role, hosted in self.roles.items()}
+        return {role for role, found in classes.items() if found.lockstep and found.main is not Role.main}
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether no routine counts rounds for all."""
+        return not self.app.start and not self.lockstep_mains
 
     @cached_property
     def _specs(self) -> dict[RoleId, RoleSpec]:

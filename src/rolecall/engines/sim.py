@@ -376,6 +376,7 @@ class _Aside:
             stop=self._inner_stop,
             states=outer.states,
             checkpoints=outer.checkpoints,
+            is_script=outer.is_script,
         )
         return await WorldEngine(run, self._on_control).run()
 

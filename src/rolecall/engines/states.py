@@ -8,14 +8,12 @@ from typing import Any, Final, TypeAlias
 
 import anyio
 import anyio.to_thread
-from msgspec.structs import replace
 
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record
-from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.checkpoints import Checkpoint, Checkpoints
 from rolecall.engines.moving import RolePlaces
@@ -117,7 +115,7 @@ def _holder_of_final(
 class Checkpointer:
     """Takes the checkpoints of a run: all its routines wait at a safe point after as many rounds each, for a moment.
 
-    No routine waits for those that are not in `lockstep`: among these, the fastest decides when a checkpoint is due.
+    No routine waits for those that are not in `lockstep`: where there are no others, the fastest counts the rounds.
     `call` calls a service of all agents.
     """
 
@@ -132,7 +130,7 @@ class Checkpointer:
         self._asynchronous = {role for role, hosted in run.roles.items() if not hosted.role_class.lockstep}
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
         self._writing = anyio.CapacityLimiter(1)
-        self._metrics, self._last_tests = list[Metric](), dict[RoleId, Metric]()
+        self._metrics, self._last_tests = list[Metric](), dict[str, Metric]()
         self._tested = (self._round, self._round)
         """The last two rounds whose model was tested."""
         run.observers.append(self._observe)
@@ -256,12 +254,12 @@ class Checkpointer:
     async def rescue(self) -> None:
         """Save the roles of a run that has failed as they are, beside the last checkpoint between two rounds.
 
-        That takes the role that counts the rounds, and no main routines: these would be in different rounds.
+        That takes the roles that were started, and no main routines in lockstep: they would be in different rounds.
         """
-        if any(hosted.role_class.main is not Role.main for hosted in self._run.roles.values()):
+        if self._run.lockstep_mains:
             return
         try:
-            roles, model = await self._states()
+            roles, model, _ = await self._states()
             if model is not None and all(role in roles for role in _started(self._run)):
                 done = self._round + max((await self._hold_at(0)).values(), default=0) - 1
                 name, seed = self._run.app.name, self._run.app.seed or 0
@@ -284,19 +282,20 @@ class Checkpointer:
         """Return what all roles go on from, and the model; log why there is no checkpoint now."""
         try:
             async with self._places.changing:  # no role is between two nodes
-                roles, model = await self._states()
+                roles, model, holder = await self._states()
         except RolecallError as error:
             self._warn(str(error))
             return None
         finally:  # now, since the next rounds begin before this one is written
             metrics, self._metrics = self._metrics, []
-        tests = [metric for metric in metrics if metric.values["round"] == self._round]
-        if self._asynchronous:  # they have no round in common: the last test of each counts
-            self._last_tests.update({metric.role: metric for metric in metrics})
-            tests = [replace(test, values={**test.values, "round": self._round}) for test in self._last_tests.values()]
-        return roles, model, tests
+        if not self._run.is_asynchronous:
+            return roles, model, [metric for metric in metrics if metric.values["round"] == self._round]
+        # There is no round in common: the last test on the node whose model is saved counts.
+        self._last_tests.update({metric.role.home: metric for metric in metrics})
+        return roles, model, [test for node, test in self._last_tests.items() if holder and node == holder.home]
 
-    async def _states(self) -> tuple[dict[RoleId, TypedValue], Tensors | None]:
+    async def _states(self) -> tuple[dict[RoleId, TypedValue], Tensors | None, RoleId | None]:
+        """Return the snapshots of all roles, the model, and the role that holds it."""
         answers, failures = await self._call(Agent.snapshots)
         for node, error in failures.items():
             if not isinstance(error, NodeLost):
@@ -304,14 +303,16 @@ class Checkpointer:
         roles = {role: found for answer in answers.values() for role, found in answer.items()}
         if (assigned := next((role for role in roles if role not in self._run.roles), None)) is not None:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")
+        if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles):
+            raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
         states = {role: self._state(role, saved) for role, saved in roles.items()}
-        done = [getattr(states.get(role), "round", None) for role in self._asynchronous]
+        done = [getattr(states.get(role), "round", None) for role in self._asynchronous if self._run.is_asynchronous]
         self._round = max((round for round in done if isinstance(round, int)), default=self._round)  # their own count
         with_params = [role for role, state in states.items() if params_of(state) is not None]
         if (holder := _holder_of_final(_started(self._run), states, with_params)) is None:
-            return roles, None
+            return roles, None, None
         whole, _ = await self._call(Agent.whole_model, holder, nodes=[self._places.node_of(holder)])
-        return roles, next(iter(whole.values()), None) or params_of(states[holder])
+        return roles, next(iter(whole.values()), None) or params_of(states[holder]), holder
 
     def _state(self, role: RoleId, saved: TypedValue) -> Any:
         return saved.of_type(snapshot_type(self._run.roles[role].role_class), f"{role}: state").state

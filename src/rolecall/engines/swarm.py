@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import anyio
 import anyio.to_thread
+from aiodocker import DockerError
 
 from rolecall.core.errors import ConfigError
 from rolecall.engines.containers import KILL_S, ContainerLauncher, mounted
@@ -17,6 +18,7 @@ from rolecall.engines.docker import DOCKER_ERRORS, reason_of
 from rolecall.engines.images import login_for
 from rolecall.engines.node.process import WorkerConfig
 from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
+from rolecall.wire.link.limits import HEARTBEAT_TIMEOUT_S
 from rolecall.wire.transport.sockets import address_toward
 
 _COMMAND: Final = "from rolecall.engines.node.process import main_of_container as main; main('/run/secrets/worker')"
@@ -116,13 +118,24 @@ class SwarmLauncher(ContainerLauncher):
         told = ""
         while True:
             await anyio.sleep(_POLL_S)
-            for task in await self._docker.tasks.list(filters={"service": service}):
+            for task in await self._tasks_of(service):
                 status: dict[str, Any] = task["Status"]
                 if status["State"] in _ENDED:
                     return status
                 if status["State"] == "pending" and status.get("Err", told) != told:
                     told = status["Err"]
                     self._run.log("warning", worker.name, f"its task waits: {told}")
+
+    async def _tasks_of(self, service: str) -> Any:
+        """Return the tasks of a service; managers that elect a leader may take as long as a node may be silent."""
+        end_s = anyio.current_time() + (self._run.app.heartbeat_timeout_s or HEARTBEAT_TIMEOUT_S)
+        while True:
+            try:
+                return await self._docker.tasks.list(filters={"service": service})
+            except DockerError as error:
+                if error.status // 100 != 5 or anyio.current_time() >= end_s:
+                    raise
+            await anyio.sleep(_POLL_S)
 
     async def kill(self, worker: WorkerHost) -> None:
         """See `Launcher`."""

@@ -17,7 +17,6 @@ from rolecall.app.importing import ImportPolicy
 from rolecall.app.portable import portable
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ConfigError, RolecallError
-from rolecall.core.role import Role
 from rolecall.engines.handle import Credentials, OnControl, not_ours, require_joiner
 from rolecall.engines.linked import LinkedEngine
 from rolecall.engines.node.output import Output
@@ -248,7 +247,8 @@ class WorkerEngine(LinkedEngine):
         if self._replaced[worker.name] >= most:
             return
         await anyio.sleep(REPLACE_S)
-        nodes = [node for node in worker.nodes if self._workers[node] is worker and self._may_begin_anew(node)]
+        behind = {role.home for role in self._run.lockstep_mains}  # their peers would wait for them in a later round
+        nodes = [node for node in worker.nodes if self._workers[node] is worker and node not in behind]
         if not nodes or self._is_over or self._run.failure is not None or self._run.stop.is_set():
             return
         self._replaced[worker.name] += 1
@@ -258,11 +258,6 @@ class WorkerEngine(LinkedEngine):
             await self._start_late(worker.name, nodes, worker, threads)
         except Exception as error:
             self._run.log("error", worker.name, f"it could not be replaced: {error}")
-
-    def _may_begin_anew(self, node: str) -> bool:
-        """Return whether a node has no main routine in lockstep, whose peers would wait for it in a later round."""
-        classes = [hosting.role_class for hosting in self._run.deployed.hostings.get(node, ())]
-        return not any(found.lockstep and found.main is not Role.main for found in classes)
 
     def _config(self, worker: WorkerHost, threads: int | None) -> WorkerConfig:
         host, port = self._address

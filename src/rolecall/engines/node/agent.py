@@ -126,7 +126,7 @@ class Agent(SavingAgent):
                 deployed = await self._resolved(request)
                 self._app = deployed.app
                 self._node.configure(self._options(deployed, request.verify_messages))
-                self._keep_rounds(deployed.app, request.hold_at)
+                self._keep_rounds(deployed.app, request)
                 with self._node.directory.bulk():
                     for hosting in deployed.hostings[self._node.name]:
                         if hosting.id not in request.elsewhere:

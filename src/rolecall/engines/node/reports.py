@@ -47,6 +47,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     arguments: list[str] = []
     elsewhere: list[RoleId] = []
     moved: dict[RoleId, RoleSpec] = {}
+    is_asynchronous: bool = False
     hold_at: int | None = None
 
 

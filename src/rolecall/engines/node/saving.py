@@ -16,7 +16,15 @@ from rolecall.core.channels import service
 from rolecall.core.ids import RoleId
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.moving import MovingAgent
-from rolecall.engines.node.reports import DeclaredState, Reported, RoleState, RoutineWaits, TypedValue, whole_model
+from rolecall.engines.node.reports import (
+    DeclaredState,
+    DeployRequest,
+    Reported,
+    RoleState,
+    RoutineWaits,
+    TypedValue,
+    whole_model,
+)
 from rolecall.runtime.hosting.role_host import RoleInstance, snapshot_type
 from rolecall.runtime.hosting.rounds import RoundGate
 
@@ -81,10 +89,11 @@ class SavingAgent(MovingAgent):
 
     # ------------------------------------------------------------------------------------------ checkpoints
 
-    def _keep_rounds(self, app: App, hold_at: int | None) -> None:
-        """Let the routines of an application wait for a checkpoint after some rounds; with None, for none."""
+    def _keep_rounds(self, app: App, request: DeployRequest) -> None:
+        """Let the routines of an application wait for a checkpoint after some rounds, where the run takes any."""
         started = frozenset(call.call for call in calls(app))
-        self._node.gate = None if hold_at is None else RoundGate(started, hold_at, self._waits)
+        limit = request.hold_at
+        self._node.gate = None if limit is None else RoundGate(started, limit, self._waits, request.is_asynchronous)
 
     def _waits(self, routine: str, rounds: int) -> None:
         self.report(RoutineWaits(routine, rounds))

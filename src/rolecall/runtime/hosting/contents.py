@@ -174,7 +174,7 @@ _DATA: Final = (
     NoneType, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, deque, np.ndarray, np.generic,
     Tensors, msgspec.Struct,
 )  # fmt: skip
-"""The types of elements that are their own content, beside tensors and dataclasses."""
+"""The types of elements that are their own content, beside tensors and dataclasses that are no data sets."""
 
 
 def kind_of(value: Any) -> ContentKind | None:
@@ -185,7 +185,8 @@ def kind_of(value: Any) -> ContentKind | None:
         return "state"
     if callable(getattr(value, "fingerprint", None)):
         return "fingerprint"
-    return "whole" if isinstance(value, _DATA) or is_torch(value) or is_dataclass(type(value)) else None
+    is_record = is_dataclass(type(value)) and not hasattr(value, "__len__") and not hasattr(value, "__getitem__")
+    return "whole" if isinstance(value, _DATA) or is_torch(value) or is_record else None
 
 
 def content_of(value: Any) -> Content | None:
@@ -270,10 +271,12 @@ def _load_module_state(module: Any, kept: dict[str, Any]) -> None:
     for own in kept["own"]:  # first: it may make the layers that the state has
         module.restore(own)
     for name, value in (*module.named_parameters(), *module.named_buffers()):
-        if name in kept["buffers"]:
-            value.data = kept["buffers"][name].to(value.device)
-        elif name in kept["state"] and kept["state"][name].dtype != value.dtype:
+        if name in kept["state"] and kept["state"][name].dtype != value.dtype:
             value.data = value.data.to(kept["state"][name].dtype)
+    device = next((value.device for value in module.parameters()), "cpu")
+    for name, value in kept["buffers"].items():
+        owner, _, key = name.rpartition(".")
+        module.get_submodule(owner).register_buffer(key, value.to(device), persistent=False)
     module.load_state_dict(kept["state"])
     for name, value in module.named_parameters():
         value.requires_grad, gradient = kept["parameters"].get(name, (value.requires_grad, None))

@@ -396,6 +396,8 @@ class RoleLifecycle(ABC):
         resumable = isinstance(handling, Invocation) and handling.target.options.resumable
         routine = f"{self.id}.main" if handling is None else handling.label
         gate = gate if gate is None or handling is None or routine in gate.started else None
+        if gate is not None and handling is None and not type(self.role).lockstep and not gate.is_asynchronous:
+            gate = None
         while True:
             if (self.draining and (resumable or handling is None)) or (self.leaving and handling is None):
                 raise Parked

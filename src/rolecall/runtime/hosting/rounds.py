@@ -12,9 +12,13 @@ class RoundGate:
 
     Those are its main routines, and the tasks `started` by the application; other tasks have callers, who would wait
     too. `waits` is called with the name of one that waits, such as `server/coordinator.run`, and its rounds.
+    Main routines that are not in lockstep count only where the run `is_asynchronous`, and so has no others.
     """
 
-    def __init__(self, started: Collection[str], limit: int, waits: Callable[[str, int], None]) -> None:
+    def __init__(
+        self, started: Collection[str], limit: int, waits: Callable[[str, int], None], is_asynchronous: bool
+    ) -> None:
+        self.is_asynchronous = is_asynchronous
         self.started, self._limit, self._waits = started, limit, waits
         self.begun: dict[str, int] = {}
         """How many rounds each routine has begun since all went on together."""
