@@ -197,8 +197,24 @@ def test_other_engines_learn_the_same(engine: str) -> None:
     assert single is not None and stacked is not None and stacked.allclose(single, atol=1e-5)
 
 
+def clipping_sgd(parameters: list[torch.Tensor], lr: float) -> torch.optim.SGD:
+    def clip(*_: Any) -> None:
+        torch.nn.utils.clip_grad_norm_(parameters, 0.5)
+
+    optimizer = torch.optim.SGD(parameters, lr)
+    optimizer.register_step_pre_hook(clip)
+    return optimizer
+
+
 @pytest.mark.parametrize(
-    "options", [{"accumulate": 2}, {"autocast": "bfloat16"}, {"optimizer": torch.optim.Adafactor}, {"train": print}]
+    "options",
+    [
+        {"accumulate": 2},
+        {"optimizer": clipping_sgd},
+        {"autocast": "bfloat16"},
+        {"optimizer": torch.optim.Adafactor},
+        {"train": print},
+    ],
 )
 def test_options_that_would_give_other_results_are_refused(options: dict[str, Any]) -> None:
     with pytest.raises(rc.errors.ConfigError, match="batched=True does not work with"):

@@ -58,13 +58,15 @@ class StackableModel(NamedTuple):
 
     def check(self, has_own_training: bool) -> None:
         """Raise `ConfigError` for options with which a stack would give other results than single models."""
-        optimizer = type(self.optimizer([*self.module.parameters()], 0.1))
+        optimizer = self.optimizer([*self.module.parameters()], 0.1)
+        has_hooks = any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
         is_half = any(parameter.element_size() < 4 for parameter in self.module.parameters())
         obstacles = {
             "a function or method `train` of your own, which trains one module": has_own_training,
             "accumulate=": self.technique.accumulate != 1,
             "half or mixed precision, whose results would differ": is_half or self.technique.autocast is not None,
-            f"{optimizer.__name__}, only with SGD, Adam, AdamW and RMSprop": optimizer not in _ELEMENTWISE,
+            f"{type(optimizer).__name__}, only with SGD, Adam, AdamW and RMSprop": type(optimizer) not in _ELEMENTWISE,
+            "hooks of the optimizer, which would see all clients at once": has_hooks,
         }
         if obstacle := next((name for name, is_there in obstacles.items() if is_there), None):
             raise ConfigError("TorchModel", f"batched=True does not work with {obstacle}", hint="Leave one of them out")
