@@ -6,6 +6,7 @@ import collections
 import random
 import threading
 import weakref
+from dataclasses import dataclass, field
 from typing import Any
 
 import anyio
@@ -134,6 +135,53 @@ class Tuner(Carrier):
         self.adam.step()
         module = [*self.net.parameters()], self.net.weight.grad, self.net.training, self.net.steps, self.net.hidden
         return [repr(module), repr((self.best, self.todo, self.scaler.mean, len(self.replay["seen"])))]
+
+
+@dataclass
+class Replay:
+    """Is read as a data set is, and is none."""
+
+    items: list[int] = field(default_factory=list)
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+    def __getitem__(self, at: int) -> int:
+        return self.items[at]
+
+
+class Seen:
+    """Does not say of which type its snapshot is."""
+
+    def __init__(self) -> None:
+        self.all = {"ids": {1}, "counts": collections.Counter("aa"), "best": (0, 1)}
+
+    def snapshot(self) -> Any:
+        return self.all
+
+    def restore(self, snapshot: Any) -> None:
+        self.all = snapshot
+
+
+class Explorer(Carrier):
+    """Keeps its experience in objects of its own classes."""
+
+    replay: Replay = rc.element(default=Replay)
+    visited: Seen = rc.element(default=Seen)
+
+    async def use(self) -> list[str]:
+        self.replay.items.append(1)
+        return [repr(self.replay), repr(self.visited.all)]
+
+
+class Entangled(rc.Role):
+    """Keeps the optimizer of one element in another."""
+
+    net: torch.nn.Linear = rc.element(default=lambda: torch.nn.Linear(1, 1))
+    optimizers: dict[str, Any] = rc.element(default=dict)
+
+    async def setup(self) -> None:
+        self.optimizers.setdefault("net", torch.optim.SGD(self.net.parameters()))
 
 
 class Slow(Carrier):

@@ -35,7 +35,7 @@ def carrying(
 
 @pytest.mark.may_block("simulated nodes import on the loop of the simulation")
 @pytest.mark.parametrize("engine", ["local", "sim", "processes"])
-@pytest.mark.parametrize("carrier", ["Carrier", "Tuner"])
+@pytest.mark.parametrize("carrier", ["Carrier", "Tuner", "Explorer"])
 async def test_they_go_on_where_they_were(monkeypatch: pytest.MonkeyPatch, engine: str, carrier: str) -> None:
     monkeypatch.syspath_prepend(HERE)
     stayed = await rc.run(carrying("carry", carrier, away=False))
@@ -74,7 +74,13 @@ def test_a_role_needs_no_file_on_the_other_node_and_leaves_no_memory_behind(
 
 
 @pytest.mark.parametrize(
-    ("holder", "why"), [("Silo", "reads other data"), ("Pinned", "movable = False"), ("Student", "has put a Linear")]
+    ("holder", "why"),
+    [
+        ("Silo", "reads other data"),
+        ("Pinned", "movable = False"),
+        ("Student", "has put a Linear"),
+        ("Entangled", "refers to the element net"),
+    ],
 )
 def test_a_role_that_would_be_another_over_there_stays(holder: str, why: str) -> None:
     assert why in rc.run_sync(carrying("refused", holder=holder)).returned["b/porter.refused"]

@@ -28,6 +28,7 @@ from rolecall.engines.node.shipments import (
     require_portable,
     segments_of,
 )
+from rolecall.runtime.hosting.contents import require_separate
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.elements import change_elements, each_element, load_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
@@ -126,6 +127,8 @@ class MovingAgent(NodeRole):
                 tasks.start_soon(self._hear_of, partner)
         paused_s = await instance.withdraw()
         try:
+            own = await each_element(instance, elements, lambda value, _: value)
+            await self._node.computing.load(role, require_separate, (own, role))
             shipment = self._shipment()
             with keeping_torch():
                 snapshot = shipment.add(instance.snapshot(), snapshot_type(type(instance.role)), f"{role}: state")

@@ -17,8 +17,8 @@ from rolecall.core.errors import ConfigError
 from rolecall.runtime.hosting.contents import (
     Content,
     ContentKind,
+    annotated_type,
     content_of,
-    content_type,
     kind_of,
     load_content,
     require_same_class,
@@ -53,11 +53,12 @@ class ShippedValue(msgspec.Struct, frozen=True):
 
 
 class ShippedContent(msgspec.Struct, frozen=True):
-    """The `Content` of an element: that of its methods as their declared type, any other as the table of an object."""
+    """The `Content` of an element: as the type that its method is annotated with, else as the table of an object."""
 
     shipped: ShippedValue
     kind: ContentKind
     of: str
+    is_table: bool = False
 
     def load(self, segments: Sequence[Segment], classes: Sequence[str], where: str, value: Any) -> Any:
         """Return an element of another node with this content, or the content in its place.
@@ -70,8 +71,8 @@ class ShippedContent(msgspec.Struct, frozen=True):
             require_same_class(value, self.of, where)
         if not self.shipped.end:
             found = self.shipped.local
-        elif self.kind == "methods":  # a copy, since arrays arrive read-only
-            found = copy.deepcopy(self.shipped.opened(segments, content_type(value, Any), where))
+        elif not self.is_table:  # a copy, since arrays arrive read-only
+            found = copy.deepcopy(self.shipped.opened(segments, annotated_type(value), where))
         else:
             table = self.shipped.opened(segments, Any, where)
             if others := set(names_in(table)).difference(classes):
@@ -122,12 +123,12 @@ class Shipment:
         """Add the content of an element, if it has any; raise `ConfigError` or `NotEncodable` if it cannot travel."""
         if (content := content_of(value)) is None:
             return None
-        if self._local or content.kind == "methods":
+        if self._local or (content.kind == "methods" and annotated_type(value) is not Any):
             with keeping_torch():
                 return ShippedContent(self.add(content.value, Any, where), content.kind, content.of)
         table = _table_of(content.value, where)
         self.classes.update(names_in(table))
-        return ShippedContent(self.add(table, Any, where), content.kind, content.of)
+        return ShippedContent(self.add(table, Any, where), content.kind, content.of, is_table=True)
 
     def parts(self) -> Iterator[Pieces]:
         """Yield the bytes of all segments in order, as they lie in memory."""

@@ -6,11 +6,12 @@ With a `directory` files are there, wherever links lead, and `DataError` is rais
 from __future__ import annotations
 
 import copy
+import gc
 import os
 import random
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import partial
@@ -55,7 +56,7 @@ def restored(path: str, value: Any, directory: str | None = None, declared: Any 
         DataError: the file is missing or damaged, or the element does not take what is in it.
         WrongType: it holds something of another type than the element would save.
     """
-    content: Any = load_value(_place(path, directory), content_type(value, declared))
+    content: Any = load_value(_place(path, directory), _content_type(value, declared))
     before = _content(value) if isinstance(content, Tensors) else None
     return _with_content(value, before, copy.deepcopy(content), path)  # a copy may be written
 
@@ -124,18 +125,23 @@ def _content(value: Any) -> Any:
     return value if pair is None else getattr(value, pair[0])()
 
 
-def content_type(value: Any, declared: Any) -> Any:
+def _content_type(value: Any, declared: Any) -> Any:
     """Return the type that the content of an element is read as: as annotated, else that of its content now."""
-    pair = _pair(value)
-    if pair is not None and not _is_module(value):
-        declared = None
-        with suppress(NameError, AttributeError):  # it is there for type checkers only, or written in C
-            declared = function_hints(getattr(type(value), pair[0]), type(value)).get("return")
-        if declared not in (None, Any):
+    if _pair(value) is not None and not _is_module(value):
+        declared = annotated_type(value)
+        if declared is not Any:
             return declared
     if get_args(declared) and not _is_module(value):
         return declared
     return Any if (now := _content(value)) is None else type(now)
+
+
+def annotated_type(value: Any) -> Any:
+    """Return the type that `snapshot()` or `parameters()` of an element is annotated with, else `Any`."""
+    if (pair := _pair(value)) is not None:
+        with suppress(NameError, AttributeError):  # it is there for type checkers only, or written in C
+            return function_hints(getattr(type(value), pair[0]), type(value)).get("return") or Any
+    return Any
 
 
 def _pair(value: Any) -> tuple[str, str] | None:
@@ -185,8 +191,40 @@ def kind_of(value: Any) -> ContentKind | None:
         return "state"
     if callable(getattr(value, "fingerprint", None)):
         return "fingerprint"
-    is_record = is_dataclass(type(value)) and not hasattr(value, "__len__") and not hasattr(value, "__getitem__")
+    is_record = is_dataclass(type(value)) and not _is_dataset(value)
     return "whole" if isinstance(value, _DATA) or is_torch(value) or is_record else None
+
+
+def _is_dataset(value: Any) -> bool:
+    """Whether it is a data set of torch, or has the members of `rolecall.learn.Dataset`."""
+    of_torch = getattr(sys.modules.get("torch.utils.data"), "Dataset", ())
+    return isinstance(value, of_torch) or all(hasattr(value, name) for name in ("x", "y", "__len__"))
+
+
+def require_separate(elements: Mapping[str, Any], role: str) -> None:
+    """Raise `DataError` where an element that travels whole refers to a torch module among the others, or its weights.
+
+    The other node makes that module anew, so that an optimizer in a dictionary would go on to train a copy.
+    """
+    modules = {name: value for name, value in elements.items() if _is_module(value)}
+    owners = {id(part): name for name, module in modules.items() for part in (module, *module.parameters())}
+    for name, value in elements.items():
+        for part in _parts(value) if owners and kind_of(value) == "whole" else ():
+            if id(part) in owners:
+                problem = f"it refers to the element {owners[id(part)]}, and would refer to a copy after a move"
+                hint = "Make it a plain attribute in `setup()`, and return its state from the role's `snapshot()`"
+                raise DataError(f"{role}.{name}", problem, hint)
+
+
+def _parts(value: Any) -> Iterator[Any]:
+    """Yield a value and the objects in its containers, records and objects of torch."""
+    seen, todo = set[int](), [value]
+    while todo:
+        if id(part := todo.pop()) not in seen:
+            seen.add(id(part))
+            yield part
+            if isinstance(part, _DATA) or is_dataclass(type(part)) or hasattr(type(part), "state_dict"):
+                todo += filter(gc.is_tracked, gc.get_referents(part))
 
 
 def content_of(value: Any) -> Content | None:
