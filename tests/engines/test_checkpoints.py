@@ -271,3 +271,22 @@ def test_a_role_that_fails_is_named_and_goes_on_from_its_last_saved_state(
     assert "a/r1: failed in main: ValueError: enough" in caplog.text
     again = rc.run_sync(app(0), engine="sim", resume=tmp_path)
     assert {metric.role for metric in again.metrics} == repeated and min(rounds_of(again)) >= 4
+
+
+def test_runs_that_fail_before_their_first_checkpoint_delete_no_model(tmp_path: Path) -> None:
+    rc.run_sync(counters(counter()), checkpoints=tmp_path)
+    failing = counters(*(rc.RoleSpec(Loner, {"pause_s": 1, "fails_at": at}) for at in (0, 2)))
+    for _ in range(4):
+        with pytest.raises(rc.errors.ApplicationFailed):
+            rc.run_sync(failing, engine="sim", checkpoints=tmp_path, checkpoint_every=5)
+    assert saved(tmp_path / "earlier").round == 5
+    assert len([*tmp_path.rglob("failed-checkpoint.safetensors")]) == 2
+
+
+def test_asynchronous_roles_are_still_saved_when_those_in_lockstep_have_returned(tmp_path: Path) -> None:
+    failing = rc.RoleSpec(Loner, {"pause_s": 215, "fails_at": 1})
+    app = counters(rc.RoleSpec(Loner, {"rounds": 30, "pause_s": 11}), failing, counter(rounds=0))
+    with pytest.raises(rc.errors.ApplicationFailed):
+        rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=50)
+    assert saved(tmp_path).round == 16  # after three minutes
+    assert load_value(tmp_path / "failed-checkpoint.safetensors", Checkpoint).round == 19

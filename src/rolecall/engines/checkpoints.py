@@ -128,11 +128,15 @@ class Checkpoints:
             raise DataError(file, f"cannot be written: {error.strerror or error}") from error
         logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", file)
 
+    def last(self) -> Checkpoint | None:
+        """Return the last checkpoint of this run, else the one that it goes on from; raise `DataError` if damaged."""
+        return load_value(self._written, Checkpoint) if self._written is not None else self.resumed
+
     def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
         """Return a checkpoint as it is written: with the last saved states of the roles that were lost since."""
         roles = checkpoint.roles
         if not self.roles <= roles.keys():
-            before = load_value(self._written, Checkpoint) if self._written is not None else self.resumed
+            before = self.last()
             roles = {**(before.roles if before is not None else {}), **roles}
         return msgspec.structs.replace(checkpoint, roles=roles, best=best, data=self._data)
 
@@ -154,10 +158,11 @@ class Checkpoints:
         return aside
 
     def _forget(self, last: Path) -> None:
-        """Delete the checkpoints that were moved aside before the last ones."""
+        """Delete the checkpoints that were moved aside before the last ones; that of a failure displaces no model."""
+        names = _FILES if (last / _CHECKPOINT.format("last")).exists() else [_CHECKPOINT.format("failed")]
         for directory in self.directory.glob("earlier*"):
             if directory != last and directory.is_dir() and re.fullmatch(r"earlier(-\d+)?", directory.name):
-                for name in _FILES:
+                for name in names:
                     (directory / name).unlink(missing_ok=True)
                 if not any(directory.iterdir()):  # else somebody keeps more there
                     directory.rmdir()

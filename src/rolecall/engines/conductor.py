@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import anyio
+import anyio.to_thread
 
 from rolecall.app.spec import Call
 from rolecall.app.structure import calls
@@ -59,6 +60,7 @@ class Conductor:
         self.places = RolePlaces(self._nodes, self._agent, self._call, self.routine_ended)
         self._lost: dict[str, str] = {}
         """The nodes that are gone, and why."""
+        self._restarted: set[str] = set()
         self._roles, self._mains = self.places.roles, self.places.mains
         self._checkpointer: Checkpointer | None = None
         if run.checkpoints is not None:
@@ -156,8 +158,9 @@ class Conductor:
         self._news = anyio.Event()
 
     def expect(self, node: str) -> None:
-        """Forget that a node was lost, since it is started again."""
-        self._lost.pop(node, None)
+        """Forget that a node was lost, since it is started again; its roles go on from the last checkpoint."""
+        if self._lost.pop(node, None) is not None:
+            self._restarted.add(node)
 
     async def all_joined(self, nodes: Sequence[str]) -> None:
         """Wait until some nodes have joined, those that have been lost meanwhile left out.
@@ -260,9 +263,11 @@ class Conductor:
         await self._connections.bind(nodes, self._roles)
         await self._restore(nodes)
 
-    async def _restore(self, nodes: Iterable[str]) -> None:
-        """Give the roles of some nodes what they go on from, where the run goes on from a checkpoint."""
+    async def _restore(self, nodes: Collection[str]) -> None:
+        """Give the roles of some nodes their saved states, where the run is resumed or they are started again."""
         resumed = self._run.checkpoints.resumed if self._run.checkpoints is not None else None
+        if self._run.checkpoints is not None and self._restarted.intersection(nodes):
+            resumed = await anyio.to_thread.run_sync(self._run.checkpoints.last)
         saved = resumed.roles if resumed is not None else {}
         plan = {node: {role: saved[role] for role in self._roles[node] if role in saved} for node in nodes}
         async for _ in self._connections.call(Agent.restore_roles, {node: (of,) for node, of in plan.items() if of}):
@@ -414,6 +419,8 @@ class Conductor:
             return
         if error is not None:
             self._run.fail(role, phase, error, policy)
+        elif self._checkpointer is not None:
+            self._checkpointer.returned.add(role)
         if self._mains.pop(role, None) is not None:
             self._run.routine_ended(returned=error is None)
 

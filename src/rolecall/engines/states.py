@@ -127,7 +127,11 @@ class Checkpointer:
         self._waiting: set[str] = set()
         self.late: set[RoleId] = set()
         """Those whose main routines have begun since the last checkpoint, so that nobody waits for them at the next."""
+        self.returned: set[RoleId] = set()
+        """Those whose main routines have returned."""
         self._asynchronous = {role for role, hosted in run.roles.items() if not hosted.role_class.lockstep}
+        self._is_asynchronous = run.is_asynchronous
+        """Whether no routine counts rounds for all, or none is left that does."""
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
         self._writing = anyio.CapacityLimiter(1)
         self._metrics, self._last_tests = list[Metric](), dict[str, Metric]()
@@ -193,9 +197,10 @@ class Checkpointer:
             while not self._waiting:
                 with anyio.move_on_after(PERIOD_S if self._asynchronous else None) as period:
                     await self._news.wait()
-                is_due = period.cancelled_caught and self._checkpoints.every is None
+                is_due = period.cancelled_caught and (self._checkpoints.every is None or not self._run.is_asynchronous)
                 if is_due and len(self._unawaited) == self._run.routines:
-                    return  # the fast routines that the limit was reckoned for may have ended
+                    self._is_asynchronous = True
+                    return  # the routines that the limit was reckoned for may have ended
             patience_s = PATIENCE_S + 3 * (anyio.current_time() - began_s)
             with anyio.move_on_after(patience_s):
                 await self._all_wait()
@@ -256,7 +261,7 @@ class Checkpointer:
 
         That takes the roles that were started, and no main routines in lockstep: they would be in different rounds.
         """
-        if self._run.lockstep_mains:
+        if self._run.lockstep_mains - self.returned:
             return
         try:
             roles, model, _ = await self._states()
@@ -288,7 +293,7 @@ class Checkpointer:
             return None
         finally:  # now, since the next rounds begin before this one is written
             metrics, self._metrics = self._metrics, []
-        if not self._run.is_asynchronous:
+        if not self._is_asynchronous:
             return roles, model, [metric for metric in metrics if metric.values["round"] == self._round]
         # There is no round in common: the last test on the node whose model is saved counts.
         self._last_tests.update({metric.role.home: metric for metric in metrics})
@@ -306,7 +311,7 @@ class Checkpointer:
         if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles):
             raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
         states = {role: self._state(role, saved) for role, saved in roles.items()}
-        done = [getattr(states.get(role), "round", None) for role in self._asynchronous if self._run.is_asynchronous]
+        done = [getattr(states.get(role), "round", None) for role in self._asynchronous if self._is_asynchronous]
         self._round = max((round for round in done if isinstance(round, int)), default=self._round)  # their own count
         with_params = [role for role, state in states.items() if params_of(state) is not None]
         if (holder := _holder_of_final(_started(self._run), states, with_params)) is None:

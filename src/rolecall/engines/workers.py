@@ -249,7 +249,11 @@ class WorkerEngine(LinkedEngine):
         await anyio.sleep(REPLACE_S)
         behind = {role.home for role in self._run.lockstep_mains}  # their peers would wait for them in a later round
         nodes = [node for node in worker.nodes if self._workers[node] is worker and node not in behind]
-        if not nodes or self._is_over or self._run.failure is not None or self._run.stop.is_set():
+        if self._is_over or self._run.failure is not None or self._run.stop.is_set():
+            return
+        for node in sorted(behind.intersection(worker.nodes)):
+            self._run.log("warning", node, "it is not replaced: it has a main routine without `lockstep = False`")
+        if not nodes:
             return
         self._replaced[worker.name] += 1
         count = f"{self._replaced[worker.name]} of at most {most} times"
