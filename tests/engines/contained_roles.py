@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from pathlib import Path
 
 import anyio
+import msgspec
 import numpy as np
 
 import rolecall as rc
@@ -38,24 +40,31 @@ class Inside(rc.Role):
         self.log(gpus=os.environ.get("NVIDIA_VISIBLE_DEVICES", ""))
 
 
+class Places(msgspec.Struct):
+    seen: set[str] = set()
+
+
 class Mortal(rc.Role):
     """Ends its container when asked; the run goes on."""
 
     on_failure = "continue"
+    state = rc.State(Places)
 
     @rc.service
     async def die(self) -> None:
         os._exit(3)
 
     @rc.service
-    async def place(self) -> str:
-        return os.getcwd()  # every worker has another
+    async def places(self) -> int:
+        self.state.seen.add(os.getcwd())  # every worker has another
+        return len(self.state.seen)
 
 
 class Survivor(rc.Role):
     """Returns in how many places a role has answered, before its end and after."""
 
     mortals: rc.Group[Mortal] = rc.many()
+    state = rc.State(Places)
 
     async def setup(self) -> None:
         self.gone = anyio.Event()
@@ -66,11 +75,14 @@ class Survivor(rc.Role):
 
     @rc.task
     async def run(self) -> int:
-        before = await self.mortals.at(0).place()
+        self.log(shared_mb=shutil.disk_usage("/dev/shm").total >> 20)
+        await self.mortals.at(0).places()
+        for _ in range(3):  # the first checkpoint is written when the second is taken
+            await self.safe_point()
         await self.mortals.within(quorum=0).call(Mortal.die)
         await self.gone.wait()
         await self.mortals.wait(1)
-        return len({before, await self.mortals.at(0).place()})
+        return await self.mortals.at(0).places()
 
 
 class Collector(rc.Role):

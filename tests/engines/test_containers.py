@@ -456,7 +456,8 @@ def test_a_swarm_runs_it_too(docker_engine: Any, tmp_path: Path, monkeypatch: py
             relationships={"box1": {"mortals": "box*/mortal"}},
             start="box1/survivor.run",
         )
-        assert rc.run_sync(replaced, engine="swarm").returned == {"box1/survivor.run": 2}
+        history = rc.run_sync(replaced, engine="swarm", checkpoints=tmp_path / "saved", checkpoint_every=1)
+        assert (history.returned, history.last("shared_mb")) == ({"box1/survivor.run": 2}, 1024)
         assert engine.left == before
         assert engine.docker("service", "ls", "-q") == engine.docker("secret", "ls", "-q") == ""
     finally:
@@ -508,3 +509,47 @@ def test_a_spare_that_was_refused_is_tried_again_and_may_end_when_it_is_empty(
         start=rc.Call("a/offloader.run", {"mount": str(tmp_path / "late")}),
     )
     assert rc.run_sync(app, engine="processes", observers=[switch_off]).status == "ok"
+
+
+EDITED = """
+from pathlib import Path
+import rolecall as rc
+
+class Writer(rc.Role):
+    @rc.service
+    async def write(self) -> None:
+        Path("edited/out/result").write_text("first")
+
+class Editor(rc.Role):
+    nodes: rc.Group[rc.NodeRole] = rc.many()
+    writer: Writer = rc.one()
+
+    async def main(self) -> None:
+        Path(__file__).write_text(Path(__file__).read_text().replace("first", "second"))
+        await self.nodes[rc.RoleId("a/node")].move(self.writer.id, "containers")
+        await self.writer.write()
+"""
+
+
+@pytest.mark.parametrize("mount", ["edited/out:rw", ".:rw"])
+def test_a_late_container_has_the_code_that_the_run_began_with_and_writes_to_a_mount_within_it(
+    mount: str, docker_engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (out := tmp_path / "edited" / "out").mkdir(parents=True)
+    (out / ".gitkeep").touch()
+    (out.parent / "__init__.py").write_text(EDITED)
+    for directory in tmp_path, out:
+        directory.chmod(0o777)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    app = msgspec.structs.replace(
+        inside(docker_engine, mounts=[*docker_engine.containers["mounts"], mount]),
+        nodes={"a": rc.NodeSpec(), "spare": rc.NodeSpec(engine="containers", join="later")},
+        roles={"a": {name.lower(): rc.RoleSpec(f"edited:{name}") for name in ("Writer", "Editor")}},
+        relationships={"a/editor": {"nodes": "*/node", "writer": "a/writer"}, "*/node": {"manager": "a/editor"}},
+    )
+    try:
+        rc.run_sync(app, engine="processes")
+    finally:
+        sys.modules.pop("edited", None)
+    assert (out / "result").read_text() == "first"

@@ -7,7 +7,7 @@ import os
 import secrets
 import socket
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Self
@@ -30,7 +30,8 @@ from rolecall.wire.transport.sockets import address_toward
 
 _COMMAND: Final = "from rolecall.engines.node.process import main_of_container; main_of_container()"
 _HEALTH: Final = f"import os, sys, time; sys.exit(time.time() - os.path.getmtime({ALIVE_FILE!r}) > {6 * ALIVE_S})"
-_SHARED_BYTES: Final = 1 << 30
+_CERTS: Final = ".rolecall-certs"
+SHARED_BYTES: Final = 1 << 30
 """How much memory the processes of a container may share, such as those of a `DataLoader` of torch."""
 _MODULES_MAX_BYTES: Final = 64 << 20
 _HINTS: Final = {
@@ -75,6 +76,9 @@ class ContainerLauncher:
             self._docker = await self._stack.enter_async_context(docker_engine(self._spec.engine))
             self._stack.push_async_callback(self._remove_all)
             self._env = await anyio.to_thread.run_sync(self._environment)
+            self._links = await anyio.to_thread.run_sync(self._relative_mounts)
+            # Read once: a container that starts later runs the same code, whatever has been edited meanwhile.
+            self._modules = await anyio.to_thread.run_sync(own_modules, self._run.application, self._links)
             await self._make_network()
             self._image = await image_of(self._docker, self._spec)
             await self._find_gpus()
@@ -176,17 +180,16 @@ class ContainerLauncher:
 
     async def _packed(self, worker: WorkerHost, config: WorkerConfig) -> tuple[bytes, str, str]:
         """Return the configuration of a worker with all files that it needs, and its name for people and for Docker."""
-        links = await anyio.to_thread.run_sync(self._links)
         given = await anyio.to_thread.run_sync(self._files, Path(config.certs or ""), worker.nodes)
-        config = msgspec.structs.replace(config, listen="0.0.0.0", certs="certs", files=given, links=links)
+        config = msgspec.structs.replace(config, listen="0.0.0.0", certs=_CERTS, files=given, links=self._links)
         name = f"rolecall-{self._id}-{worker.name.replace(' ', '-')}-{secrets.token_hex(2)}"  # it may come again
         return msgspec.msgpack.encode(config), f"{self.kind} of {worker.name}", name
 
-    def _links(self) -> dict[str, str]:
-        """Return where the mounts below the working directory are in a container, by their relative paths."""
+    def _relative_mounts(self) -> dict[str, str]:
+        """Return where the mounts at or below the working directory are in a container, by their relative paths."""
         places = {Path(mount["Source"]): mount["Target"] for mount in map(mounted, self._spec.mounts)}
         here = Path.cwd()
-        below = {path for path in places if here in path.parents}
+        below = {path for path in places if path.is_relative_to(here)}
         return {str(path.relative_to(here)): places[path] for path in below if below.isdisjoint(path.parents)}
 
     def _environment(self) -> dict[str, str]:
@@ -197,10 +200,7 @@ class ContainerLauncher:
     def _files(self, certs: Path, nodes: list[str]) -> dict[str, bytes]:
         """Return the certificates of some nodes, and the modules that the application has brought."""
         names = ["ca.pem", *(f"{node}.{kind}" for node in nodes for kind in ("pem", "key"))]
-        return {
-            **own_modules(self._run.application),
-            **{f"certs/{name}": (certs / name).read_bytes() for name in names},
-        }
+        return {**self._modules, **{f"{_CERTS}/{name}": (certs / name).read_bytes() for name in names}}
 
     def _config(self, nodes: list[str], gpus: dict[str, Any]) -> dict[str, Any]:
         spec = self._spec
@@ -217,7 +217,7 @@ class ContainerLauncher:
             "HostConfig": {
                 "NetworkMode": f"rolecall-{self._id}",
                 "ReadonlyRootfs": True,
-                "ShmSize": memory or _SHARED_BYTES,
+                "ShmSize": memory or SHARED_BYTES,
                 "Tmpfs": {"/tmp": "rw,exec,mode=1777"},
                 "Mounts": [mounted(mount) for mount in spec.mounts],
                 "CapDrop": ["ALL"],
@@ -264,10 +264,11 @@ def mounted(text: str) -> dict[str, Any]:
     return {"Type": "bind", "Source": source, "Target": target, "ReadOnly": mode == "ro"}
 
 
-def own_modules(application: dict[str, Any]) -> dict[str, bytes]:
+def own_modules(application: dict[str, Any], mounts: Collection[str]) -> dict[str, bytes]:
     """Return the files of the modules that an application names and that are not installed, with those beside them.
 
-    Beside them are other modules, and packages that have been imported.
+    Beside them are other modules, and packages that have been imported. Left out is what a container finds in
+    `mounts`, which are relative paths; the working directory as a whole does not count.
 
     Raises:
         ConfigError: they are too large to go with every container.
@@ -277,6 +278,8 @@ def own_modules(application: dict[str, Any]) -> dict[str, bytes]:
     for root, top in {found for name in list(sys.modules) if (found := _place(name)) is not None and found[0] in roots}:
         files = (path for path in (root / top).rglob("*") if path.is_file() and "__pycache__" not in path.parts)
         there |= {str(path.relative_to(root)): path for path in files}
+    linked = [mount for mount in mounts if mount != "."]
+    there = {name: file for name, file in there.items() if not any(map(Path(name).is_relative_to, linked))}
     if sum(file.stat().st_size for file in there.values()) > _MODULES_MAX_BYTES:
         hint = "Put data elsewhere, and mount it: `containers: {mounts: [...]}`"
         where = ", ".join(sorted(map(str, roots)))

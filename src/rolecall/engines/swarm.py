@@ -13,7 +13,7 @@ import anyio.to_thread
 from aiodocker import DockerError
 
 from rolecall.core.errors import ConfigError
-from rolecall.engines.containers import KILL_S, ContainerLauncher, mounted
+from rolecall.engines.containers import KILL_S, SHARED_BYTES, ContainerLauncher, mounted
 from rolecall.engines.docker import DOCKER_ERRORS, reason_of
 from rolecall.engines.images import login_for
 from rolecall.engines.node.process import WorkerConfig
@@ -76,7 +76,11 @@ class SwarmLauncher(ContainerLauncher):
         spec = self._spec
         share = {"MemoryBytes": (spec.memory_mb or 0) << 20, "NanoCPUs": int((spec.cpus or 0) * 1e9)}
         gpus = [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": spec.gpus}}] if spec.gpus else []
-        tmp = {"Type": "tmpfs", "Target": "/tmp", "TmpfsOptions": {"Mode": 0o1777}}
+        in_memory = {
+            "/tmp": {"Mode": 0o1777, "Options": [["exec"]]},
+            "/dev/shm": {"Mode": 0o1777, "SizeBytes": share["MemoryBytes"] or SHARED_BYTES},
+        }
+        tmpfs = [{"Type": "tmpfs", "Target": path, "TmpfsOptions": options} for path, options in in_memory.items()]
         return {
             "ContainerSpec": {
                 "Image": self._image,
@@ -87,7 +91,8 @@ class SwarmLauncher(ContainerLauncher):
                 "Init": True,
                 "ReadOnly": True,
                 "CapabilityDrop": ["ALL"],
-                "Mounts": [tmp, *map(mounted, spec.mounts)],
+                "Privileges": {"NoNewPrivileges": True},
+                "Mounts": [*tmpfs, *map(mounted, spec.mounts)],
                 "Secrets": [{**secret, "File": {"Name": "worker", "UID": "0", "GID": "0", "Mode": 0o444}}],
             },
             "Resources": {"Limits": share, "Reservations": {**share, "GenericResources": gpus}},

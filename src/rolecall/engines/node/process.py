@@ -59,7 +59,10 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     files: dict[str, bytes] = {}
     """Files that the worker writes before it begins, by name: certificates and modules to import."""
     links: dict[str, str] = {}
-    """Symbolic links that it makes beside them, so that relative paths lead to what is mounted."""
+    """Symbolic links that it makes beside them, so that relative paths lead to what is mounted.
+
+    That of "." is its working directory.
+    """
 
 
 def log_levels() -> dict[str, int]:
@@ -92,9 +95,10 @@ def main_of_container(file: str | None = None) -> None:
             if not (path := Path(directory, name)).exists():
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.symlink_to(target)
-        os.chdir(directory)
+        os.chdir(config.links.get(".", directory))
         sys.path.insert(0, directory)
-        run_on_loop(_run_in_container, config)
+        certs = config.certs and os.path.join(directory, config.certs)
+        run_on_loop(_run_in_container, msgspec.structs.replace(config, certs=certs))
 
 
 async def _run_in_container(config: WorkerConfig) -> None:
