@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -18,6 +18,7 @@ from rolecall.core.declarations import declarations
 from rolecall.core.errors import ApplicationFailed, NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
+from rolecall.engines.checkpoints import Checkpoint
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.moving import RolePlaces
 from rolecall.engines.node.agent import Agent
@@ -60,7 +61,8 @@ class Conductor:
         self.places = RolePlaces(self._nodes, self._agent, self._call, self.routine_ended)
         self._lost: dict[str, str] = {}
         """The nodes that are gone, and why."""
-        self._restarted: set[str] = set()
+        self._restarted: dict[str, Checkpoint | None] = {}
+        """The checkpoints of nodes that are started again, until they have their roles."""
         self._roles, self._mains = self.places.roles, self.places.mains
         self._checkpointer: Checkpointer | None = None
         if run.checkpoints is not None:
@@ -157,10 +159,11 @@ class Conductor:
         self._news.set()
         self._news = anyio.Event()
 
-    def expect(self, node: str) -> None:
-        """Forget that a node was lost, since it is started again; its roles go on from the last checkpoint."""
-        if self._lost.pop(node, None) is not None:
-            self._restarted.add(node)
+    async def expect(self, nodes: Iterable[str]) -> None:
+        """Forget that nodes were lost, since they are started again; their roles go on from the last checkpoint."""
+        lost = [node for node in nodes if self._lost.pop(node, None) is not None]
+        if lost and self._run.checkpoints is not None:
+            self._restarted |= dict.fromkeys(lost, await anyio.to_thread.run_sync(self._run.checkpoints.last))
 
     async def all_joined(self, nodes: Sequence[str]) -> None:
         """Wait until some nodes have joined, those that have been lost meanwhile left out.
@@ -263,13 +266,13 @@ class Conductor:
         await self._connections.bind(nodes, self._roles)
         await self._restore(nodes)
 
-    async def _restore(self, nodes: Collection[str]) -> None:
+    async def _restore(self, nodes: Iterable[str]) -> None:
         """Give the roles of some nodes their saved states, where the run is resumed or they are started again."""
         resumed = self._run.checkpoints.resumed if self._run.checkpoints is not None else None
-        if self._run.checkpoints is not None and self._restarted.intersection(nodes):
-            resumed = await anyio.to_thread.run_sync(self._run.checkpoints.last)
-        saved = resumed.roles if resumed is not None else {}
-        plan = {node: {role: saved[role] for role in self._roles[node] if role in saved} for node in nodes}
+        plan = {}
+        for node in nodes:
+            if (saved := self._restarted.pop(node, resumed)) is not None:
+                plan[node] = {role: saved.roles[role] for role in self._roles[node] if role in saved.roles}
         async for _ in self._connections.call(Agent.restore_roles, {node: (of,) for node, of in plan.items() if of}):
             pass
 

@@ -234,8 +234,7 @@ class WorkerEngine(LinkedEngine):
             with anyio.move_on_after(LAST_WORDS_S):
                 await former.output.ended()
             former.output.close()
-        for node in nodes:
-            self._conductor.expect(node)
+        await self._conductor.expect(nodes)
         await self._start_worker(name, nodes, threads)
         await self._conductor.all_joined(nodes)
         for node in nodes:

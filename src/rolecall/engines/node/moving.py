@@ -30,7 +30,7 @@ from rolecall.engines.node.shipments import (
 )
 from rolecall.runtime.hosting.contents import require_separate
 from rolecall.runtime.hosting.context import Target
-from rolecall.runtime.hosting.elements import change_elements, each_element, load_elements
+from rolecall.runtime.hosting.elements import change_elements, each_element, load_elements, own_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
@@ -120,19 +120,19 @@ class MovingAgent(NodeRole):
         if not type(instance.role).movable:
             raise ConfigError(str(role), "its class says `movable = False`, so it stays on its node")
         if not self._is_local:
-            await each_element(instance, elements, require_portable)
+            await each_element(instance, await own_elements(instance, elements), require_portable)
         await target.prepare_role(role, self._spec_of(role), found)
         async with anyio.create_task_group() as tasks:
             for partner in self._partners(role):
                 tasks.start_soon(self._hear_of, partner)
         paused_s = await instance.withdraw()
         try:
-            own = await each_element(instance, elements, lambda value, _: value)
-            await self._node.computing.load(role, require_separate, (own, role))
             shipment = self._shipment()
             with keeping_torch():
                 snapshot = shipment.add(instance.snapshot(), snapshot_type(type(instance.role)), f"{role}: state")
-            contents = await each_element(instance, elements, shipment.add_content)
+            own = await own_elements(instance, elements)
+            await self._node.computing.load(role, require_separate, (own, role))
+            contents = await each_element(instance, own, shipment.add_content)
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
             goes_on, begun = instance.main_goes_on, self._node.gate.begun if self._node.gate is not None else {}

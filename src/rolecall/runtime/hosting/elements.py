@@ -102,20 +102,27 @@ async def save_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSo
             instance.node.dead_letter("element", instance.id, name, error)
 
 
-async def each_element(
-    instance: RoleLifecycle, sources: Mapping[str, ElementSource], take: Callable[[Any, str], T | None]
-) -> dict[str, T]:
-    """Return what a function makes of the role's own elements, as far as they are there, without None.
-
-    It is called with the element and its full name, in a worker thread.
-    """
-    found: dict[str, T] = {}
+async def own_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSource]) -> dict[str, Any]:
+    """Return the elements that a role has loaded and does not share, by name."""
+    found = {}
     for name, declared in instance.declared.elements.items():
         value = getattr(instance.role, name)
         is_shared = name in sources and sources[name].shared is not None
         if declared.load == "fresh" or is_shared or (isinstance(value, _Lazy) and not value.loaded):
             continue
-        value = await value() if isinstance(value, _Lazy) else value
+        found[name] = await value() if isinstance(value, _Lazy) else value
+    return found
+
+
+async def each_element(
+    instance: RoleLifecycle, elements: Mapping[str, Any], take: Callable[[Any, str], T | None]
+) -> dict[str, T]:
+    """Return what a function makes of some elements of a role, without None.
+
+    It is called with the element and its full name, in a worker thread.
+    """
+    found: dict[str, T] = {}
+    for name, value in elements.items():
         taken = await instance.node.computing.load(instance.id, take, (value, f"{instance.id}.{name}"))
         if taken is not None:
             found[name] = taken
