@@ -16,11 +16,27 @@ from rolecall.core.endpoints import (
     TaskHandle,
     TopicEnd,
 )
-from rolecall.core.records import Status
+from rolecall.core.records import DeadLetter, Metric, Status
 from rolecall.engines.handle import ControlHandle
 from rolecall.runtime.hosting.node import ManagementRole, RoleStatus
 
 __all__ = (
-    "Bound", "ControlHandle", "Endpoint", "GroupCall", "InboxEnd", "ItemStream", "ManagementRole", "NodeStatus",
-    "Outcome", "RoleStatus", "Status", "StreamEndpoint", "Subscription", "TaskEndpoint", "TaskHandle", "TopicEnd",
-)  # fmt: skip
+    "Bound",
+    "ControlHandle",
+    "DeadLetter",
+    "Endpoint",
+    "GroupCall",
+    "InboxEnd",
+    "ItemStream",
+    "ManagementRole",
+    "Metric",
+    "NodeStatus",
+    "Outcome",
+    "RoleStatus",
+    "Status",
+    "StreamEndpoint",
+    "Subscription",
+    "TaskEndpoint",
+    "TaskHandle",
+    "TopicEnd",
+)

@@ -2,14 +2,131 @@
 
 from __future__ import annotations
 
-from rolecall.learn.data.dataset import *
-from rolecall.learn.data.items import *
-from rolecall.learn.data.loading import *
-from rolecall.learn.data.partitioning import *
-from rolecall.learn.data.views import *
-from rolecall.learn.merging import *
-from rolecall.learn.metrics import *
-from rolecall.learn.model import *
-from rolecall.learn.models import *
-from rolecall.learn.plans import *
-from rolecall.learn.pytorch.model import *
+from rolecall.core.randomness import seed_for
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, as_float
+from rolecall.learn.data.items import ItemDataset, dataset_of
+from rolecall.learn.data.loading import DatasetInfo, datasets, load, register, shard, test_set
+from rolecall.learn.data.partitioning import Partition, partition
+from rolecall.learn.data.views import batches, hold_out, label_histogram, mapped, sample
+from rolecall.learn.merging import (
+    FedAdagrad,
+    FedAdam,
+    FedAvgM,
+    FedYogi,
+    InvalidUpdate,
+    Krum,
+    Median,
+    OptimizerState,
+    Rule,
+    ServerOptimizer,
+    TrimmedMean,
+    WeightedMean,
+    discount,
+    mean_gradient,
+    split_updates,
+    validate_updates,
+    weighted_mean,
+)
+from rolecall.learn.metrics import mean_metrics, metrics_spread, weighted_metrics
+from rolecall.learn.model import (
+    Differentiable,
+    Gradient,
+    LearningRate,
+    Model,
+    Parametric,
+    Predictable,
+    Proximal,
+    ProximalModel,
+    Resumable,
+    ResumableModel,
+    Scorable,
+    Score,
+    Trainable,
+    Trained,
+    TrainingContext,
+    Update,
+    apply_gradient,
+    gradient_at,
+    lr_at,
+    personal,
+    stop_if_cancelled,
+    train,
+)
+from rolecall.learn.models import CNN, MLP, LeNet5, LogisticRegression, ResNet8
+from rolecall.learn.plans import EarlyStop, FixedPlan, PlanStep, StepResult, TrainingPlan
+from rolecall.learn.pytorch.model import TorchModel
+
+__all__ = (
+    "CNN",
+    "MLP",
+    "ArrayDataset",
+    "Dataset",
+    "DatasetInfo",
+    "Differentiable",
+    "EarlyStop",
+    "FedAdagrad",
+    "FedAdam",
+    "FedAvgM",
+    "FedYogi",
+    "FixedPlan",
+    "Gradient",
+    "InvalidUpdate",
+    "ItemDataset",
+    "Krum",
+    "LeNet5",
+    "LearningRate",
+    "LogisticRegression",
+    "Median",
+    "Model",
+    "OptimizerState",
+    "Parametric",
+    "Partition",
+    "PlanStep",
+    "Predictable",
+    "Proximal",
+    "ProximalModel",
+    "ResNet8",
+    "Resumable",
+    "ResumableModel",
+    "Rule",
+    "Scorable",
+    "Score",
+    "ServerOptimizer",
+    "StepResult",
+    "TorchModel",
+    "Trainable",
+    "Trained",
+    "TrainingContext",
+    "TrainingPlan",
+    "TrimmedMean",
+    "Update",
+    "WeightedMean",
+    "apply_gradient",
+    "as_float",
+    "batches",
+    "dataset_of",
+    "datasets",
+    "discount",
+    "gradient_at",
+    "hold_out",
+    "label_histogram",
+    "load",
+    "lr_at",
+    "mapped",
+    "mean_gradient",
+    "mean_metrics",
+    "metrics_spread",
+    "partition",
+    "personal",
+    "register",
+    "sample",
+    "seed_for",
+    "shard",
+    "split_updates",
+    "stop_if_cancelled",
+    "test_set",
+    "train",
+    "validate_updates",
+    "weighted_mean",
+    "weighted_metrics",
+)
