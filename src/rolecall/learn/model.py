@@ -91,6 +91,11 @@ def personal(params: Tensors, memory: Tensors | None) -> Tensors:
     return params | memory.select({name: name.removeprefix(LOCAL) for name in names}) if memory and names else params
 
 
+def batch_size_for(data: Dataset, batch_size: int | None) -> int:
+    """Return `batch_size` if it is given, else that of the `DataLoader` that the data came in, else 32."""
+    return (loader_batch_size(data) or 32) if batch_size is None else batch_size
+
+
 class TrainingContext(NamedTuple):
     """The settings that a user's function for training or testing gets, beside the module and its data.
 
