@@ -1,0 +1,25 @@
+"""What makes one round better than another; the best model and early stopping both use this."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final
+
+SCORED_METRICS: Final = ("accuracy", "client_accuracy", "loss", "client_loss")
+"""The metrics that can rank rounds. The first one that was logged counts."""
+
+
+def scored_metric(values: Mapping[str, object]) -> tuple[str, float] | None:
+    """Return the name of the metric that ranks a round, and its score; None if no such metric is a finite number."""
+    for name in SCORED_METRICS:
+        value = values.get(name)
+        if isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value):
+            return name, float(-value if name.endswith("loss") else value)
+    return None
+
+
+def score_of(values: Mapping[str, object]) -> float | None:
+    """Return the score of a round from its metrics: the accuracy, or else the negated loss. Higher is better."""
+    found = scored_metric(values)
+    return None if found is None else found[1]
