@@ -1,6 +1,9 @@
 from __future__ import annotations
 
+import pickle
+import pickletools
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -70,3 +73,27 @@ def test_says_what_is_missing_and_how_to_get_it(tmp_path: Path) -> None:
     (tmp_path / NAMES[4]).unlink()
     with pytest.raises(DataError, match=r"lacks data_batch_5.bin. Unpack cifar-10-binary.tar.gz .*--data-dir"):
         cifar10("train", tmp_path)
+
+
+@pytest.mark.parametrize(("protocol", "order"), [(2, "C"), (3, "F"), (4, "C")])
+def test_reads_what_torchvision_downloads(tmp_path: Path, protocol: int, order: Any) -> None:
+    place = tmp_path / "cifar-10-batches-py"
+    place.mkdir()
+    rows = np.random.default_rng(0).integers(0, 256, (6, 3, 3072), np.uint8)
+    for number, name in enumerate(NAMES):
+        data = np.array(rows[number], order=order)
+        batch = {b"batch_label": b"batch", b"labels": [number, 9, 0], b"data": data, b"filenames": [b"a.png"] * 3}
+        content = pickle.dumps(batch, max(protocol, 3))
+        if protocol == 2:  # Python 2 wrote bytes with the opcodes of strings
+            content = bytearray(content)
+            for opcode, _, at in pickletools.genops(bytes(content)):
+                content[at] = {"BINBYTES": ord("T"), "SHORT_BINBYTES": ord("U")}.get(opcode.name, content[at])
+        (place / name.removesuffix(".bin")).write_bytes(content)
+    train = cifar10("train", tmp_path)
+    assert train.y.tolist() == [label for number in range(5) for label in (number, 9, 0)]
+    np.testing.assert_array_equal(train.x, rows[:5].reshape(15, 3, 32, 32))
+    assert where_cifar10(tmp_path) == place
+
+    (place / "test_batch").write_bytes(content[:5000])
+    with pytest.raises(DataError, match="test_batch: is not a batch of CIFAR-10"):
+        cifar10("test", tmp_path)

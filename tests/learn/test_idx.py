@@ -144,3 +144,11 @@ class TestFashionMnist:
         assert np.bincount(train.y).tolist() == [6_000] * 10
         assert train.y[:5].tolist() == [9, 0, 0, 3, 0]
         assert 70 < train.x.mean() < 76
+
+
+@pytest.mark.parametrize("data_dir", [".", "FashionMNIST", "FashionMNIST/raw"])
+def test_reads_what_torchvision_downloads(tmp_path: Path, data_dir: str) -> None:
+    write_fashion(tmp_path / "FashionMNIST" / "raw")
+    write_fashion(tmp_path / "MNIST" / "raw", train=2)  # other data under the same file names
+    assert len(fashion_mnist("train", tmp_path / data_dir)) == 6
+    assert where_fashion_mnist(tmp_path / data_dir) == tmp_path / "FashionMNIST" / "raw"

@@ -281,7 +281,7 @@ class Conductor:
 
     async def _set_up(self) -> None:
         """Set all roles up side by side; return when they are ready and hear each other."""
-        _, failures = await self._call(Agent.set_up, nodes=self._roles)
+        answers, failures = await self._call(Agent.set_up, nodes=self._roles)
         for node, error in failures.items():
             if node not in self._lost:
                 raise ApplicationFailed(f"node {node}", "setup", error)
@@ -289,6 +289,10 @@ class Conductor:
             self._run.not_set_up(role, error)
             self._mains.pop(role, None)
         self._not_set_up.clear()
+        if classes := {role: found for of_node in answers.values() for role, found in of_node.items()}:
+            from rolecall.learn.data.classes import require_same_classes  # runs without such data need no numpy
+
+            require_same_classes(classes)
 
     # ------------------------------------------------------------------------------------------ work
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rolecall.core.randomness import seed_for
+from rolecall.learn.data.classes import renumber_classes
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, as_float
 from rolecall.learn.data.items import ItemDataset, dataset_of
 from rolecall.learn.data.loading import DatasetInfo, datasets, load, register, shard, test_set
@@ -119,6 +120,7 @@ __all__ = (
     "partition",
     "personal",
     "register",
+    "renumber_classes",
     "sample",
     "seed_for",
     "shard",

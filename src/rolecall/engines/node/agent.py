@@ -264,10 +264,10 @@ class Agent(SavingAgent):
     # ------------------------------------------------------------------------------------------ working
 
     @service(allow="manager", concurrent=True)
-    async def set_up(self) -> None:
+    async def set_up(self) -> dict[str, tuple[dict[str, int], bool]]:
         """Set the deployed roles up side by side; return when they are ready and their subscriptions acknowledged.
 
-        Failures have been reported as `RoutineEnded` by then.
+        Failures have been reported as `RoutineEnded` by then. Returns, by role, the `shared_classes` of its data.
         """
 
         async def start(instance: RoleInstance) -> None:
@@ -285,6 +285,8 @@ class Agent(SavingAgent):
                     tasks.start_soon(start, instance)
         await self._heard()
         await self._all_reported()
+        data = {str(each.id): getattr(each.role, "data", None) for each in roles if "data" in each.declared.elements}
+        return {role: found for role, of in data.items() if (found := getattr(of, "shared_classes", None))}
 
     @service(allow="manager")
     async def start_mains(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -59,6 +60,9 @@ class ItemDataset:
     they came in, such as `num_workers`, for functions that a user has to train or test.
     """
 
+    shared_classes: tuple[dict[str, int], bool] | None = None
+    """Class numbers that all clients of the run must agree on, for data that each client has read itself."""
+
     def __init__(
         self,
         items: Any,
@@ -78,6 +82,21 @@ class ItemDataset:
 
     def __len__(self) -> int:
         return len(self._indices)
+
+    @property
+    def items(self) -> Any:
+        """The user's own data set, or the `SampleStream` around an iterable one."""
+        return self._items
+
+    @property
+    def indices(self) -> Indices:
+        """The position of each sample in `items`."""
+        return self._indices
+
+    @property
+    def collate(self) -> Callable[[list[Any]], Any] | None:
+        """The user's `collate_fn`, if there is one."""
+        return self._collate
 
     @property
     def window(self) -> int | None:
@@ -124,7 +143,9 @@ class ItemDataset:
         if isinstance(items, SampleStream):
             numbers, chosen = np.unique(chosen, return_inverse=True)
             items = items.only(numbers)
-        return ItemDataset(items, collate=self._collate, indices=chosen, loading=self.loading)
+        part = ItemDataset(items, collate=self._collate, indices=chosen, loading=self.loading)
+        part.shared_classes = self.shared_classes
+        return part
 
     @property
     def x(self) -> Array:
@@ -155,7 +176,7 @@ class ItemDataset:
         Raises `AttributeError` where it has none, and for methods, which would speak of all its samples.
         """
         items, indices = self._items, self._indices
-        while _is_of_torch(items, "Subset") and not hasattr(items, name):
+        while is_of_torch(items, "Subset") and not hasattr(items, name):
             items, indices = items.dataset, np.asarray(items.indices, np.int64)[indices]
         if name == "targets" and not hasattr(items, name):
             return self.column(1)
@@ -317,15 +338,49 @@ def dataset_of(given: object) -> Dataset:
     Of a `DataLoader`, the data set, the samples that its sampler chooses, the collate function and `drop_last` count:
     how many samples a batch has and in which order they come is a matter of the training. Functions that a user has to
     train or test get its other options, too. Samplers that do more than choose samples are refused.
+
+    The `held_out` of a data set or loader is kept. A pair (train, test) is the first with the second as `held_out`.
     """
+    if isinstance(given, tuple | list) and given and all(map(_is_data, given)):
+        if len(given) != 2:
+            hint = "Give one data set for a client, or a pair (train, test)"
+            raise ConfigError("data set", f"found a {type(given).__name__} of {len(given)} data sets", hint=hint)
+        return _with_held_out(_convert(given[0]), _convert(given[1]))
+    data = _convert(given)
+    held_out = getattr(given, "held_out", None)
+    if held_out is None and is_of_torch(given, "DataLoader"):
+        held_out = getattr(cast(Any, given).dataset, "held_out", None)
+    if not _is_data(held_out):  # a class of the user's may have a flag or indices under this name
+        return data
+    tested = _convert(held_out)
+    return data if tested is getattr(data, "held_out", None) else _with_held_out(data, tested)
+
+
+def _is_data(given: object) -> bool:
+    if any(is_of_torch(given, name) for name in ("Dataset", "DataLoader")):
+        return True
+    return is_hugging(given, "Dataset") or is_hugging(given, "IterableDataset") or isinstance(given, Dataset)
+
+
+def _with_held_out(data: Dataset, held_out: Dataset) -> Dataset:
+    """Return a copy of a data set that is tested on `held_out`; the user's own object is not changed."""
+    if not isinstance(data, ArrayDataset | ItemDataset):
+        users = getattr(data, "users", None)
+        return ArrayDataset(data.x, data.y, users=users, name=type(data).__name__, held_out=held_out)
+    found = copy.copy(data)
+    found.held_out = held_out
+    return found
+
+
+def _convert(given: object) -> Dataset:
     if isinstance(given, ArrayDataset | ItemDataset):
         return given
     options = dict[str, Any]()
-    if is_loader := _is_of_torch(given, "DataLoader"):
+    if is_loader := is_of_torch(given, "DataLoader"):
         given, options = _opened(given)
-    if _is_of_torch(given, "IterableDataset") or is_hugging(given, "IterableDataset"):
+    if is_of_torch(given, "IterableDataset") or is_hugging(given, "IterableDataset"):
         return ItemDataset(SampleStream(cast("Iterable[Any]", given)), **options)
-    is_known = is_loader or _is_of_torch(given, "Dataset") or is_hugging(given, "Dataset")
+    is_known = is_loader or is_of_torch(given, "Dataset") or is_hugging(given, "Dataset")
     if is_known and hasattr(given, "__len__"):  # before it is asked for x and y, which may lack its transforms
         return ItemDataset(given, **options)
     if isinstance(given, Dataset):
@@ -337,7 +392,7 @@ def dataset_of(given: object) -> Dataset:
     raise ConfigError("data set", f"a {type(given).__name__} is no data set", hint=hint)
 
 
-def _is_of_torch(given: object, name: str) -> bool:
+def is_of_torch(given: object, name: str) -> bool:
     """Return whether something is of this class of `torch.utils.data`, which is not imported for it."""
     class_ = getattr(sys.modules.get("torch.utils.data"), name, None)
     return class_ is not None and isinstance(given, class_)
@@ -355,8 +410,11 @@ def _opened(loader: Any) -> tuple[Any, dict[str, Any]]:
     is_plain = type(batches) is data.BatchSampler
     if is_plain:
         loading |= {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
+    loading["shuffle"] = False
     if not isinstance(loader.dataset, data.IterableDataset):
-        options["indices"] = _chosen(batches.sampler if is_plain else batches)
+        sampler = batches.sampler if is_plain else batches
+        options["indices"] = _chosen(sampler)
+        loading["shuffle"] = not isinstance(sampler, data.SequentialSampler | Sequence)
     return loader.dataset, options
 
 

@@ -7,9 +7,10 @@ import importlib.util
 import io
 import math
 import os
+import pickletools
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -81,9 +82,10 @@ _RECORD = 1 + 3 * 32 * 32
 _LIMIT_BYTES = 100_000 * _RECORD  # ten times what a batch holds
 _FILES = {"train": [f"data_batch_{number}.bin" for number in range(1, 6)], "test": ["test_batch.bin"]}
 _FOLDERS = ["cifar-10", "cifar-10-batches-bin", "cifar-10/cifar-10-batches-bin"]
+_PYTHON_FOLDERS = ["cifar-10", "cifar-10-batches-py", "cifar-10/cifar-10-batches-py"]  # what torchvision downloads
 _ADVICE = (
-    "Unpack cifar-10-binary.tar.gz (of https://www.cs.toronto.edu/~kriz/cifar.html) and name the directory with "
-    "--data-dir or $ROLECALL_DATA"
+    "Unpack cifar-10-binary.tar.gz (of https://www.cs.toronto.edu/~kriz/cifar.html), or let torchvision download the "
+    "data set, and name the directory with --data-dir or $ROLECALL_DATA"
 )
 
 
@@ -92,17 +94,52 @@ def cifar10(part: str, data_dir: str | os.PathLike[str] | None = None) -> ArrayD
 
     Raises `DataError` when files are missing or damaged.
     """
-    paths = find_files("cifar-10", _FILES[part], data_dir=data_dir, folders=_FOLDERS, advice=_ADVICE)
-    batches = [read_cifar_batch(paths[name]) for name in _FILES[part]]
+    paths = _find_batches(_FILES[part], data_dir)
+    batches = [read_cifar_batch(path) if ".bin" in path.suffixes else _read_python_batch(path) for path in paths]
     images, labels = (np.concatenate(arrays) for arrays in zip(*batches, strict=True))
     return ArrayDataset(images, labels, 10, name="cifar-10")
 
 
 def where_cifar10(data_dir: str | os.PathLike[str] | None = None) -> Path:
     """Return the directory that holds the files; raises `DataError` where none does."""
-    names = [*_FILES["train"], *_FILES["test"]]
-    paths = find_files("cifar-10", names, data_dir=data_dir, folders=_FOLDERS, advice=_ADVICE)
-    return paths[names[0]].parent
+    return _find_batches([*_FILES["train"], *_FILES["test"]], data_dir)[0].parent
+
+
+def _find_batches(names: list[str], data_dir: str | os.PathLike[str] | None) -> list[Path]:
+    """Return the files of the binary version, or else those of the Python version."""
+    try:
+        return [*find_files("cifar-10", names, data_dir=data_dir, folders=_FOLDERS, advice=_ADVICE).values()]
+    except DataError:
+        names = [name.removesuffix(".bin") for name in names]
+        with suppress(DataError):
+            return [*find_files("cifar-10", names, data_dir=data_dir, folders=_PYTHON_FOLDERS, advice="").values()]
+        raise
+
+
+def _read_python_batch(path: Path) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
+    """Return the images and labels of a file of the Python version.
+
+    The file is a pickle, and loading one can run code. So its opcodes are only scanned for the labels and the pixels.
+    """
+    with opened(path) as file:
+        content = file.read(_LIMIT_BYTES)
+    labels: list[int] = []
+    key, pixels, previous, is_by_column = b"", b"", "", False
+    try:
+        for opcode, value, _ in pickletools.genops(content):
+            if isinstance(value, str | bytes):
+                key = value.encode("latin-1") if isinstance(value, str) else value
+                if len(key) > len(pixels):
+                    pixels, is_by_column = key, previous == "NEWTRUE"
+            elif key == b"labels" and opcode.name.startswith("BININT"):
+                labels.append(value or 0)
+            previous = opcode.name
+        if not labels or min(labels) < 0 or max(labels) > 9:
+            raise ValueError("it has no labels from 0 to 9")
+        rows = np.frombuffer(pixels, np.uint8).reshape(len(labels), _RECORD - 1, order="F" if is_by_column else "C")
+    except ValueError as error:
+        raise DataError(path, f"is not a batch of CIFAR-10: {error}", "Download it again") from error
+    return rows.reshape(-1, 3, 32, 32), np.array(labels, np.int64)
 
 
 def read_cifar_batch(path: str | os.PathLike[str]) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
@@ -180,6 +217,7 @@ def _rows_by_sklearn() -> npt.NDArray[Any]:
 _DTYPES = {0x08: "u1", 0x09: "i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 _IDX_LIMIT_BYTES = 4 << 30
 _PREFIX = {"train": "train", "test": "t10k"}
+_IDX_FOLDERS = ["fashion-mnist", "FashionMNIST/raw", "raw"]  # the last two are torchvision's
 _IDX_ADVICE = (
     "Install Debian's package dataset-fashion-mnist (apt install dataset-fashion-mnist), or name the directory that "
     "holds its IDX files with --data-dir or $ROLECALL_DATA"
@@ -210,7 +248,7 @@ def where_fashion_mnist(data_dir: str | os.PathLike[str] | None = None) -> Path:
 
 def _paths(part: str, data_dir: str | os.PathLike[str] | None) -> tuple[Path, Path]:
     names = [f"{_PREFIX[part]}-images-idx3-ubyte", f"{_PREFIX[part]}-labels-idx1-ubyte"]
-    found = find_files("fashion-mnist", names, data_dir=data_dir, folders=["fashion-mnist"], advice=_IDX_ADVICE)
+    found = find_files("fashion-mnist", names, data_dir=data_dir, folders=_IDX_FOLDERS, advice=_IDX_ADVICE)
     return found[names[0]], found[names[1]]
 
 
