@@ -54,7 +54,9 @@ def test_a_run_that_was_killed_goes_on_to_the_same_end(name: str, tmp_path: Path
     whole = rc.run_sync(BUILDERS[name](), observers=observers, checkpoints=run, checkpoint_every=2)
     again = rc.run_sync(BUILDERS[name](), resume=left)
     assert again.digest == whole.digest
-    assert again.metrics[0].values["round"] in (3, 5, 7)  # the last may not have been written yet
+    assert again.resumed_round in (2, 4, 6)  # the last may not have been written yet
+    assert len(again.metrics) == len(whole.metrics)
+    assert (again.best_round, again.best) == (whole.best_round, whole.best)
 
 
 def test_in_virtual_time_also_what_depends_on_the_order_of_messages_is_the_same(tmp_path: Path) -> None:
@@ -63,7 +65,7 @@ def test_in_virtual_time_also_what_depends_on_the_order_of_messages_is_the_same(
     every: dict[str, Any] = {"engine": "sim", "checkpoint_every": 2}
     whole = rc.run_sync(app, observers=[killed_in_round_7(run, left)], checkpoints=run, **every)
     again = rc.run_sync(app, checkpoints=left, resume="last", **every)
-    assert (again.digest, again.metrics[0].values["round"]) == (whole.digest, 7)
+    assert (again.digest, again.resumed_round) == (whole.digest, 6)
 
 
 def test_who_goes_on_with_other_data_is_warned(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -129,9 +131,11 @@ def test_a_slow_node_holds_no_asynchronous_one_back_and_is_saved_after_these_hav
     assert max(metric.time_s for metric in whole.metrics if metric.role == "node2/worker") < 12
     best = load_value(left / "best-checkpoint.safetensors", Checkpoint)
     assert best.score in [accuracy for _, accuracy in whole.curve("accuracy", role="node1/worker")]
-    again = rc.run_sync(app, engine="sim", resume=left)
-    assert {metric.role for metric in again.metrics} == {"node1/worker"}
-    assert again.curve("accuracy")[0][0] >= 4 and again.curve("accuracy")[-1][0] == 10
+    seen: list[Record] = []
+    again = rc.run_sync(app, engine="sim", resume=left, observers=[seen.append])
+    new = [record for record in seen if isinstance(record, Metric)]
+    assert {metric.role for metric in new} == {"node1/worker"} and new[0].values["round"] >= 4
+    assert [round for round, _ in again.curve("accuracy", role="node1/worker")] == list(range(1, 11))
 
 
 def test_a_run_that_fails_goes_on_with_the_round_that_has_failed(tmp_path: Path) -> None:
@@ -143,4 +147,5 @@ def test_a_run_that_fails_goes_on_with_the_round_that_has_failed(tmp_path: Path)
             rc.run_sync(app([0.1] * rounds), checkpoints=tmp_path, checkpoint_every=20)
     again = rc.run_sync(app([0.1] * 10), checkpoints=tmp_path, resume="failed")
     assert not (tmp_path / "failed-checkpoint.safetensors").exists()
-    assert (again.metrics[0].values["round"], again.digest) == (8, rc.run_sync(app([0.1] * 10)).digest)
+    whole = rc.run_sync(app([0.1] * 10))
+    assert (again.resumed_round, again.digest, len(again.metrics)) == (7, whole.digest, len(whole.metrics))

@@ -85,3 +85,24 @@ def test_a_federation_that_fails_leaves_the_model_of_its_last_round(extension: t
     assert history is not None and (history.final is not None) == learned
     if history.final is not None:
         assert history.final.spec == regression().parameters().spec
+
+
+@pytest.mark.parametrize("module", [fedavg, hfl, etree, dpsgd, gossip, ring_allreduce])
+def test_the_best_model_scores_what_the_best_round_logged(module: ModuleType) -> None:
+    test, every = shares(4)[0], {"test_every": 1} if module in PEERS else {}
+    app = module.app(rc.ElementSpec(factory=regression), shares(4), test=test, rounds=8, lr=3.0, seed=1, **every)
+    history = rc.run_sync(app, engine="sim")
+    curve = dict(history.curve("accuracy", role="/".join(holder(module))))
+    assert history.best is not None and history.best_round == max(curve, key=curve.__getitem__)
+    score = regression().evaluate(history.best, test)
+    loss = dict(history.curve("loss", role="/".join(holder(module))))[history.best_round]
+    assert (score.accuracy, score.loss) == (max(curve.values()), loss)
+
+
+def test_the_best_model_has_the_frozen_layers_too() -> None:
+    from torch import nn
+
+    module = nn.Sequential(nn.Flatten(), nn.Linear(64, 8).requires_grad_(False), nn.Linear(8, 10))
+    history = rc.run_sync(fedavg.app(module, "digits", clients=2, rounds=2, seed=1))
+    assert history.best is not None and list(history.best) == list(module.state_dict())
+    assert (history.best["1.weight"] == module[1].weight.numpy()).all()

@@ -78,7 +78,9 @@ def counter(**options: Any) -> rc.RoleSpec:
 
 
 def rounds_of(history: rc.History) -> list[Any]:
-    return [metric.values["round"] for metric in history.metrics]
+    """Return the rounds since the run began or resumed."""
+    rounds = [metric.values["round"] for metric in history.metrics]
+    return [round for round in rounds if round > (history.resumed_round or 0)]
 
 
 @pytest.mark.parametrize("engine", ["local", "sim", "processes"])
@@ -91,8 +93,9 @@ def test_a_run_that_is_killed_as_a_whole_goes_on_to_the_same_end(
     command = [sys.executable, str(HERE / "killed_run.py"), engine, str(tmp_path)]
     assert subprocess.run(command, check=False).returncode == -signal.SIGKILL
     again = rc.run_sync(app(), engine="sim" if engine == "sim" else "local", checkpoints=tmp_path, resume="last")
-    assert again.metrics[0].values["round"] in (6, 7)  # the last may not have been written yet
-    assert again.digest == rc.run_sync(app()).digest
+    assert again.resumed_round in (5, 6)  # the last may not have been written yet
+    whole = rc.run_sync(app())
+    assert (again.digest, again.curve("trained")) == (whole.digest, whole.curve("trained"))
 
 
 def test_what_has_ended_goes_on_with_more_rounds_from_the_last_or_the_best(tmp_path: Path) -> None:
@@ -146,6 +149,7 @@ def test_the_best_is_one_that_was_tested(tmp_path: Path) -> None:
     rc.run_sync(counters(counter(rounds=7, test_every=2)), checkpoints=tmp_path, checkpoint_every=3)
     assert (saved(tmp_path, "best").round, saved(tmp_path, "best").score) == (6, -4)
     assert (saved(tmp_path).round, saved(tmp_path).score) == (7, None)
+    assert rc.Tensors.load(tmp_path / "best-model.safetensors")["w"] == [2.0], "round 2 has no checkpoint"
 
 
 def test_about_once_a_minute_means_after_a_test(tmp_path: Path) -> None:
@@ -269,8 +273,11 @@ def test_a_role_that_fails_is_named_and_goes_on_from_its_last_saved_state(
 
     rc.run_sync(app(6), engine="sim", checkpoints=tmp_path, checkpoint_every=2)
     assert "a/r1: failed in main: ValueError: enough" in caplog.text
-    again = rc.run_sync(app(0), engine="sim", resume=tmp_path)
-    assert {metric.role for metric in again.metrics} == repeated and min(rounds_of(again)) >= 4
+    seen: list[Record] = []
+    again = rc.run_sync(app(0), engine="sim", resume=tmp_path, observers=[seen.append])
+    new = [record for record in seen if isinstance(record, Metric)]
+    assert {metric.role for metric in new} == repeated and min(metric.values["round"] for metric in new) >= 4
+    assert [round for round, _ in again.curve("loss", role="a/r0")] == list(range(1, 11))
 
 
 def test_runs_that_fail_before_their_first_checkpoint_delete_no_model(tmp_path: Path) -> None:

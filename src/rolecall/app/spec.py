@@ -240,6 +240,8 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     - `presets`: by class, defaults of its roles.
     - `start`: the calls that the run begins with: `role.channel`, `Call`, or a list; none where roles have a main
       routine.
+    - `model`: the role whose parameters are the model of the run, such as `server/coordinator`. It is needed only if
+      several kinds of roles hold parameters and the application starts none of them.
     - `until`: the end of the run: "all-returned" (start calls and main routines), "stopped" (on request), `StopAfter`.
     - `heartbeat_timeout_s`: a node is lost after so many seconds of silence, connected or not; 90 by default. The end
       of a process, and its restart, are noticed at once.
@@ -259,6 +261,7 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     relationships: Relationships = field(default_factory=dict)
     presets: Presets = field(default_factory=dict)
     start: StartCall | list[StartCall] | None = None
+    model: str | None = None
     until: Until = "all-returned"
     on_failure: OnFailure | None = None
     seed: int | None = None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import time
+import unicodedata
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from rolecall.app.spec import (
@@ -178,13 +179,14 @@ def device_of(app: App, node: str) -> Device | None:
 # -------------------------------------------------------------------------------------------------------------- checks
 
 PLACES = ("local", "processes", "containers", "swarm", "nodes")
-_APP_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_. \-]{0,99}")
+_APP_NAME = re.compile(r"\w[\w. \-]{0,99}")
 _CALL = re.compile(r"[^/\s]+/[^/\s]+\.[A-Za-z_]\w*")
 
 
 def check(app: App) -> None:
     """Raise `ConfigError` where an expanded application names a node, role, profile or topology that does not exist."""
-    if not _APP_NAME.fullmatch(app.name):
+    letters = "".join(c for c in app.name if not unicodedata.category(c).startswith("M"))  # without combining accents
+    if not _APP_NAME.fullmatch(letters):
         problem = f"found {app.name!r}, expected up to 100 letters, digits, spaces, '_', '-' and '.'"
         raise app.source.error(("name",), problem)
     if isinstance(app.until, StopAfter) and not 0 < app.until.seconds < float("inf"):
@@ -288,6 +290,8 @@ class _Checks:
         """Check each call and each relationship."""
         for index, call in enumerate(calls(self.app)):
             self.call(call, ("start", index))
+        if self.app.model is not None:
+            self.check_model(self.app.model)
         for key in self.app.relationships:
             if "/" in key:
                 self.members(key, ("relationships", key))
@@ -316,6 +320,13 @@ class _Checks:
         if self.app.nodes[home].join == "later":
             problem = f"the node {home!r} joins later, so its roles are not there when the application starts"
             raise self.source.error(path, problem, "Let it be there from the start, or give the role a main routine")
+
+    def check_model(self, role: str) -> None:
+        """Raise unless the key `model` names one role."""
+        if is_pattern(role) or role.count("/") != 1:
+            problem = f"found {role!r}, expected the one role that holds the model, such as server/coordinator"
+            raise self.source.error(("model",), problem)
+        matching(role, self.roles, "role", self.source, ("model",))
 
     def check_form(self, pattern: str, path: KeyPath) -> None:
         """Raise unless a pattern has the form `node/role`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 import sys
 import tempfile
@@ -31,7 +32,7 @@ def write_whole(path: Path, parts: Iterable[Buffer], *, mode: int | None = None)
     mode = _mode_of(path) if mode is None else mode
     with into_place(path) as unfinished, unfinished.open("xb") as file:
         if mode is not None:
-            os.fchmod(file.fileno(), mode)
+            unfinished.chmod(mode)
         file.writelines(parts)
         file.flush()
         os.fsync(file.fileno())  # or a power cut could leave the new name with nothing behind it
@@ -50,6 +51,14 @@ def into_place(path: Path) -> Iterator[Path]:
         yield unfinished
         if unfinished.exists():
             os.replace(unfinished, path)
+
+
+def remove_unfinished(directory: Path, names: Iterable[str]) -> None:
+    """Remove what a process left in a directory when it was killed while it wrote one of these files."""
+    for name in names:
+        for aside in directory.glob(f".{name}.????????"):  # as `into_place` names them
+            if aside.is_dir():
+                shutil.rmtree(aside, ignore_errors=True)
 
 
 def new_directory(parent: Path, name: str) -> Path:

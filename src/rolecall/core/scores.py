@@ -6,8 +6,11 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-SCORED_METRICS: Final = ("accuracy", "client_accuracy", "loss", "client_loss")
-"""The metrics that can rank rounds. The first one that was logged counts."""
+SCORED_METRICS: Final = ("stopping_score", "accuracy", "client_accuracy", "loss", "client_loss")
+"""The metrics that can rank rounds. The first one that was logged counts.
+
+`stopping_score` is logged by early stopping, whose metric may be any other; higher is better.
+"""
 
 
 def scored_metric(values: Mapping[str, object]) -> tuple[str, float] | None:
@@ -16,10 +19,12 @@ def scored_metric(values: Mapping[str, object]) -> tuple[str, float] | None:
         value = values.get(name)
         if isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value):
             return name, float(-value if name.endswith("loss") else value)
+        if value is not None and name == "stopping_score":
+            return None
     return None
 
 
 def score_of(values: Mapping[str, object]) -> float | None:
-    """Return the score of a round from its metrics: the accuracy, or else the negated loss. Higher is better."""
+    """Return the score of a round from its metrics, such as the accuracy or the negated loss. Higher is better."""
     found = scored_metric(values)
     return None if found is None else found[1]

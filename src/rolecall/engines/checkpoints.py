@@ -5,7 +5,7 @@
 | `last-checkpoint.safetensors` | the states of all roles after the last round that was saved                  |
 | `best-checkpoint.safetensors` | the same, after the saved round with the highest accuracy or the lowest loss |
 | `model.safetensors`           | the parameters after the last one: `load_state_dict` takes them              |
-| `best-model.safetensors`      | those after the best one                                                     |
+| `best-model.safetensors`      | those of the best tested round, whether or not it has a checkpoint           |
 
 A run that fails adds `failed-checkpoint.safetensors`: the states in the middle of the round that has failed.
 
@@ -20,6 +20,7 @@ import logging
 import os
 import re
 import shutil
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -30,39 +31,21 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, DataError, summary_of
-from rolecall.core.files import into_place, new_directory
+from rolecall.core.files import into_place, new_directory, remove_unfinished
 from rolecall.core.ids import RoleId
+from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
-from rolecall.engines.node.reports import TypedValue
+from rolecall.engines.checkpoint_file import Checkpoint as Checkpoint
+from rolecall.engines.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
+from rolecall.engines.node.best import BestModel
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
-from rolecall.wire import load_value, save_value
 
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
 _FILES = (*_MODEL.values(), *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
 
 logger = logging.getLogger(__name__)
-
-
-class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """What all roles of a run go on from.
-
-    Attributes:
-        application, seed: those of the run.
-        round: how many rounds had been done.
-        score: the accuracy of the model after that round, or else minus its loss; None where it was not tested.
-        best: the highest score of all checkpoints of the run so far.
-        data: what the data of each role was made of.
-    """
-
-    application: str
-    seed: int
-    round: int
-    roles: dict[RoleId, TypedValue]
-    score: float | None = None
-    best: float | None = None
-    data: dict[RoleId, str] = {}
 
 
 class Checkpoints:
@@ -89,9 +72,14 @@ class Checkpoints:
         self._written: Path | None = None
         self.roles = frozenset(resumed.roles if resumed is not None else ())
         """The roles that have been saved."""
+        self.resumed_best = resumed.best_model if resumed is not None else None
+        self.earlier_metrics = resumed.metrics() if resumed is not None else []
+        """What was logged before the checkpoint that the run resumes from."""
+        self.saved_best: BestModel | None = None
+        """The round that this run has written to `best-model.safetensors`."""
 
-    def write(self, checkpoint: Checkpoint, model: Tensors | None) -> None:
-        """Write a checkpoint, and the parameters in it.
+    def write(self, checkpoint: Checkpoint, model: Tensors | None, best_model: Tensors | None = None) -> None:
+        """Write a checkpoint, the parameters in it, and the whole model of its best round if that has changed.
 
         Raises:
             DataError: it cannot be written; those before are still there.
@@ -103,13 +91,17 @@ class Checkpoints:
         try:
             if not self._is_own:
                 aside = self._begin()
-            save_value(last, self._completed(checkpoint, best))
+            write_checkpoint(last, self._completed(checkpoint, best))
             self._written, self.roles = last, self.roles.union(checkpoint.roles)
             (self.directory / _CHECKPOINT.format("failed")).unlink(missing_ok=True)
             if model is not None:
                 model.save(self.directory / _MODEL["last"])
             if is_best:
                 _keep(last, self.directory / _CHECKPOINT.format("best"))
+            if best_model is not None:
+                self.write_best(checkpoint.best_model, best_model)
+            elif is_best and (checkpoint.best_model is None or checkpoint.best_model.model is None):
+                # No node knows which parameters were tested, so only rounds with a checkpoint can compete.
                 _keep(self.directory / _MODEL["last"], self.directory / _MODEL["best"])
             if aside is not None:  # not before: the run may have gone on from one of them
                 self._forget(aside)
@@ -117,20 +109,31 @@ class Checkpoints:
             raise DataError(last, f"cannot be written: {error.strerror or error}") from error
         self._best = best
 
+    def write_best(self, best: BestModel | None, model: Tensors) -> None:
+        """Write the whole model of the best round, unless the directory is still another run's; raises `OSError`."""
+        if not self._is_own and not self._files():
+            self._begin()
+        if self._is_own and best is not self.saved_best:
+            model.save(self.directory / _MODEL["best"])
+            self.saved_best = best
+
+    def _files(self) -> list[Path]:
+        return [file for name in _FILES if (file := self.directory / name).exists()]
+
     def write_failed(self, checkpoint: Checkpoint) -> None:
         """Write the states of a run that has failed; the next checkpoint removes them. Raises as `write` does."""
         file = self.directory / _CHECKPOINT.format("failed")
         try:
             if not self._is_own and (aside := self._begin()) is not None:
                 self._forget(aside)
-            save_value(file, self._completed(checkpoint, self._best))
+            write_checkpoint(file, self._completed(checkpoint, self._best))
         except OSError as error:
             raise DataError(file, f"cannot be written: {error.strerror or error}") from error
         logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", file)
 
     def last(self) -> Checkpoint | None:
         """Return the last checkpoint of this run, else the one that it goes on from; raise `DataError` if damaged."""
-        return load_value(self._written, Checkpoint) if self._written is not None else self.resumed
+        return read_checkpoint(self._written) if self._written is not None else self.resumed
 
     def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
         """Return a checkpoint as it is written: with the last saved states of the roles that were lost since."""
@@ -143,7 +146,7 @@ class Checkpoints:
     def _begin(self) -> Path | None:
         """Take over the best of the run that this goes on from; return where what another has left is now."""
         aside = None
-        left = [file for name in _FILES if (file := self.directory / name).exists()]
+        left = self._files()
         if left:
             aside = new_directory(self.directory, "earlier")
             for file in left:
@@ -208,13 +211,23 @@ def checkpoints_for(
         place.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError("checkpoints", f"{place} cannot be written to ({error.strerror or error})") from error
+    for used in {place, place if file is None else file.parent}:
+        remove_unfinished(used, _FILES)
     data = _data_of(deployed)
     if file is None:
         return Checkpoints(place, every, None, None, data)
     resumed = _fitting(file, deployed)
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
+    _warn_of_other_parameters(resumed.parameters, describe_parameters(deployed.app.parameters))
     return Checkpoints(place, every, resumed, file.parent, data)
+
+
+def continue_time(metrics: Iterable[Metric], earlier: Sequence[Metric]) -> list[Metric]:
+    """Return the metrics of a resumed run with their times counted from the last of the earlier ones."""
+    if not earlier:
+        return list(metrics)
+    return [Metric(earlier[-1].time_s + metric.time_s, metric.role, metric.values) for metric in metrics]
 
 
 def stateless(deployed: Deployment) -> RoleId | None:
@@ -243,7 +256,7 @@ def seed_of(resume: str | Path, directory: str | Path | None = None) -> int:
         ConfigError: there is none.
         DataError: it is damaged.
     """
-    return load_value(find_checkpoint(resume, directory), Checkpoint).seed
+    return read_checkpoint(find_checkpoint(resume, directory)).seed
 
 
 def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> Path:
@@ -278,7 +291,7 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
 
 def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
     """Return the checkpoint in a file; raise `ConfigError` where it is of another application."""
-    checkpoint = load_value(file, Checkpoint)
+    checkpoint = read_checkpoint(file)
     if checkpoint.application != deployed.app.name:
         problem = f"{file} is of the application {checkpoint.application!r}, not {deployed.app.name!r}"
         raise ConfigError("resume", problem)
@@ -356,6 +369,14 @@ def _in_short(value: Any) -> str:
         return f"{type(value).__name__} of {len(value)}"
     except (TypeError, NotImplementedError):  # it has no length, such as a stream
         return type(value).__name__
+
+
+def _warn_of_other_parameters(before: dict[str, str], now: dict[str, str]) -> None:
+    """Name the parameters that differ from those of the checkpoint; raising `rounds` is what resuming is for."""
+    changed = [name for name, value in now.items() if name != "rounds" and before.get(name, value) != value]
+    if changed:
+        changes = "; ".join(f"{name} was {before[name]} and is now {now[name]}" for name in changed[:10])
+        logger.warning("resume: %s%s", changes, f"; and {len(changed) - 10} more" if len(changed) > 10 else "")
 
 
 def _warn_of_other_data(before: dict[RoleId, str], now: dict[RoleId, str]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import hashlib
 import importlib
 import logging
 import signal
@@ -12,12 +11,10 @@ import sys
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import anyio
 import anyio.to_thread
-import msgspec
 
 from rolecall.app.expansion import expand
 from rolecall.app.files import load, written
@@ -25,12 +22,12 @@ from rolecall.app.importing import modules, require_guarded, require_no_import, 
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
-from rolecall.core.errors import Aborted, ApplicationFailed, CallerError, ConfigError, nearest, telling_frames
-from rolecall.core.ids import RoleId, matches
+from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, nearest, telling_frames
+from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Observer, Record
-from rolecall.core.tensors import Tensors
-from rolecall.engines.checkpoints import checkpoints_for, seed_of, to_resume
-from rolecall.engines.node.reports import own_model
+from rolecall.engines.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
+from rolecall.engines.history import History as History
+from rolecall.engines.history import history_of as history_of
 from rolecall.engines.run_state import RunResult, RunState, left_by
 from rolecall.observe.failures import causes
 from rolecall.observe.trackers import tracked
@@ -50,101 +47,6 @@ ENGINES = {
 _OBSERVER_ERRORS = 10
 
 logger = logging.getLogger(__name__)
-
-
-class History(msgspec.Struct, kw_only=True):
-    """What a run leaves: the expanded application, what roles logged, what calls returned, what roles hold.
-
-    Attributes:
-        app: the application as it ran; running it again gives the same result.
-        status: `ok`, `stopped` when it was told to stop before its end, or `failed`.
-        metrics: everything that was logged, in order.
-        returned: the result of each start call, by its name (`server/coordinator.run`).
-        states: the declared state of every role at the end, unless `run(states=...)` asks for fewer.
-        final: the final parameters: those in the state of the first role that was called, or else of any role.
-        digest: a hash of all parameters in the states of all roles; equal digests mean equal bits.
-    """
-
-    app: App
-    status: str
-    metrics: list[Metric]
-    returned: dict[str, Any]
-    states: dict[str, Any]
-    final: Tensors | None
-    digest: str
-    wall_s: float
-
-    @property
-    def models(self) -> dict[str, Tensors]:
-        """The whole model of each role that has one of its own, by the name of the role, such as `client1/trainer`.
-
-        Clients of a server have one where layers stay with them: the final model with their personal layers.
-        """
-        found = {role: own_model(state, self.final) for role, state in self.states.items()}
-        return {role: model for role, model in found.items() if model is not None}
-
-    def last(self, name: str, role: str | None = None) -> float | int | str | None:
-        """Return the last value logged under a name, or None; of numbers of several roles, the mean of their last.
-
-        Whose value it is, is as for `curve`.
-        """
-        logged = self._logged(role, name)
-        found = {m.role: m.values[name] for m in logged}
-        numbers = [value for value in found.values() if not isinstance(value, str)]
-        if len(set(numbers)) > 1 and len(numbers) == len(found):
-            return fmean(numbers)
-        return logged[-1].values[name] if logged else None
-
-    def curve(self, name: str, over: str = "round", role: str | None = None) -> list[tuple[float, float]]:
-        """Return the points of a metric over another that was logged with it; of several roles, the means by point.
-
-        Args:
-            name: the metric.
-            over: what the points are numbered by.
-            role: whose metric it is, as a pattern: `client3/trainer`, or `client*/trainer` for the mean of all. By
-                default that of the roles of one name (`coordinator`) that are fewest, where several log it.
-
-        Raises:
-            CallerError: one of the two was never logged, or is text; the message names the metrics with numbers.
-        """
-        numbers = {key for m in self.metrics for key, value in m.values.items() if not isinstance(value, str)}
-        listed = f"Metrics with numbers are {', '.join(sorted(numbers)) or 'none'}."
-        found = self._logged(role, name, over)
-        if role is not None and not found and (others := sorted({m.role for m in self._logged("*/*", name, over)})):
-            raise CallerError(f"history.curve: {role!r} is none of the roles that logged {name!r}: {_some(others)}.")
-        both = [m.values for m in found]
-        for key in (name, over):
-            if not any(key in m.values for m in self.metrics):
-                raise CallerError(f"history.curve: no role logged a metric {key!r}.{nearest(key, numbers)} {listed}")
-            if any(isinstance(values[key], str) for values in both):
-                raise CallerError(
-                    f"history.curve: the metric {key!r} is text. Read it from `history.metrics`. {listed}"
-                )
-        if not found:
-            cure = f"Log both in one call, self.log({over}=..., {name}=...), or read it from `history.metrics`"
-            raise CallerError(f"history.curve: {name!r} was never logged together with {over!r}. {cure}.")
-        points = [(float(values[over]), float(values[name])) for values in both]
-        if len({m.role for m in found}) == 1:
-            return points
-        return [(x, fmean(y for at, y in points if at == x)) for x in sorted({x for x, _ in points})]
-
-    def _logged(self, role: str | None, *names: str) -> list[Metric]:
-        """Return the metrics that have all these names, of the roles of a pattern or of the kind that is rarest."""
-        found = [m for m in self.metrics if all(name in m.values for name in names)]
-        if role is not None:
-            return [m for m in found if matches(role, m.role)]
-        kinds: dict[str, set[str]] = {}
-        for metric in found:
-            kinds.setdefault(RoleId(metric.role).name, set()).add(metric.role)
-        rarest = min(kinds, key=lambda kind: len(kinds[kind]), default=None)
-        return [m for m in found if RoleId(m.role).name == rarest]
-
-    def __repr__(self) -> str:
-        return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest})"
-
-
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
 async def run(
@@ -194,7 +96,8 @@ async def run(
             directory in it, `earlier`, unless this one goes on from them; only the last of these is kept.
         checkpoint_every: the number of rounds from one checkpoint to the next; by default there is about one a minute.
         resume: a checkpoint to go on from: "last", "best" or "failed" of the directory `checkpoints`, another such
-            directory, or a file in it. Where there is none yet, "last" begins anew.
+            directory, or a file in it. Where there is none yet, "last" begins anew. The history includes the
+            metrics up to the checkpoint; observers get only new ones.
         tensorboard: a directory for TensorBoard, below which the metrics of the run get one of their own.
         mlflow: the address of an MLflow server, or of a database: "sqlite:///mlflow.db".
         wandb: a project of Weights & Biases.
@@ -259,7 +162,12 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
 
     def history(result: RunResult) -> History:
         metrics.sort(key=lambda metric: metric.time_s)  # nodes in other processes report late
-        return history_of(state.app, result, metrics, time.perf_counter() - began)
+        kept = state.checkpoints
+        earlier = [] if kept is None else kept.earlier_metrics
+        made = history_of(state.app, result, [*earlier, *continue_time(metrics, earlier)], time.perf_counter() - began)
+        if kept is not None and kept.resumed is not None:
+            made.resumed_round = kept.resumed.round
+        return made
 
     state.observers.insert(0, collect)
     try:
@@ -359,21 +267,3 @@ def _require_importable(app: App, engine: str, line: int) -> None:
     """Raise `ConfigError` if other processes would start this run, in that line of a script, by importing its roles."""
     if script() in modules(written(app)):
         require_guarded(line, engine)
-
-
-def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float) -> History:
-    """Return the history of a run from its result and the metrics that were logged."""
-    hashed = hashlib.blake2b(digest_size=16)
-    for role in sorted(result.digests):
-        for digest in result.digests[role]:
-            hashed.update(f"{role}={digest};".encode())
-    return History(
-        app=app,
-        status=result.status,
-        metrics=metrics,
-        returned=result.returned,
-        states=result.states,
-        final=result.final,
-        digest=hashed.hexdigest(),
-        wall_s=wall_s,
-    )

@@ -24,6 +24,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.engines.checkpoints import Checkpoints
 from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
 from rolecall.runtime.hosting.context import facts_of
 from rolecall.runtime.hosting.role_host import ResolvedRole
@@ -46,6 +47,8 @@ class RunResult(msgspec.Struct):
     states: dict[str, Any] = {}
     digests: dict[str, list[str]] = {}
     final: Tensors | None = None
+    best: Tensors | None = None
+    best_round: int | None = None
 
 
 class RunState:
@@ -83,6 +86,9 @@ class RunState:
         self.conductor = _free_name(deployed.app)
         """The id of the conductor."""
         self.began_s = anyio.current_time()
+        self._warned: set[str] = set()
+        self.best: BestModel | None = None if checkpoints is None else checkpoints.resumed_best
+        """The best tested round that the nodes have handed over so far."""
         self.failure: Exception | None = None
         self._tolerated: Exception | None = None
         self.routines, self._returned = 0, 0
@@ -107,6 +113,12 @@ class RunState:
         self.observe(LogLine(self.elapsed_s, level, source, text))
         if self.is_script and level in ("warning", "error"):
             logger.log(logging.getLevelNamesMapping()[level.upper()], "%s: %s", source, text)
+
+    def warn_once(self, source: str, text: str) -> None:
+        """Log a warning, unless it has been logged before."""
+        if text not in self._warned:
+            self._warned.add(text)
+            self.log("warning", source, text)
 
     def audit(self, event: str, **what: Any) -> None:
         """Pass an entry of the audit log to the observers: the event, and who, what and why by name."""

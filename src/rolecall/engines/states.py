@@ -3,36 +3,37 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import anyio
 import anyio.to_thread
+import msgspec
 
-from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record
+from rolecall.core.scores import SCORED_METRICS, score_of
 from rolecall.core.tensors import Tensors
-from rolecall.engines.checkpoints import Checkpoint, Checkpoints
+from rolecall.engines.checkpoint_file import Checkpoint, describe_parameters, is_after, pack_metrics
+from rolecall.engines.checkpoints import Checkpoints, continue_time
+from rolecall.engines.model_role import find_model_role, started_roles
 from rolecall.engines.moving import RolePlaces
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.node.reports import TypedValue, params_of
+from rolecall.engines.node.models import StateSummary, params_of, round_of
+from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.run_state import DRAIN_S, Connections, RunResult, RunState
 from rolecall.observe.curve import Series
 from rolecall.runtime.hosting.role_host import snapshot_type
 
 CallAll: TypeAlias = Callable[..., Coroutine[Any, Any, tuple[dict[str, Any], dict[str, Exception]]]]
 
-_Taken: TypeAlias = tuple[dict[RoleId, TypedValue], Tensors | None, list[Metric]]
-
 PERIOD_S: Final = 60.0
 """How often there is a checkpoint, about, where nobody has said after how many rounds."""
 PATIENCE_S: Final = 60.0
 """How long routines wait for the others, besides three times as long as since the last checkpoint."""
 FOREVER: Final = 1 << 62
-_SCORES: Final = ("accuracy", "client_accuracy", "loss", "client_loss")
 
 logger = logging.getLogger(__name__)
 
@@ -49,32 +50,44 @@ class FinalStates:
 
     async def collect(self, result: RunResult, with_failed: bool) -> dict[str, Exception]:
         """Complete a result; return the errors of nodes that have not answered."""
-        started = _started(self._run)
+        started = started_roles(self._run)
         wanted: dict[str, list[RoleId]] = {}
-        with_params: dict[RoleId, str] = {}
+        models: dict[RoleId, StateSummary] = {}
+        nodes: dict[RoleId, str] = {}
         summaries, failures = await self._call(Agent.summarize_states, with_failed)
         for node, states in summaries.items():
             for role, state in states.items():
                 result.digests[role] = state.digests
                 if state.has_main or role in started or any(matches(pattern, role) for pattern in self._run.states):
                     wanted.setdefault(node, []).append(role)
-                if state.has_params:
-                    with_params[role] = node
+                models[role] = state.model
+                nodes[role] = node
         result.states = await self._states(wanted, failures)
-        result.final = await self._final_params(started, with_params, result.states, failures)
+        holder = find_model_role(self._run, models)
+        if holder is not None:
+            result.final = await self._final_params(holder, nodes[holder], result.states, failures)
+            await _collect_best(self._run, self._call, holder, is_between_rounds=True)
+            await self._keep_best(result, holder, nodes[holder])
+        elif (named := self._run.app.model) is not None and result.status == "ok":
+            self._run.log("warning", "model", f"{named} has no parameters in its state, so the run has no model")
         return failures
 
+    async def _keep_best(self, result: RunResult, holder: RoleId, node: str) -> None:
+        """Put the best model into the result, and into its file: the run may have ended without a checkpoint."""
+        best, checkpoints = self._run.best, self._run.checkpoints
+        result.best = await _whole_best(self._run, self._call, holder, node, result.final)
+        if best is None or result.best is None:
+            return
+        result.best_round = best.tested.round
+        if checkpoints is not None and best is not checkpoints.saved_best:
+            try:
+                await anyio.to_thread.run_sync(checkpoints.write_best, best, result.best)
+            except OSError as error:
+                logger.warning("checkpoints: the best model cannot be written to %s: %s", checkpoints.directory, error)
+
     async def _final_params(
-        self,
-        started: Iterable[RoleId],
-        with_params: Mapping[RoleId, str],
-        found: dict[str, Any],
-        failures: dict[str, Exception],
+        self, role: RoleId, node: str, found: dict[str, Any], failures: dict[str, Exception]
     ) -> Tensors | None:
-        role = _holder_of_final(started, found, with_params)
-        if role is None:
-            return None
-        node = with_params[role]
         async for _, whole in self._connections.call(Agent.whole_model, {node: (role,)}, failures):
             if whole is not None:
                 return whole
@@ -92,24 +105,46 @@ class FinalStates:
         return found
 
 
-def _started(run: RunState) -> dict[RoleId, None]:
-    """Return the roles that the application starts with a call, in order."""
-    return dict.fromkeys(RoleId(call.role) for call in calls(run.app))
+async def _collect_best(run: RunState, call: CallAll, holder: RoleId, *, is_between_rounds: bool) -> None:
+    """Update `run.best` from the nodes; only a model that is better than the known one is sent.
 
-
-def _holder_of_final(
-    started: Iterable[RoleId], states: Mapping[Any, Any], with_params: Collection[RoleId]
-) -> RoleId | None:
-    """Return the role whose parameters are the final ones: the first that was started and has any, else the first.
-
-    None where a started role has not come to its first parameters.
+    The scores are those that the holder of the model logs. If it logs none, they are those of a role with the attribute
+    `tested_params`, preferably on its node. A role that has migrated has left a best round on each of its nodes.
     """
-    first = (who for who in started if who in with_params or getattr(states.get(who), "params", ...) is None)
-    role = next(first, None) or min(with_params, default=None)
-    return role if role in with_params else None
+    answers, _ = await call(Agent.best_rounds, is_between_rounds)
+    found = [(node, role, best) for node, rounds in answers.items() for role, best in rounds.items()]
+    scorers = {role for _, role, best in found if role == holder or best.is_explicit}
+    scorer = min(scorers, key=lambda role: (role != holder, role.home != holder.home, role), default=None)
+    for node, role, best in sorted(found, key=lambda item: item[2].tested.round):
+        if role == scorer and best.tested.is_better_than(None if run.best is None else run.best.tested):
+            models, _ = await call(Agent.best_model, role, nodes=[node])
+            run.best = models.get(node, run.best)
+
+
+async def _whole_best(run: RunState, call: CallAll, holder: RoleId, node: str, last: Tensors | None) -> Tensors | None:
+    """Return the best model with the frozen and personal layers that the last model has."""
+    held = None if run.best is None else run.best.model
+    if held is None:
+        return None
+    if last is None or held.params.spec == last.spec:
+        return held.params
+    whole, _ = await call(Agent.whole_model, holder, held, nodes=[node])
+    return whole.get(node) or held.params
 
 
 # -------------------------------------------------------------------------------------------------------- checkpoints
+
+
+class _Taken(NamedTuple):
+    """A checkpoint that has yet to be written, with the last model and, if it has changed, the best."""
+
+    checkpoint: Checkpoint
+    metrics: list[Metric]
+    model: Tensors | None
+    best_model: Tensors | None
+    holder: RoleId | None
+    counters: dict[RoleId, int]
+    """The field `round` of each state that has one."""
 
 
 class Checkpointer:
@@ -134,7 +169,11 @@ class Checkpointer:
         """Whether no routine counts rounds for all, or none is left that does."""
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
         self._writing = anyio.CapacityLimiter(1)
-        self._metrics, self._last_tests = list[Metric](), dict[str, Metric]()
+        self._metrics: list[Metric] = []
+        """All metrics since this run began or resumed."""
+        self._tests: list[Metric] = []
+        """Those with a score since the last checkpoint."""
+        self._last_tests: dict[str, Metric] = {}
         self._tested = (self._round, self._round)
         """The last two rounds whose model was tested."""
         run.observers.append(self._observe)
@@ -146,10 +185,12 @@ class Checkpointer:
         return (self.late | self._asynchronous).intersection(self._places.mains)
 
     def _observe(self, record: Record) -> None:
-        if not isinstance(record, Metric) or not any(name in record.values for name in _SCORES):
+        if not isinstance(record, Metric):
             return
-        if isinstance(round := record.values.get("round"), int):
-            self._metrics.append(record)
+        self._metrics.append(record)
+        round = record.values.get("round")
+        if isinstance(round, int) and any(name in record.values for name in SCORED_METRICS):
+            self._tests.append(record)
             if round != self._tested[1]:
                 self._tested = self._tested[1], round
 
@@ -264,12 +305,13 @@ class Checkpointer:
         if self._run.lockstep_mains - self.returned:
             return
         try:
-            roles, model, _ = await self._states()
-            if model is not None and all(role in roles for role in _started(self._run)):
-                done = self._round + max((await self._hold_at(0)).values(), default=0) - 1
-                name, seed = self._run.app.name, self._run.app.seed or 0
-                checkpoint = Checkpoint(application=name, seed=seed, round=max(self._round, done), roles=roles)
-                await anyio.to_thread.run_sync(self._checkpoints.write_failed, checkpoint, limiter=self._writing)
+            taken = await self._take()
+            if taken.holder is not None and all(role in taken.checkpoint.roles for role in started_roles(self._run)):
+                done = max(self._round, self._round + max((await self._hold_at(0)).values(), default=0) - 1)
+                last = taken.counters.get(taken.holder, done)
+                metrics = [m for m in taken.metrics if self._is_asynchronous or not is_after(m, last)]
+                checkpoint = msgspec.structs.replace(taken.checkpoint, round=done)
+                await anyio.to_thread.run_sync(self._write_failed, checkpoint, metrics, limiter=self._writing)
         except RolecallError as error:
             logger.warning("checkpoints: there is none of the round that has failed: %s", error)
 
@@ -287,20 +329,21 @@ class Checkpointer:
         """Return what all roles go on from, and the model; log why there is no checkpoint now."""
         try:
             async with self._places.changing:  # no role is between two nodes
-                roles, model, holder = await self._states()
+                taken = await self._take()
         except RolecallError as error:
             self._warn(str(error))
             return None
         finally:  # now, since the next rounds begin before this one is written
-            metrics, self._metrics = self._metrics, []
-        if not self._is_asynchronous:
-            return roles, model, [metric for metric in metrics if metric.values["round"] == self._round]
-        # There is no round in common: the last test on the node whose model is saved counts.
-        self._last_tests.update({metric.role.home: metric for metric in metrics})
-        return roles, model, [test for node, test in self._last_tests.items() if holder and node == holder.home]
+            tests, self._tests = self._tests, []
+        if self._is_asynchronous:  # there is no round in common: the last test on the node whose model is saved counts
+            self._last_tests.update({test.role.home: test for test in tests})
+            tests = [test for node, test in self._last_tests.items() if taken.holder and node == taken.holder.home]
+        else:
+            tests = [test for test in tests if test.values["round"] == self._round]
+        return taken._replace(checkpoint=msgspec.structs.replace(taken.checkpoint, score=_score(tests)))
 
-    async def _states(self) -> tuple[dict[RoleId, TypedValue], Tensors | None, RoleId | None]:
-        """Return the snapshots of all roles, the model, and the role that holds it."""
+    async def _take(self) -> _Taken:
+        """Collect the snapshots of all roles, the metrics so far, and the last and the best model."""
         answers, failures = await self._call(Agent.snapshots)
         for node, error in failures.items():
             if not isinstance(error, NodeLost):
@@ -311,13 +354,34 @@ class Checkpointer:
         if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles):
             raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
         states = {role: self._state(role, saved) for role, saved in roles.items()}
-        done = [getattr(states.get(role), "round", None) for role in self._asynchronous if self._is_asynchronous]
-        self._round = max((round for round in done if isinstance(round, int)), default=self._round)  # their own count
-        with_params = [role for role, state in states.items() if params_of(state) is not None]
-        if (holder := _holder_of_final(_started(self._run), states, with_params)) is None:
-            return roles, None, None
-        whole, _ = await self._call(Agent.whole_model, holder, nodes=[self._places.node_of(holder)])
-        return roles, next(iter(whole.values()), None) or params_of(states[holder]), holder
+        counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
+        own = {role: counters[role] for role in self._asynchronous if role in counters}
+        # Asynchronous roles have not waited, and will repeat the rounds since their snapshots.
+        metrics = [m for m in self._metrics if m.role not in own or not is_after(m, own[m.role])]
+        if self._is_asynchronous:
+            self._round = max(own.values(), default=self._round)
+        holder = find_model_role(self._run, {role: StateSummary.of(state) for role, state in states.items()})
+        model, best_model = (None, None) if holder is None else await self._models(holder, states[holder])
+        app = self._run.app
+        checkpoint = Checkpoint(
+            application=app.name,
+            seed=app.seed or 0,
+            round=self._round,
+            roles=roles,
+            best_model=self._run.best,
+            parameters=describe_parameters(app.parameters),
+        )
+        return _Taken(checkpoint, metrics, model, best_model, holder, counters)
+
+    async def _models(self, holder: RoleId, state: Any) -> tuple[Tensors | None, Tensors | None]:
+        """Return the whole last model, and the best unless it has been written already."""
+        node = self._places.node_of(holder)
+        whole, _ = await self._call(Agent.whole_model, holder, nodes=[node])
+        model = whole.get(node) or params_of(state)
+        await _collect_best(self._run, self._call, holder, is_between_rounds=holder not in self._unawaited)
+        if self._run.best is self._checkpoints.saved_best:
+            return model, None
+        return model, await _whole_best(self._run, self._call, holder, node, model)
 
     def _state(self, role: RoleId, saved: TypedValue) -> Any:
         return saved.of_type(snapshot_type(self._run.roles[role].role_class), f"{role}: state").state
@@ -328,18 +392,24 @@ class Checkpointer:
     async def _write(self, taken: _Taken | None) -> None:
         if taken is None:
             return
-        round = self._round
         try:
-            await anyio.to_thread.run_sync(self._write_now, round, *taken, limiter=self._writing)
+            await anyio.to_thread.run_sync(self._write_now, taken, limiter=self._writing)
         except RolecallError as error:
             self._warn(str(error))
 
-    def _write_now(
-        self, round: int, roles: dict[RoleId, TypedValue], model: Tensors | None, metrics: list[Metric]
-    ) -> None:
-        tested = Series(metrics)
-        accuracy, loss = tested.tested("accuracy"), tested.tested("loss")
-        score = accuracy if accuracy is not None else -loss if loss is not None else None
-        name, seed = self._run.app.name, self._run.app.seed or 0
-        checkpoint = Checkpoint(application=name, seed=seed, round=round, roles=roles, score=score)
-        self._checkpoints.write(checkpoint, model)
+    def _write_now(self, taken: _Taken) -> None:
+        self._checkpoints.write(self._add_metrics(taken.checkpoint, taken.metrics), taken.model, taken.best_model)
+
+    def _write_failed(self, checkpoint: Checkpoint, metrics: list[Metric]) -> None:
+        self._checkpoints.write_failed(self._add_metrics(checkpoint, metrics))
+
+    def _add_metrics(self, checkpoint: Checkpoint, metrics: list[Metric]) -> Checkpoint:
+        earlier = self._checkpoints.earlier_metrics
+        packed = pack_metrics([*earlier, *continue_time(metrics, earlier)])
+        return msgspec.structs.replace(checkpoint, packed_metrics=packed)
+
+
+def _score(tests: list[Metric]) -> float | None:
+    """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""
+    series = Series(tests)
+    return score_of({name: series.last(name) for name in SCORED_METRICS})

@@ -30,6 +30,7 @@ from typing import Any, Literal, Protocol, TextIO
 
 import msgspec
 
+from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, Metric, Observer, Record
 
 _RESERVED = ("event", "role", "time_s", "terminal")
@@ -44,6 +45,16 @@ def event_of(record: Record) -> dict[str, Any]:
     facts = msgspec.structs.asdict(record)
     facts.pop("printed", None)  # of interest only to the terminal of the run
     return {"event": str(type(record).__struct_config__.tag), **facts}
+
+
+def metric_of(event: Mapping[str, Any]) -> Metric:
+    """Return the metric that `event_of` made an event from; null stands for NaN."""
+    values = {
+        name[:-1] if name[:-1] in _RESERVED and name.endswith("_") else name: math.nan if value is None else value
+        for name, value in event.items()
+        if name not in _RESERVED
+    }
+    return Metric(float(event["time_s"]), RoleId(event["role"]), values)
 
 
 def line_of(event: Mapping[str, Any]) -> str:

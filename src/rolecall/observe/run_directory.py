@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import json
 import platform
 import re
 import sys
@@ -27,10 +28,10 @@ import msgspec
 
 from rolecall.app.files import save
 from rolecall.app.spec import App
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import into_place, new_directory
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, Record, StatusChange
-from rolecall.observe.events import Failure, Summary, event_of, line_of
+from rolecall.observe.events import Failure, Summary, event_of, line_of, metric_of
 from rolecall.runtime.hosting.context import audit_line
 
 _NAME_LENGTH = 60
@@ -164,6 +165,20 @@ class RunDirectory:
             facts["checkpoint_every"] = self.checkpoint_every
         content = msgspec.json.format(msgspec.json.encode({**facts, "versions": versions()}), indent=2)
         self._keep("summary.json", lambda path: path.write_bytes(content + b"\n"))
+
+
+def read_metrics(directory: Path) -> list[Metric]:
+    """Return the metrics in a run directory, if it has any; a run that was killed may have left half of a last line."""
+    file = directory / "metrics.jsonl"
+    lines = file.read_bytes().splitlines(keepends=True) if file.is_file() else []
+    metrics = []
+    for number, line in enumerate(lines, 1):
+        try:
+            metrics.append(metric_of(json.loads(line)))
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            if line.endswith(b"\n"):
+                raise DataError(f"{file}:{number}", "this line is not a metric", "Repair or remove it") from error
+    return metrics
 
 
 def versions() -> dict[str, str]:

@@ -333,7 +333,7 @@ class Agent(SavingAgent):
             await instance.stop()
         self._set_closing(False)
         self._app = self._specs = None
-        self._failed.clear()
+        self._forget_run()
         self.forget_moves()
 
     def _set_closing(self, closing: bool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
@@ -17,7 +17,7 @@ from rolecall.core.errors import NotEncodable
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, StatusChange, sound_text
 from rolecall.core.tensor_buffers import Array
-from rolecall.core.tensors import Tensors
+from rolecall.engines.node.models import StateSummary, tensors_in
 from rolecall.wire import decode, encode
 from rolecall.wire.link.frames import WireError
 from rolecall.wire.serialization.codec import encodable
@@ -208,7 +208,7 @@ class RoleState(msgspec.Struct, frozen=True):
     """The declared state of a role, without the state itself: digests of its tensors, whether it has parameters."""
 
     has_main: bool
-    has_params: bool
+    model: StateSummary
     digests: list[str]
 
 
@@ -228,64 +228,4 @@ class DeclaredState(msgspec.Struct, frozen=True):
     def summary(self) -> RoleState:
         """Return the digests of the tensors in the state."""
         digests = [tensors.digest() for tensors in tensors_in(self.value)]
-        return RoleState(self.has_main, params_of(self.value) is not None, digests)
-
-
-def params_of(state: Any) -> Tensors | None:
-    """Return the parameters in a state: its `params`, or its first tensors where it has no such field.
-
-    Where `params` is None, other tensors are not the parameters: they are those of an optimizer, for instance.
-    """
-    params = getattr(state, "params", ...)
-    if params is None or isinstance(params, Tensors):
-        return params
-    return next(tensors_in(state), None)
-
-
-def whole_model(state: Any, elements: Iterable[Any]) -> Tensors | None:
-    """Return all of the model that a state has parameters of; None where they are all, or no element knows the rest.
-
-    An element does that has a method `whole` and takes these parameters. Personal layers are those of the role.
-    """
-    if (params := params_of(state)) is None:
-        return None
-    for element in elements:
-        from rolecall.learn.model import personal  # numpy is slow to import
-
-        if hasattr(element, "whole") and element.parameters().spec == params.spec:
-            whole: Tensors = element.whole(personal(params, getattr(state, "memory", None)))
-            return None if whole.spec == params.spec else whole
-    return None
-
-
-def own_model(state: Any, final: Tensors | None) -> Tensors | None:
-    """Return the model of a role: `final` with the parameters and personal layers in its state; None without either."""
-    from rolecall.learn.model import personal  # numpy is slow to import
-
-    parts = [state, *(getattr(state, name) for name in getattr(state, "__struct_fields__", ()))]
-
-    def held(name: str) -> Tensors | None:
-        found = (getattr(part, name, None) for part in parts)  # of a role with several states, each is a part
-        return next((value for value in found if isinstance(value, Tensors)), None)
-
-    params = held("params")
-    if final is None:
-        return params
-    whole = final if params is None else final | params if params.keys() < final.keys() else params
-    model = personal(whole, held("memory"))
-    return None if params is None and model is final else model
-
-
-def tensors_in(value: Any) -> Iterator[Tensors]:
-    """Yield every `Tensors` in a value, in the order of fields and items."""
-    if isinstance(value, Tensors):
-        yield value
-    elif isinstance(value, msgspec.Struct):
-        for name in value.__struct_fields__:
-            yield from tensors_in(getattr(value, name))
-    elif isinstance(value, dict):
-        for part in value.values():
-            yield from tensors_in(part)
-    elif isinstance(value, (list, tuple)):
-        for part in value:
-            yield from tensors_in(part)
+        return RoleState(self.has_main, StateSummary.of(self.value), digests)

@@ -15,16 +15,10 @@ from rolecall.app.structure import calls
 from rolecall.core.channels import service
 from rolecall.core.ids import RoleId
 from rolecall.core.tensors import Tensors
+from rolecall.engines.node.best import BestModel, BestModels, BestRound
+from rolecall.engines.node.models import HeldModel, whole_model
 from rolecall.engines.node.moving import MovingAgent
-from rolecall.engines.node.reports import (
-    DeclaredState,
-    DeployRequest,
-    Reported,
-    RoleState,
-    RoutineWaits,
-    TypedValue,
-    whole_model,
-)
+from rolecall.engines.node.reports import DeclaredState, DeployRequest, Reported, RoleState, RoutineWaits, TypedValue
 from rolecall.runtime.hosting.role_host import RoleInstance, snapshot_type
 from rolecall.runtime.hosting.rounds import RoundGate
 
@@ -36,6 +30,7 @@ class SavingAgent(MovingAgent):
         super().__init__(app)
         self._failed: dict[RoleId, DeclaredState] = {}
         """The last states of roles whose main routine has failed."""
+        self._best_models = BestModels()
 
     @property
     def _roles(self) -> list[RoleInstance]:
@@ -76,12 +71,22 @@ class SavingAgent(MovingAgent):
         }
 
     @service(allow="manager")
-    async def whole_model(self, role: RoleId) -> Tensors | None:
-        """Return all of the model whose parameters the state of a role has; None where they are all."""
+    async def whole_model(self, role: RoleId, held: HeldModel | None = None) -> Tensors | None:
+        """Return the model of a role, or an earlier one, with its frozen and personal layers; None if it has none."""
         order = sorted(self._roles, key=lambda instance: instance.id != role)
         elements = [vars(i.role).get(name) for i in order for name in i.declared.elements]
-        state = self._states(with_failed=True)[role].value
-        return await anyio.to_thread.run_sync(whole_model, state, elements)
+        held = held or HeldModel.of(self._states(with_failed=True)[role].value)
+        return None if held is None else await anyio.to_thread.run_sync(whole_model, held, elements)
+
+    @service(allow="manager")
+    async def best_rounds(self, is_between_rounds: bool) -> dict[RoleId, BestRound]:
+        """Return the best tested round of each role that has logged a score here."""
+        return self._best_models.rounds(is_between_rounds=is_between_rounds)
+
+    @service(allow="manager")
+    async def best_model(self, role: RoleId) -> BestModel:
+        """Return the model of the best tested round of a role."""
+        return self._best_models.model_of(role)
 
     def _states(self, with_failed: bool) -> dict[RoleId, DeclaredState]:
         living = {i.id: state for i in self._roles if (state := DeclaredState.of(i)) is not None}
@@ -93,7 +98,14 @@ class SavingAgent(MovingAgent):
         """Let the routines of an application wait for a checkpoint after some rounds, where the run takes any."""
         started = frozenset(call.call for call in calls(app))
         limit = request.hold_at
+        self._node.round_watcher = self._best_models
         self._node.gate = None if limit is None else RoundGate(started, limit, self._waits, request.is_asynchronous)
+
+    def _forget_run(self) -> None:
+        """Release the models of a run that has ended."""
+        self._failed.clear()
+        self._best_models = BestModels()
+        self._node.round_watcher = None
 
     def _waits(self, routine: str, rounds: int) -> None:
         self.report(RoutineWaits(routine, rounds))

@@ -23,7 +23,7 @@ from rolecall.core.errors import RelationshipError, RolecallError, summary_of
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Audited, DeadLetter, LogLine, Observer, Record, StatusChange
 from rolecall.runtime.hosting.computing import ComputeBackend, Threads
-from rolecall.runtime.hosting.rounds import RoundGate
+from rolecall.runtime.hosting.rounds import RoundGate, RoundWatcher
 from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.directory import NATIVE, Directory
 from rolecall.wire.transport.identity import printable
@@ -85,7 +85,7 @@ class NodeContext(ABC):
     __slots__ = (
         "_computing", "_last_call_id", "_tasks", "_thread", "auditor", "began_s", "checker", "computing",
         "dead_letter_count", "dead_letters", "directory", "errors", "gate", "incarnation", "logger", "loop", "name",
-        "observers", "opened_s", "options", "shared_elements",
+        "observers", "opened_s", "options", "round_watcher", "shared_elements",
     )  # fmt: skip
 
     computing: ComputeBackend
@@ -103,6 +103,7 @@ class NodeContext(ABC):
         self.checker: Checker | None = None
         self.gate: RoundGate | None = None
         """Holds routines between two rounds, if checkpoints are taken."""
+        self.round_watcher: RoundWatcher | None = None
         self._computing = computing
         self.configure(options or NodeOptions())
         self.incarnation = secrets.randbits(63)

@@ -392,6 +392,8 @@ class RoleLifecycle(ABC):
     # ------------------------------------------------------------------------------------------ safe points
 
     async def safe_point(self) -> None:
+        if self.node.round_watcher is not None:
+            self.node.round_watcher.on_safe_point(self.id)
         handling, gate = CURRENT.get(), self.node.gate
         resumable = isinstance(handling, Invocation) and handling.target.options.resumable
         routine = f"{self.id}.main" if handling is None else handling.label

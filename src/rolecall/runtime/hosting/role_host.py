@@ -399,6 +399,8 @@ class RoleInstance(RoleLifecycle):
         self.node.on_loop(self.node.spawn, self.stop, f"stop {self.id}")
 
     def record(self, values: dict[str, MetricValue]) -> None:
+        if self.node.round_watcher is not None:
+            self.node.on_loop(self.node.round_watcher.on_metric, self, values)
         self.node.on_loop(self.node.observe, Metric(self.node.time_s, self.id, values))
 
     @property

@@ -2,9 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Protocol
 
 import anyio
+
+from rolecall.core.ids import RoleId
+from rolecall.core.records import MetricValue
+
+
+class RoundWatcher(Protocol):
+    """Follows the rounds of the roles of a node; it is called on the event loop."""
+
+    def on_metric(self, instance: Any, values: Mapping[str, MetricValue]) -> None:
+        """Note what a role has logged."""
+
+    def on_safe_point(self, role: RoleId) -> None:
+        """Note that a role is between two rounds."""
 
 
 class RoundGate:

@@ -1,0 +1,144 @@
+"""`History`: what a run leaves."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Any
+
+import msgspec
+
+from rolecall.app.spec import App
+from rolecall.core.errors import CallerError, nearest
+from rolecall.core.ids import RoleId, matches
+from rolecall.core.records import Metric
+from rolecall.core.tensors import Tensors
+from rolecall.engines.node.models import own_model
+from rolecall.engines.run_state import RunResult
+
+
+class History(msgspec.Struct, kw_only=True):
+    """What a run leaves: the expanded application, what roles logged, what calls returned, what roles hold.
+
+    Attributes:
+        app: the application as it ran; running it again gives the same result.
+        status: `ok`, `stopped` when it was told to stop before its end, or `failed`.
+        metrics: everything that was logged, in order; after a resume, since the first round.
+        returned: the result of each start call, by its name (`server/coordinator.run`).
+        states: the declared state of every role at the end, unless `run(states=...)` asks for fewer.
+        final: the last parameters of the role that holds the model of the run; see `App.model`.
+        best: that role's parameters after the tested round with the highest accuracy, or else the lowest loss. None if
+            the role logs neither with a `round`.
+        best_round: the number of that round.
+        resumed_round: the number of rounds in the checkpoint that the run resumed from, if any.
+        digest: a hash of all parameters in the states of all roles; equal digests mean equal bits.
+    """
+
+    app: App
+    status: str
+    metrics: list[Metric]
+    returned: dict[str, Any]
+    states: dict[str, Any]
+    final: Tensors | None
+    digest: str
+    wall_s: float
+    best: Tensors | None = None
+    best_round: int | None = None
+    resumed_round: int | None = None
+
+    @property
+    def models(self) -> dict[str, Tensors]:
+        """The whole model of each role that has one of its own, by the name of the role, such as `client1/trainer`.
+
+        Clients of a server have one where layers stay with them: the final model with their personal layers.
+        """
+        found = {role: own_model(state, self.final) for role, state in self.states.items()}
+        return {role: model for role, model in found.items() if model is not None}
+
+    def last(self, name: str, role: str | None = None) -> float | int | str | None:
+        """Return the last value logged under a name, or None; of numbers of several roles, the mean of their last.
+
+        Whose value it is, is as for `curve`.
+        """
+        logged = self._logged(role, name)
+        found = {m.role: m.values[name] for m in logged}
+        numbers = [value for value in found.values() if not isinstance(value, str)]
+        if len(set(numbers)) > 1 and len(numbers) == len(found):
+            return fmean(numbers)
+        return logged[-1].values[name] if logged else None
+
+    def curve(self, name: str, over: str = "round", role: str | None = None) -> list[tuple[float, float]]:
+        """Return the points of a metric over another that was logged with it; of several roles, the means by point.
+
+        Args:
+            name: the metric.
+            over: what the points are numbered by.
+            role: whose metric it is, as a pattern: `client3/trainer`, or `client*/trainer` for the mean of all. By
+                default that of the roles of one name (`coordinator`) that are fewest, where several log it.
+
+        Raises:
+            CallerError: one of the two was never logged, or is text; the message names the metrics with numbers.
+        """
+        numbers = {key for m in self.metrics for key, value in m.values.items() if not isinstance(value, str)}
+        listed = f"Metrics with numbers are {', '.join(sorted(numbers)) or 'none'}."
+        found = self._logged(role, name, over)
+        if role is not None and not found and (others := sorted({m.role for m in self._logged("*/*", name, over)})):
+            raise CallerError(f"history.curve: {role!r} is none of the roles that logged {name!r}: {_some(others)}.")
+        both = [m.values for m in found]
+        for key in (name, over):
+            if not any(key in m.values for m in self.metrics):
+                raise CallerError(f"history.curve: no role logged a metric {key!r}.{nearest(key, numbers)} {listed}")
+            if any(isinstance(values[key], str) for values in both):
+                raise CallerError(
+                    f"history.curve: the metric {key!r} is text. Read it from `history.metrics`. {listed}"
+                )
+        if not found:
+            cure = f"Log both in one call, self.log({over}=..., {name}=...), or read it from `history.metrics`"
+            raise CallerError(f"history.curve: {name!r} was never logged together with {over!r}. {cure}.")
+        points = [(float(values[over]), float(values[name])) for values in both]
+        if len({m.role for m in found}) == 1:
+            return points
+        by_x: dict[float, list[float]] = {}
+        for x, y in points:
+            by_x.setdefault(x, []).append(y)
+        return [(x, fmean(by_x[x])) for x in sorted(by_x)]
+
+    def _logged(self, role: str | None, *names: str) -> list[Metric]:
+        """Return the metrics that have all these names, of the roles of a pattern or of the kind that is rarest."""
+        found = [m for m in self.metrics if all(name in m.values for name in names)]
+        if role is not None:
+            matching = {who for who in {m.role for m in found} if matches(role, who)}
+            return [m for m in found if m.role in matching]
+        kinds: dict[str, set[str]] = {}
+        for metric in found:
+            kinds.setdefault(RoleId(metric.role).name, set()).add(metric.role)
+        rarest = min(kinds, key=lambda kind: len(kinds[kind]), default=None)
+        return [m for m in found if RoleId(m.role).name == rarest]
+
+    def __repr__(self) -> str:
+        return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest})"
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+
+
+def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float) -> History:
+    """Return the history of a run from its result and the metrics that were logged."""
+    hashed = hashlib.blake2b(digest_size=16)
+    for role in sorted(result.digests):
+        for digest in result.digests[role]:
+            hashed.update(f"{role}={digest};".encode())
+    return History(
+        app=app,
+        status=result.status,
+        metrics=metrics,
+        returned=result.returned,
+        states=result.states,
+        final=result.final,
+        best=result.best,
+        best_round=result.best_round,
+        digest=hashed.hexdigest(),
+        wall_s=wall_s,
+    )

@@ -1,0 +1,94 @@
+"""The rule that says which role holds the model of a run.
+
+`History.final`, `History.best` and the saved model files all come from that role:
+
+1. the role that the application names under `model`;
+2. else the role that the application starts, if it has parameters;
+3. else the role whose state has `params`, or the first of several peers that have them;
+4. else the same among the roles with any tensors in their state.
+
+If different kinds of roles fit equally well, the kind with the fewest members is taken, with a warning.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from rolecall.app.structure import calls
+from rolecall.core.declarations import declarations
+from rolecall.core.ids import RoleId
+from rolecall.engines.node.models import StateSummary
+from rolecall.engines.run_state import RunState
+
+
+def find_model_role(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | None:
+    """Return the role that holds the model, given the states that can be reached; None if there is no model (yet)."""
+    role = _infer(run, states) if run.app.model is None else RoleId(run.app.model)
+    if role is None or role not in states or not states[role].has_params:
+        return None
+    if states[role].is_ambiguous:
+        run.warn_once(
+            "model",
+            f"the state of {role} has several sets of tensors, and the first is taken as the model of the run. "
+            "Name the field that holds the model `params`",
+        )
+    return role
+
+
+def started_roles(run: RunState) -> dict[RoleId, None]:
+    """Return the roles that the application starts with a call, in order."""
+    return dict.fromkeys(RoleId(call.role) for call in calls(run.app))
+
+
+def _infer(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | None:
+    holders = [role for role, state in states.items() if state.has_params]
+    named = [role for role in holders if states[role].declares_params]
+    started = [role for role in started_roles(run) if role in holders or _declares_params(run, role)]
+    mains = run.lockstep_mains
+    if started:
+        role = started[0]
+        is_clear = len(started) == 1 and _declares_params(run, role)
+        rivals = [] if is_clear else [*started, *named]
+    elif not named and mains.isdisjoint(holders) and any(_declares_params(run, role) for role in mains):
+        return None  # the first round has not ended; what others hold is not the model
+    else:
+        rivals = named or holders
+        if not rivals:
+            return None
+        sizes = Counter(role.name for role in rivals)
+        role = min(rivals, key=lambda role: (sizes[role.name], role))
+    rival = min((other for other in rivals if not _are_peers(run, role, other)), default=None)
+    if rival is not None and role in holders:
+        run.warn_once(
+            "model",
+            f"both {role} and {rival} hold parameters, and those of {role} are taken as the model of the run. "
+            f'Name the right role in the application: model="{role}"',
+        )
+    return role
+
+
+def _state_type(run: RunState, role: RoleId) -> Any:
+    hosted = run.roles.get(role)
+    declared = None if hosted is None else declarations(hosted.role_class).state
+    return None if declared is None else declared.type
+
+
+def _declares_params(run: RunState, role: RoleId) -> bool:
+    """Return whether the class of a role has a field `params` in its state; the role itself may be lost."""
+    state = _state_type(run, role)
+    if state is None:
+        return False
+    parts = [state, *getattr(state, "__annotations__", {}).values()]  # several states are the fields of one
+    return any("params" in getattr(part, "__struct_fields__", ()) for part in parts)
+
+
+def _are_peers(run: RunState, one: RoleId, other: RoleId) -> bool:
+    """Return whether two roles are of one class, or of one name and with related states."""
+    if one not in run.roles or other not in run.roles:  # assigned while the application ran
+        return one.name == other.name
+    if run.roles[one].role_class is run.roles[other].role_class:
+        return True
+    first, second = _state_type(run, one), _state_type(run, other)
+    return one.name == other.name and (issubclass(first, second) or issubclass(second, first))

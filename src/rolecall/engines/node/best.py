@@ -1,0 +1,127 @@
+"""Keeps the parameters of the best tested round on the node that has them, so that no round has to send its model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from rolecall.core.ids import RoleId
+from rolecall.core.records import MetricValue
+from rolecall.core.scores import SCORED_METRICS, scored_metric
+from rolecall.core.tensors import Tensors
+from rolecall.engines.node.models import HeldModel, memory_of, params_of, round_of
+from rolecall.runtime.hosting.role_host import RoleInstance
+
+
+class ScoredRound(msgspec.Struct, frozen=True):
+    """The score of a round; `metric` is the name of what was logged, None if that is not known."""
+
+    round: int
+    score: float
+    metric: str | None = None
+
+    def is_better_than(self, other: ScoredRound | None) -> bool:
+        """Compare with an earlier round, which wins a tie. A round with an accuracy beats one with only a loss."""
+        if other is None:
+            return True
+        if self.metric is None or other.metric is None or self.metric == other.metric:
+            return self.score > other.score
+        return SCORED_METRICS.index(self.metric) < SCORED_METRICS.index(other.metric)
+
+
+class BestModel(msgspec.Struct, frozen=True):
+    """The best round of a role and its model; the model is None if it is not certain which parameters were tested."""
+
+    tested: ScoredRound
+    model: HeldModel | None
+
+
+class BestRound(msgspec.Struct, frozen=True):
+    """The best round of a role, without the model; `is_explicit` if the role has the attribute `tested_params`."""
+
+    tested: ScoredRound
+    is_explicit: bool
+
+
+class _Pending(NamedTuple):
+    """A score whose round may not have ended, with the role's model and round counter when it was logged."""
+
+    tested: ScoredRound
+    instance: RoleInstance
+    model: HeldModel | None
+    counter: int | None
+
+
+class BestModels:
+    """Pairs the scores that the roles of a node log with their parameters, and keeps the best pair of each role.
+
+    A role may log a score before or after it stores the parameters, so a score is paired at the role's next safe point,
+    at its next test, or at the end.
+    """
+
+    __slots__ = ("_best", "_counts_from_zero", "_explicit", "_pending")
+
+    def __init__(self) -> None:
+        self._best: dict[RoleId, BestModel] = {}
+        self._pending: dict[RoleId, _Pending] = {}
+        self._explicit: tuple[RoleId, ...] = ()
+        self._counts_from_zero: tuple[RoleId, ...] = ()
+
+    def on_metric(self, instance: RoleInstance, values: Mapping[str, MetricValue]) -> None:
+        """Note what a role has logged."""
+        round, scored = values.get("round"), scored_metric(values)
+        if scored is None or type(round) is not int or instance.status.over:
+            return
+        role, tested = instance.id, ScoredRound(round, scored[1], scored[0])
+        if isinstance(params := getattr(instance.role, "tested_params", None), Tensors):
+            if role not in self._explicit:
+                self._explicit += (role,)
+            self._offer(role, tested, HeldModel(params, memory_of(instance.state_value())))
+            return
+        state, before = instance.state_value(), self._pending.get(role)
+        if state is None:
+            return
+        if round == 0 and role not in self._counts_from_zero:
+            self._counts_from_zero += (role,)
+        if before is not None and before.tested.round != round:
+            self._settle(role, at_safe_point=False)
+        elif before is not None and before.tested.metric != tested.metric and before.tested.is_better_than(tested):
+            return
+        self._pending[role] = _Pending(tested, instance, HeldModel.of(state), round_of(state))
+
+    def on_safe_point(self, role: RoleId) -> None:
+        """Note that a role is between two rounds."""
+        if role in self._pending:
+            self._settle(role, at_safe_point=True)
+
+    def rounds(self, *, is_between_rounds: bool) -> dict[RoleId, BestRound]:
+        """Return the best round of each role; unless all are between rounds, an unpaired score does not count yet."""
+        for role in list(self._pending) if is_between_rounds else ():
+            self._settle(role, at_safe_point=True)
+        return {role: BestRound(best.tested, role in self._explicit) for role, best in self._best.items()}
+
+    def model_of(self, role: RoleId) -> BestModel:
+        """Return the best round of a role with its model."""
+        return self._best[role]
+
+    def _settle(self, role: RoleId, *, at_safe_point: bool) -> None:
+        tested, instance, then, counted = self._pending.pop(role)
+        state = instance.state_value()
+        params, counter = params_of(state), round_of(state)
+        if params is None or (counter is not None and counter < tested.round):
+            return  # the role has no model, or the round failed after its test
+        if then is not None and params is then.params:
+            self._offer(role, tested, then)
+        elif counter == tested.round or (counter is None and at_safe_point):
+            self._offer(role, tested, HeldModel.of(state))
+        elif counted == tested.round and role not in self._counts_from_zero:
+            self._offer(role, tested, then)
+        else:
+            self._offer(role, tested, None)
+
+    def _offer(self, role: RoleId, tested: ScoredRound, model: HeldModel | None) -> None:
+        best = self._best.get(role)
+        if tested.is_better_than(None if best is None else best.tested):
+            self._best[role] = BestModel(tested, model and model.drop_optimizer_state())

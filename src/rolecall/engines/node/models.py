@@ -1,0 +1,137 @@
+"""Finds the parameters in the state of a role. `rolecall.engines.model_role` decides whose are the run's model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from rolecall.core.tensors import Tensors
+
+
+class StateSummary(msgspec.Struct, frozen=True):
+    """What a state says about a model.
+
+    Attributes:
+        declares_params: it has a field `params` for tensors, which may still be None.
+        has_params: `params_of` finds some.
+        is_ambiguous: it has no such field, and several `Tensors`.
+    """
+
+    declares_params: bool
+    has_params: bool
+    is_ambiguous: bool = False
+
+    @classmethod
+    def of(cls, state: Any) -> StateSummary:
+        """Summarize a state."""
+        declares, has = _declares_params(state), params_of(state) is not None
+        return cls(declares, has, has and not declares and len(list(tensors_in(state))) > 1)
+
+
+class HeldModel(msgspec.Struct, frozen=True):
+    """The parameters of a role at one moment, and the memory that has its personal layers."""
+
+    params: Tensors
+    memory: Tensors | None = None
+
+    @classmethod
+    def of(cls, state: Any) -> HeldModel | None:
+        """Return the model in a state, None if it has none. Nothing is copied, since tensors are immutable."""
+        params = params_of(state)
+        return None if params is None else cls(params, memory_of(state))
+
+    def drop_optimizer_state(self) -> HeldModel:
+        """Return the model with only the personal layers in its memory."""
+        if not self.memory:
+            return self
+        from rolecall.learn.model import LOCAL  # numpy is slow to import
+
+        names = {name: name for name in self.memory if name.startswith(LOCAL)}
+        return HeldModel(self.params, self.memory.select(names) if names else None)
+
+
+def params_of(state: Any) -> Tensors | None:
+    """Return the parameters in a state: its `params`, or its first tensors if it has no such field.
+
+    If `params` is None, other tensors are not the parameters: they are those of an optimizer, for instance.
+    """
+    if _declares_params(state):
+        params: Tensors | None = _field(state, "params", Tensors)
+        return params
+    return next(tensors_in(state), None)
+
+
+def memory_of(state: Any) -> Tensors | None:
+    """Return the field `memory` of a state, which has the optimizer's state and the personal layers."""
+    memory: Tensors | None = _field(state, "memory", Tensors)
+    return memory
+
+
+def round_of(state: Any) -> int | None:
+    """Return the field `round` of a state, None if it has none."""
+    round: int | None = _field(state, "round", int)
+    return round
+
+
+def whole_model(held: HeldModel, elements: Iterable[Any]) -> Tensors | None:
+    """Return the model with its frozen and personal layers; None if it has none, or no element knows them.
+
+    An element knows them if it has a method `whole` and takes these parameters.
+    """
+    for element in elements:
+        from rolecall.learn.model import personal  # numpy is slow to import
+
+        if hasattr(element, "whole") and element.parameters().spec == held.params.spec:
+            whole: Tensors = element.whole(personal(held.params, held.memory))
+            return None if whole.spec == held.params.spec else whole
+    return None
+
+
+def own_model(state: Any, final: Tensors | None) -> Tensors | None:
+    """Return the model of a role: `final` with the parameters and personal layers in its state; None without either."""
+    from rolecall.learn.model import personal  # numpy is slow to import
+
+    params: Tensors | None = _field(state, "params", Tensors)
+    if final is None:
+        return params
+    whole = final if params is None else final | params if params.keys() < final.keys() else params
+    model = personal(whole, memory_of(state))
+    return None if params is None and model is final else model
+
+
+def declared_params(state: Any) -> Iterator[Tensors]:
+    """Yield each field `params` of a state that holds tensors."""
+    return (part.params for part in _parts(state) if isinstance(getattr(part, "params", None), Tensors))
+
+
+def tensors_in(value: Any) -> Iterator[Tensors]:
+    """Yield every `Tensors` in a value, in the order of fields and items."""
+    if isinstance(value, Tensors):
+        yield value
+    elif isinstance(value, msgspec.Struct):
+        for name in value.__struct_fields__:
+            yield from tensors_in(getattr(value, name))
+    elif isinstance(value, dict):
+        for part in value.values():
+            yield from tensors_in(part)
+    elif isinstance(value, (list, tuple)):
+        for part in value:
+            yield from tensors_in(part)
+
+
+def _parts(state: Any) -> list[Any]:
+    """Return a state and the structs in it; a role with several states has one struct with a field for each."""
+    values = [getattr(state, name) for name in getattr(state, "__struct_fields__", ())]
+    if isinstance(getattr(state, "params", ...), Tensors | None) or any(isinstance(one, Tensors) for one in values):
+        return [state]  # parameters deeper in it are copies, or messages
+    return [state, *(value for value in values if isinstance(value, msgspec.Struct))]
+
+
+def _field(state: Any, name: str, kind: type) -> Any:
+    return next((value for part in _parts(state) if isinstance(value := getattr(part, name, None), kind)), None)
+
+
+def _declares_params(state: Any) -> bool:
+    return any(isinstance(getattr(part, "params", ...), Tensors | None) for part in _parts(state))
