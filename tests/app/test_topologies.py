@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rolecall.app.topologies import edges_of, neighbours
+from rolecall.app.topologies import describe_graph, edges_of, neighbours
 from rolecall.core.errors import ConfigError
 
 MEMBERS = [f"client{index}/gossip" for index in range(1, 11)]
@@ -139,7 +139,7 @@ def test_a_specification_is_checked_without_members() -> None:
 
 def test_edges_from_a_file(tmp_path: Path) -> None:
     file = tmp_path / "edges.txt"
-    file.write_text("# the plant\nclient1 client2\nclient2/gossip client3  # a slow one\nclient1 client99\n\n")
+    file.write_text("# the plant\nclient1 client2\nclient2/gossip client3  # a slow one\n\n")
     graph = neighbours(f"file({file})", MEMBERS[:4])
     assert graph == {
         MEMBERS[0]: [MEMBERS[1]],
@@ -154,7 +154,6 @@ def test_what_was_drawn_can_be_read_again(topology: str) -> None:
     for size in (0, 1, 2, 10):
         graph = neighbours(topology, MEMBERS[:size], 5)
         assert neighbours(edges_of(graph), MEMBERS[:size]) == graph
-    assert neighbours("edges(1 x -1 99;;)", ["a", "b"]) == {"a": ["b"], "b": ["a"]}
 
 
 def test_a_wrong_line_in_a_file_is_named(tmp_path: Path) -> None:
@@ -169,3 +168,96 @@ def test_a_node_with_two_members_must_be_told_apart(tmp_path: Path) -> None:
     file.write_text("a b\n")
     with pytest.raises(ConfigError, match="'a' could be a/x or a/y"):
         neighbours(f"file({file})", ["a/x", "a/y", "b/x"])
+
+
+NODES = [f"node{number}/worker" for number in range(1, 5)]
+KITE = {  # a triangle with a tail, which no shift of the numbers maps to itself
+    NODES[0]: [NODES[1], NODES[2]],
+    NODES[1]: [NODES[0], NODES[2]],
+    NODES[2]: [NODES[0], NODES[1], NODES[3]],
+    NODES[3]: [NODES[2]],
+}
+PAIRS = [(0, 1), (1, 2), (2, 0), (2, 3)]
+
+
+def lines(form):
+    return "".join(form.format(a=a, b=b, one=f"node{a + 1}", other=f"node{b + 1}") + "\n" for a, b in PAIRS)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        *map(lines, ["{a} {b}", "{a},{b}", "{a}\t{b}", "{a};{b};", "{a}-{b}", "{a} {b} {{}}", "{a:.18e} {b:.18e}"]),
+        *map(lines, ['"{one}", "{other}"', "{one} -> {other}", "{one} -- {other}", "{one}|{other}/worker"]),
+        *(first + lines("{a} {b}") for first in ["4\n", "4 4\n", "Quelle Ziel\n", "node1,node2\n", "\ufeff4\r\n"]),
+        "Plant network, 2024\n,,\nSource,Target\n" + lines("{one},{other}"),
+        "4\n1 2\n0 2\n0 1 3\n2\n",
+        lines("{one} {other}").replace("\n", "\r"),
+        lines("{one} {other}").encode("utf-16"),
+        ("# Köln\n" + lines("{one} {other}")).encode("cp1252"),
+    ],
+)
+def test_a_graph_file_is_read_as_it_is_meant(tmp_path, content):
+    file = tmp_path / "plant, east (2).txt"
+    file.write_bytes(content if isinstance(content, bytes) else content.encode())
+    assert neighbours(f"file({file})", NODES) == KITE
+
+
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [
+        ("node1 node2\n\nnode2 nod3\n", r":3: 'nod3' is not a member of the graph. Did you mean 'node3'"),
+        ("n1 n2\nnode2 node3\n", r":1: 'n1' is not a member"),
+        ("O 1\n1 2\n", r":1: 'O' is not a member"),
+        ("0 1\nsource target\n1 2\n", r":2: 'source' is not a member"),
+        ("1 2\n2 3\n3 4\n", r":3: there is no member number 4 among 4. Number them from 0 to 3"),
+        ("0 1\n-1 2\n", r":2: '-1' is not a member"),
+        ("16\n0 1\n", r":1: the graph is for 16 members, and there are 4"),
+        ("0 1 0.5\n", r":1: found 3 names, expected two. .*without a weight"),
+        ("4\n1 3\n0 2\n1 3\n0 2\n", r":2: the lines could be edges, or the neighbours of each member"),
+    ],
+)
+def test_no_line_of_a_graph_file_is_skipped(tmp_path, content, says):
+    (tmp_path / "edges.txt").write_text(content)
+    with pytest.raises(ConfigError, match=f"edges.txt{says}"):
+        neighbours(f"file({tmp_path / 'edges.txt'})", NODES)
+
+
+def test_a_changed_file_is_read_again_and_isolated_members_are_reported(tmp_path, caplog):
+    file = tmp_path / "edges.txt"
+    file.write_text(lines("{a} {b}"))
+    assert neighbours(f"file({file})", NODES) == KITE
+    assert not caplog.text
+    file.write_text("0 1\n")
+    assert neighbours(f"file({file})", NODES)[NODES[2]] == []
+    assert "2 of 4 members have no neighbour, such as node3/worker" in caplog.text
+
+
+def test_numbers_are_names_where_nodes_have_such_names():
+    assert neighbours("pairs(1 2)", ["1/a", "2/a", "3/a"])["1/a"] == ["2/a"]
+    with pytest.raises(ConfigError, match="'0' is not a member"):
+        neighbours("pairs(0 1)", ["1/a", "2/a", "3/a"])
+
+
+def test_edges_without_a_file():
+    import networkx
+
+    for graph in PAIRS, networkx.Graph(PAIRS), KITE, "pairs(node1, node2; 1 2; 2 0; 2 3)", "edges(1, 2; 2; 3)":
+        assert neighbours(describe_graph(graph), NODES) == KITE
+    with pytest.raises(ConfigError, match="not a list of edges"):
+        describe_graph([(0, 1, 0.5)])
+
+
+@pytest.mark.parametrize(
+    ("topology", "says"),
+    [
+        ("pairs(0 1; node2 node9)", "edge 2: 'node9' is not a member"),
+        ("edges(1 99;;)", "'99' is not a number from 0 to 3"),
+        ("edges(node1 node2)", r"'node1' is not a number .* write pairs\("),
+        ("edges(1;2;3;0;1)", "5 rows for 4 members"),
+        ("edges(0 1; 0 2; 0 3)", r"its own neighbour.* write pairs\("),
+    ],
+)
+def test_no_edge_in_a_topology_is_skipped(topology, says):
+    with pytest.raises(ConfigError, match=says):
+        neighbours(topology, NODES)

@@ -9,7 +9,8 @@
 `regular(K)`              a random graph with K neighbours each; complete where there are too few members
 `small-world(K, P)`       Watts-Strogatz: a ring with K neighbours each, edges rewired with probability P
 `random(P)`               Erdos-Renyi: every pair with probability P
-`file(PATH)`              the edges in a text file, two names a line, `#` begins a comment
+`file(PATH)`              the edges in a text file: two names or zero-based numbers a line, `#` begins a comment
+`pairs(EDGES)`            the same without a file, with a `;` between edges: `pairs(a b; b c)`
 `edges(ROWS)`             the indexes of each member's neighbours, a `;` after each member: what `edges_of` writes
 ========================  ================================================================================
 
@@ -20,24 +21,33 @@ not on their order.
 from __future__ import annotations
 
 import itertools
+import logging
 import math
+import os
 import random
-from collections.abc import Callable, Iterable, Sequence
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rolecall.app.edge_lists import MemberNames, parse_edges, parse_pairs
+from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.ids import natural_key
 
 if TYPE_CHECKING:
     import networkx
 
+logger = logging.getLogger(__name__)
+
 Edges = Iterable[tuple[str, str]]
 
 _DRAWS_LIMIT = 200  # draws of a random graph before it is called too sparse to be connected
 _FILE_LIMIT_BYTES = 64 * 2**20
+
+_last_read: dict[Path, str] = {}
 
 
 class _Topology(NamedTuple):
@@ -46,9 +56,14 @@ class _Topology(NamedTuple):
     text: str
     kind: str
     arguments: tuple[Any, ...]
+    content: str = ""  # of its file, so that a graph is not taken from the cache after the file has changed
+
+    @property
+    def where(self) -> str:
+        return f"topology {self.text if len(self.text) <= 200 else self.text[:200] + '...'!r}"
 
     def error(self, problem: str, hint: str = "") -> ConfigError:
-        return ConfigError(f"topology {self.text!r}", problem, hint=hint)
+        return ConfigError(self.where, problem, hint=hint)
 
 
 def neighbours(topology: str, members: Sequence[str], seed: int = 0) -> dict[str, list[str]]:
@@ -61,7 +76,26 @@ def neighbours(topology: str, members: Sequence[str], seed: int = 0) -> dict[str
         ConfigError: the topology is unknown, or cannot be made of that many members.
     """
     ordered = tuple(sorted(set(members), key=natural_key))
-    return {member: list(others) for member, others in _graph(topology, ordered, seed).items()}
+    parsed = _parsed(topology)
+    if parsed.kind == "file(PATH)" and len(ordered) > 1:
+        parsed = parsed._replace(content=_read(parsed))
+    return {member: list(others) for member, others in _graph(parsed, ordered, seed).items()}
+
+
+def describe_graph(graph: Any) -> str:
+    """Return the topology for a path, a networkx graph, a mapping of members to their neighbours, or pairs."""
+    if isinstance(graph, str):
+        return graph
+    if isinstance(graph, os.PathLike):
+        return f"file({os.fspath(graph)})"
+    try:
+        if isinstance(graph, Mapping):
+            graph = [(member, other) for member, others in graph.items() for other in others]
+        pairs = [(one, other) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
+    except (TypeError, ValueError):
+        hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
+        raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
+    return f"pairs({'; '.join(f'{one} {other}' for one, other in pairs)};)"
 
 
 def edges_of(graph: dict[str, list[str]]) -> str:
@@ -71,9 +105,8 @@ def edges_of(graph: dict[str, list[str]]) -> str:
 
 
 @lru_cache(maxsize=64)  # every member of a group asks for the same one
-def _graph(text: str, members: tuple[str, ...], seed: int) -> dict[str, list[str]]:
-    topology = _parsed(text)
-    digest = blake2b(f"{seed}/{text}".encode(), digest_size=8).digest()
+def _graph(topology: _Topology, members: tuple[str, ...], seed: int) -> dict[str, list[str]]:
+    digest = blake2b(f"{seed}/{topology.text}".encode(), digest_size=8).digest()
     found: dict[str, set[str]] = {member: set() for member in members}
     if len(members) > 1:
         for one, other in _KINDS[topology.kind](topology, members, random.Random(int.from_bytes(digest, "big"))):
@@ -86,7 +119,8 @@ def _parsed(text: str) -> _Topology:
     name, opened, rest = str(text).strip().partition("(")
     if opened and not rest.endswith(")"):
         raise ConfigError(f"topology {text!r}", "the closing parenthesis is missing")
-    given = [item.strip() for item in rest[:-1].split(",")] if opened else []
+    is_one_argument = name.strip() in ("file", "pairs", "edges")  # which may contain commas
+    given = [item.strip() for item in rest[:-1].split(",", 0 if is_one_argument else -1)] if opened else []
     forms = {kind.partition("(")[0]: kind for kind in _KINDS}
     kind = forms.get(name.strip(), "")
     wanted = kind.partition("(")[2].rstrip(")").split(", ") if "(" in kind else []
@@ -132,7 +166,7 @@ def _ring(topology: _Topology, members: Sequence[str], rng: random.Random) -> Ed
 
 
 def _star(topology: _Topology, members: Sequence[str], rng: random.Random) -> Edges:
-    centre = _member(topology, topology.arguments[0], members) if topology.arguments else members[0]
+    centre = MemberNames(members).by_name(topology.arguments[0], topology.where) if topology.arguments else members[0]
     if centre is None:
         raise topology.error("its centre is not among the members", nearest(topology.arguments[0], members))
     return ((centre, member) for member in members if member != centre)
@@ -145,40 +179,63 @@ def _grid(topology: _Topology, members: Sequence[str], rng: random.Random) -> Ed
     return [(members[one], members[other]) for one, other in (*across, *down)]
 
 
-def _file(topology: _Topology, members: Sequence[str], rng: random.Random) -> Edges:
-    """Read the edges; those of members who are not there (yet) are skipped, since members come and go."""
-    path = Path(topology.arguments[0])
+# ------------------------------------------------------------------------------------------------------- written graphs
+
+
+def _read(topology: _Topology) -> str:
+    """Return the text of the file; if it was removed after a run had begun with it, what it was then."""
+    path = Path(topology.arguments[0]).absolute()
     try:
-        if path.stat().st_size > _FILE_LIMIT_BYTES:
-            raise topology.error(f"the file is larger than {_FILE_LIMIT_BYTES:,} bytes")
-        lines = path.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
+        with path.open("rb") as file:
+            content = file.read(_FILE_LIMIT_BYTES + 1)
+    except OSError as error:
+        if path in _last_read:
+            return _last_read[path]
         raise topology.error(f"the file cannot be read: {error}") from error
-    edges = []
-    for number, line in enumerate(lines, start=1):
-        names = line.partition("#")[0].split()
-        if names and len(names) != 2:
-            raise ConfigError(f"{path}:{number}", f"found {len(names)} names, expected two", hint="One edge a line")
-        pair = [member for name in names if (member := _member(topology, name, members))]
-        if len(pair) == 2:
-            edges.append((pair[0], pair[1]))
+    if len(content) > _FILE_LIMIT_BYTES:
+        raise topology.error(f"the file is larger than {_FILE_LIMIT_BYTES:,} bytes")
+    try:
+        _last_read[path] = decode_unicode(content)
+    except UnicodeDecodeError:  # a name that this misreads is no member's, and is reported
+        _last_read[path] = content.decode("cp1252", errors="replace")
+    return _last_read[path]
+
+
+def _file(topology: _Topology, members: Sequence[str], rng: random.Random) -> Edges:
+    path, lines = topology.arguments[0], re.split(r"\r\n|\r|\n", topology.content)
+    edges = parse_edges(((f"{path}:{number}", line) for number, line in enumerate(lines, 1)), members)
+    _warn_of_isolated(topology, members, edges)
     return edges
 
 
+def _pairs(topology: _Topology, members: Sequence[str], rng: random.Random) -> Edges:
+    written, where = re.split(r"[;\n]", topology.arguments[0]), topology.where
+    edges = parse_pairs(((f"{where}, edge {number}", pair) for number, pair in enumerate(written, 1)), members)
+    _warn_of_isolated(topology, members, edges)
+    return edges
+
+
+def _warn_of_isolated(topology: _Topology, members: Sequence[str], edges: Edges) -> None:
+    connected = {member for edge in edges if edge[0] != edge[1] for member in edge}
+    if alone := [member for member in members if member not in connected]:
+        counts = f"{len(alone)} of {len(members)}"
+        logger.warning("%s: %s members have no neighbour, such as %s.", topology.where, counts, alone[0])
+
+
 def _edges(topology: _Topology, members: Sequence[str], rng: random.Random) -> Edges:
-    rows, places = topology.arguments[0].split(";"), {str(place): member for place, member in enumerate(members)}
-    # A place where nobody is counts as one's own, which is no edge.
-    return ((one, places.get(place, one)) for one, row in zip(members, rows, strict=False) for place in row.split())
-
-
-def _member(topology: _Topology, name: str, members: Sequence[str]) -> str | None:
-    """Return the member of that name, or the only one on the node of that name, or None."""
-    if name in members:
-        return name
-    there = [member for member in members if member.partition("/")[0] == name]
-    if len(there) > 1:
-        raise topology.error(f"{name!r} could be {' or '.join(there[:3])}", "Write the role's full name")
-    return there[0] if there else None
+    rows = [row.replace(",", " ").split() for row in topology.arguments[0].rstrip("; ").split(";")]
+    places = {str(place): member for place, member in enumerate(members)}
+    hint = "Row i lists the neighbours of member i, by numbers from 0. For a list of edges, write pairs(a b; b c)"
+    if len(rows) > len(members):
+        raise topology.error(f"it has {len(rows)} rows for {len(members)} members", hint)
+    if unknown := next((place for row in rows for place in row if place not in places), None):
+        raise topology.error(f"{unknown!r} is not a number from 0 to {len(members) - 1}", hint)
+    edges = [(member, places[place]) for member, row in zip(members, rows, strict=False) for place in row]
+    if all(len(row) == 2 for row in rows) and any(one == other for one, other in edges):
+        as_pairs = {frozenset(places[place] for place in row) for row in rows}
+        if as_pairs != {frozenset(edge) for edge in edges if edge[0] != edge[1]}:
+            raise topology.error("a member is listed as its own neighbour", hint)
+    return edges
 
 
 # -------------------------------------------------------------------------------------------------------- random graphs
@@ -243,6 +300,7 @@ _KINDS: dict[str, Callable[[_Topology, Sequence[str], random.Random], Edges]] = 
     "small-world(K, P)": _small_world,
     "random(P)": _random,
     "file(PATH)": _file,
+    "pairs(EDGES)": _pairs,
     "edges(ROWS)": _edges,
 }
 """The topologies as they are written, each with the function that draws its edges."""
