@@ -61,7 +61,7 @@ def linear() -> nn.Module:
 
 def test_all_that_takes_data_takes_those_of_torch() -> None:
     arrays, model = ArrayDataset(X, Y), TorchModel(linear)
-    for data in (ITEMS, DataLoader(ITEMS)):
+    for data in (ITEMS, DataLoader(ITEMS, 32, shuffle=True)):
         assert len(hold_out(data)) == 16 and label_histogram(data).tolist() == [10, 10]
         assert [len(batch) for batch in batches(data, 15)] == [15, 5]
         assert model.fit(model.parameters(), data) == model.fit(model.parameters(), arrays)

@@ -195,7 +195,7 @@ def by_name(module: Any, loader: Any, context: TrainingContext) -> dict[str, flo
 def test_a_loader_of_ones_own_keeps_its_batches_and_its_draws_come_from_the_seed(draw: Any, workers: int) -> None:
     data = dataset_of(DataLoader(Noisy(draw), batch_size=7, num_workers=workers))
     model = TorchModel(plain, train=by_name)
-    fit = functools.partial(model.fit, model.parameters(), data, batch_size=16)
+    fit = functools.partial(model.fit, model.parameters(), data)
     first, again, other = fit(seed=1), fit(seed=1), fit(seed=2)
     assert first.params == again.params != other.params
     assert first.metrics == {"largest": 7, "batch_size": 7, "workers": workers}
@@ -322,8 +322,8 @@ def test_a_function_finds_the_classes_of_the_data_set_and_the_targets_of_its_sha
     data.classes, data.targets, data.mean = ["cat", "dog"], [0, 1] * 3, torch.zeros(6)
 
     def counts(module: nn.Module, loader: Any, context: Any) -> dict[str, int]:
-        with pytest.raises(rc.errors.CallerError, match="cannot be set"):
-            loader.dataset.augment = True
+        loader.dataset.augment = True
+        assert loader.dataset.dataset.augment and not hasattr(data, "augment")  # other clients share `data`
         assert len(loader.dataset.mean) == 6
         return {"classes": len(loader.dataset.classes), "dogs": sum(loader.dataset.targets)}
 

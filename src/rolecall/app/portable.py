@@ -3,7 +3,8 @@
 An object is a table of entries that refer to each other by index; the first entry is the object itself. What was one
 object is one again, and nothing is nested deeply. An entry is a list: its kind, and what that needs.
 
-Classes and functions go by the names they are imported by, which a node's import policy checks beforehand. Of any other
+Classes and functions go by the names they are imported by, which a node's import policy checks beforehand; a method
+that an object keeps of one of its parts goes as that function and that part. Of any other
 object go its class and its state, as `copy` sees them (`x.__reduce_ex__(2)`). What would need another function to be
 made again is refused: a table creates objects of the classes it names, and calls nothing else.
 """
@@ -142,6 +143,8 @@ class _Packer:
             return ["plain", value.item()]
         if isinstance(value, np.ndarray | np.generic) or is_torch(value):
             return self._array(value)
+        if isinstance(value, types.MethodType) and id(value.__self__) in self._seen and not importing.reference(value):
+            return ["method", self.reference(value.__func__), self.reference(value.__self__)]
         if (callable(value) and isinstance(getattr(value, "__qualname__", None), str)) or _in_torch(value):
             return ["name", self._name(value)]
         if isinstance(value, functools.partial):
@@ -163,7 +166,9 @@ class _Packer:
         if isinstance(value, np.ndarray):
             return ["array", value, value.flags.writeable]
         parameter = isinstance(value, sys.modules["torch"].nn.Parameter)
-        return ["tensor", value.detach(), str(value.dtype).removeprefix("torch."), value.requires_grad, parameter]
+        entry = ["tensor", value.detach(), str(value.dtype).removeprefix("torch."), value.requires_grad, parameter]
+        flags = {name: flag for name, flag in vars(value).items() if flag is None or type(flag) in (bool, int, float)}
+        return [*entry, flags] if parameter and flags else entry  # such as `_no_weight_decay`
 
     def _name(self, value: Any) -> str:
         name = importing.reference(value) or _in_torch(value)
@@ -273,6 +278,11 @@ class _Unpacker:
                 made[index] = np.array(array) if writable else np.asarray(array)
             case "tensor", (array, dtype, requires_grad, is_parameter):
                 made[index] = self._tensor(array, dtype, requires_grad, is_parameter)
+            case "tensor", (array, dtype, requires_grad, is_parameter, flags):
+                made[index] = self._tensor(array, dtype, requires_grad, is_parameter)
+                vars(made[index]).update(flags)
+            case "method", (function, owner):
+                made[index] = types.MethodType(self.value(function), self.value(owner))
             case "name", (name,):
                 made[index] = self._import(name)
             case "partial", (function, arguments, keywords):

@@ -97,7 +97,7 @@ def states() -> dict[str, str]:
 
 
 def _comparable(state: Any) -> Any:
-    if isinstance(state, tuple):
+    if isinstance(state, tuple | list):
         return [_comparable(part) for part in state]
     return state.tolist() if hasattr(state, "tolist") else state
 
@@ -246,6 +246,16 @@ class _Turns:
 _turns = _Turns()
 if hasattr(os, "register_at_fork"):  # the thread whose turn it is may not exist in the child
     os.register_at_fork(after_in_child=_turns.__init__)  # type: ignore[misc]
+
+
+@contextmanager
+def taking_turns() -> Iterator[None]:
+    """Run while no other thread does so, or draws from a `PrivateRandom`."""
+    _turns.take()
+    try:
+        yield
+    finally:
+        _turns.give()
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from rolecall.app.expansion import expand
 from rolecall.app.files import load, written
 from rolecall.app.importing import modules, require_guarded, require_no_import, script, script_line
 from rolecall.app.resolution import Deployment, deployment
+from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, nearest, telling_frames
@@ -260,7 +261,7 @@ def prepare(
         loaded = with_fields(loaded, heartbeat_timeout_s=heartbeat_timeout_s)
     expanded = expand(loaded, overrides, seed=seed)
     validate(expanded)
-    return deployment(expanded)
+    return deployment(seed_models(expanded))
 
 
 def _require_importable(app: App, engine: str, line: int) -> None:

@@ -99,8 +99,9 @@ def batch_size_for(data: Dataset, batch_size: int | None) -> int:
 class TrainingContext(NamedTuple):
     """The settings that a user's function for training or testing gets, beside the module and its data.
 
-    `lr`, `epochs` and `batch_size` are those of the architecture, or of the `DataLoader` that the data came in. `round`
-    counts from 1; it is 0 in tests. `client` is the name of the node.
+    `lr`, `epochs` and `batch_size` are those of the architecture; a batch size that it was not given is that of the
+    `DataLoader` that the data came in. `round` counts from 1; it is 0 in tests. `seed` is below 2**32, so that numpy
+    takes it. `client` is the name of the node.
     """
 
     round: int
@@ -113,10 +114,10 @@ class TrainingContext(NamedTuple):
 
     @classmethod
     def of(
-        cls, data: Dataset, batch_size: int, device: torch.device, round: int, epochs: int, lr: float, seed: int
+        cls, data: Dataset, batch_size: int | None, device: torch.device, round: int, epochs: int, lr: float, seed: int
     ) -> TrainingContext:
-        """Return the context on this node; the batch size of a `DataLoader` that the data came in counts first."""
-        return cls(round, epochs, loader_batch_size(data) or batch_size, lr, seed, device, HERE.get() or "")
+        """Return the context on this node."""
+        return cls(round, epochs, batch_size_for(data, batch_size), lr, seed % 2**32, device, HERE.get() or "")
 
 
 class Score(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -284,9 +285,9 @@ def lr_at(lr: LearningRate, round: int) -> float:
     if not callable(lr):
         return lr
     found: object = lr(round)
-    if isinstance(found, SupportsFloat) and getattr(found, "ndim", 0) == 0 and math.isfinite(found):
+    if isinstance(found, SupportsFloat) and getattr(found, "ndim", 0) == 0 and 0 <= float(found) < math.inf:
         return float(found)  # numbers of numpy and torch are others
-    hint = "Let it return a number for each round, from 1"
+    hint = "Let it return a number for each round, from 1, that is not negative"
     raise ConfigError("lr", f"the function returned {found!r} for round {round}", hint=hint)
 
 
@@ -302,7 +303,7 @@ def train(
     *,
     epochs: int = 1,
     steps: range | None = None,
-    batch_size: int = 32,
+    batch_size: int | None = None,
     lr: float = 0.1,
     mu: float = 0.0,
     seed: int = 0,
@@ -318,6 +319,7 @@ def train(
 
     Args:
         steps: the numbers of batches, from 0, in the endless sequence that `seed` decides.
+        batch_size: by default that of the `DataLoader` that the data came in, else 32.
         mu: what holds the model near to `params` (see `Proximal`).
         round: which round it is, from 1, for functions of the user's own.
         keep_optimizer: have the optimizer go on from its state in `memory`, and leave that there. Else it starts anew.
@@ -326,6 +328,7 @@ def train(
             the gradients without it. Takes a `Resumable` model.
     """
     data = dataset_of(data)
+    batch_size = batch_size_for(data, batch_size)
     if _is_resumable(model):
         return model.train(
             params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed, round=round,
@@ -372,7 +375,7 @@ def gradient_at(
     data: AnyDataset,
     *,
     step: int,
-    batch_size: int,
+    batch_size: int | None,
     lr: float,
     seed: int,
     round: int = 1,
@@ -383,7 +386,7 @@ def gradient_at(
     moved counts as the gradient: a step of SGD with `lr` along that moves the parameters in the same way.
     """
     data = dataset_of(data)
-    settings: Any = {"batch_size": batch_size, "seed": seed}
+    settings: Any = {"batch_size": batch_size_for(data, batch_size), "seed": seed}
     if not getattr(model, "has_own_training", False):
         return model.gradient(params, data, step=step, **settings)
     update = train(model, params, data, steps=range(step, step + 1), lr=lr, round=round, **settings).update

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, TypeAlias
 
 from torch import nn
@@ -11,7 +11,9 @@ from torch import nn
 from rolecall.core.randomness import GENERATORS, PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset
+from rolecall.learn.pytorch.devices import Device, device_here, exclusive
 from rolecall.learn.pytorch.module_pool import DrawStream, draws
+from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
 
 Epoch: TypeAlias = Callable[[int], Sequence[Indices]]
@@ -26,10 +28,11 @@ class Batching:
     Args:
         uses_rng: whether the module draws random numbers, where that is known.
         own: in which modes, training (True) or testing (False), a function of the user's computes, which may draw.
+        device: where the module is tried.
     """
 
-    def __init__(self, module: nn.Module, uses_rng: bool | None, own: Collection[bool]) -> None:
-        self._module, self._order = module, BatchOrder()
+    def __init__(self, module: nn.Module, uses_rng: bool | None, own: Collection[bool], device: Device) -> None:
+        self._module, self._order, self._device = module, BatchOrder(), device
         self._draws: dict[bool, tuple[str, ...]] = dict.fromkeys(own, GENERATORS)
         if uses_rng is None and _has_hooks(module):  # they often write to globals, so copies take turns as for draws
             uses_rng = True
@@ -54,14 +57,13 @@ class Batching:
         ):
             yield epoch, batch, stream
 
-    def epochs(self, data: Dataset, steps: int | range | None, batch_size: int, seed: int) -> Epoch:
-        """Return what gives the same batches by epoch; `steps` of them are an epoch that comes again and again."""
+    def epochs(self, data: Dataset, steps: int | range | None, batch_size: int, seed: int) -> Epoch | list[Indices]:
+        """Return what gives the same batches by epoch; with `steps`, a list of those."""
         if steps is None:
             order = self._shuffling(data, batch_size)
             return lambda epoch: batches_of_epoch(len(data), batch_size=batch_size, seed=seed, epoch=epoch, **order)
         numbers = range(steps) if isinstance(steps, int) else steps
-        chosen = [self.batch(data, batch_size, step, seed) for step in numbers]
-        return lambda epoch: chosen
+        return [self.batch(data, batch_size, step, seed) for step in numbers]
 
     def batch(self, data: Dataset, batch_size: int, step: int, seed: int) -> Indices:
         """Return the batch that comes `step`-th, from 0."""
@@ -72,29 +74,37 @@ class Batching:
         """Return what `batches_of_epoch` has to know of data and module."""
         if not isinstance(data, ItemDataset):
             return {"join_lone": self._joins_lone(data, batch_size)}
+        window = data.window if data.loading.get("shuffle", True) else 1
         if data.loading.get("drop_last"):
-            return {"drop_last": True, "window": data.window}
-        return {"join_lone": self._joins_lone(data, batch_size), "window": data.window}
+            return {"drop_last": True, "window": window}
+        return {"join_lone": self._joins_lone(data, batch_size), "window": window}
 
     def _joins_lone(self, data: Dataset, batch_size: int) -> bool:
         """Return whether a last batch of one sample is added to the one before, since the module cannot train on it."""
         if batch_size < 2 or len(data) % batch_size != 1:
             return False
         if self._needs_pairs is None:
-            module = copy.deepcopy(self._module)
-            self._needs_pairs = needs_pairs(module, sample_inputs(data, module, count=1))
+            with self._trial_copy() as module:
+                self._needs_pairs = needs_pairs(module, sample_inputs(data, module, count=1))
         return self._needs_pairs
 
     def stream(self, data: Dataset, seed: int, step: int = 0, *, training: bool = True) -> DrawStream:
         """Return where training or testing draws from; batches numbered apart have a stream each."""
         if training not in self._draws:
-            module = copy.deepcopy(self._module).train(training)
-            self._draws[training] = draws(module, sample_inputs(data, module, count=8))
+            with self._trial_copy() as module:
+                self._draws[training] = draws(module.train(training), sample_inputs(data, module, count=8))
         of, has_items = self._draws[training], isinstance(data, ItemDataset)  # transforms may draw, too
         if not of and not has_items:
             return DrawStream()
         private = PrivateRandom.of_purpose(seed, _TRAINING + step, GENERATORS if has_items else of)
         return DrawStream(private) if of else DrawStream(items=private)
+
+    @contextmanager
+    def _trial_copy(self) -> Iterator[nn.Module]:
+        """Give a copy of the module on the chosen device: some layers have no kernel for the processor."""
+        device = device_here(self._device)
+        with exclusive(device):
+            yield duplicate(self._module).to(device)
 
 
 def _has_hooks(module: nn.Module) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import AbstractContextManager, nullcontext
 from typing import TypeAlias
 from zlib import crc32
 
@@ -11,6 +12,7 @@ from torch import nn
 
 from rolecall.core.context import HERE
 from rolecall.core.errors import ConfigError, summary_of
+from rolecall.core.randomness import taking_turns
 
 Device: TypeAlias = "str | torch.device"
 CPU = torch.device("cpu")
@@ -50,6 +52,14 @@ def device_here(choice: Device) -> torch.device:
             )
         return device
     return CPU if found is None else torch.device(found.type, _number(HERE.get() or "") % there)
+
+
+def exclusive(device: torch.device) -> AbstractContextManager[None]:
+    """Return a context to compute on a device in; Apple's GPUs take one thread at a time (torch's MPS back end).
+
+    It is the lock of the random generators: with a second one, threads that take both could wait for each other.
+    """
+    return taking_turns() if device.type == "mps" else nullcontext()
 
 
 def _number(node: str) -> int:

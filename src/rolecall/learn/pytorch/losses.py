@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
+from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -25,6 +26,8 @@ class Criterion:
     """
 
     _needs_tensor: ClassVar[bool] = False
+    is_causal = False
+    """Whether the module is a causal language model."""
 
     def __init__(self, name: str, function: Loss) -> None:
         self.name, self._function = name, function
@@ -54,6 +57,27 @@ class Criterion:
             given = {name: value.to(device) if isinstance(value, torch.Tensor) else value for name, value in named}
             moved._function = functools.partial(function.func, *function.args, **given)
         return moved
+
+    def for_batch(self, inputs: Any, targets: Any) -> Criterion:
+        """Return the loss for a batch: that of the next token, where a causal language model's labels are its input.
+
+        Labels that the user has shifted already differ from the input, and stay as they are.
+        """
+        if not self.is_causal or not isinstance(targets, torch.Tensor) or targets.ndim != 2:
+            return self
+        if isinstance(self, OwnLoss) and isinstance(inputs, dict) and "labels" in inputs:
+            return NextToken(self)
+        tokens = inputs.get("input_ids") if isinstance(inputs, dict) else inputs
+        tokens = tokens[0] if isinstance(tokens, tuple) else tokens
+        if not isinstance(tokens, torch.Tensor) or tokens.shape != targets.shape:
+            return self
+        ignored = _option(self._function, "ignore_index")
+        are_inputs = (targets == tokens) | (targets == (-100 if ignored is None else ignored))
+        return NextToken(self) if bool(are_inputs.all()) else self
+
+    def aligned(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        """Return what `compared` does, for metrics that cannot shift labels themselves, as those of torchmetrics."""
+        return self.compared(outputs, targets)
 
     def _single(self, value: torch.Tensor) -> torch.Tensor:
         if value.numel() != 1:
@@ -195,11 +219,13 @@ class Classes(Criterion):
 class OwnLoss(Criterion):
     """The loss that a module computes itself, as those of `transformers` do, or else that between classes.
 
-    Accuracy is that of one label a sample: the scores of a language model belong to other positions than its labels.
+    Accuracy is that of one label a sample, or, for models of `transformers`, of one a token. Of another module that
+    computes its loss, it is not known which position's scores belong to a label.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_token_scores: bool = False) -> None:
         super().__init__("cross_entropy", F.cross_entropy)
+        self._has_token_scores = has_token_scores
         self._classes = Classes(self.name, self._function)
 
     def __call__(self, outputs: Any, targets: Any) -> torch.Tensor:
@@ -212,13 +238,56 @@ class OwnLoss(Criterion):
     def hits(self, outputs: Any, targets: Any) -> torch.Tensor:
         if _part(outputs, "loss") is None:
             return self._classes.hits(outputs, targets)
-        return super().hits(outputs, targets) if isinstance(targets, torch.Tensor) and targets.ndim == 1 else _NOTHING
+        if not isinstance(targets, torch.Tensor):
+            return _NOTHING
+        by_token = self._has_token_scores and getattr(scores(outputs), "shape", ())[:-1] == targets.shape
+        return super().hits(outputs, targets) if targets.ndim == 1 or by_token else _NOTHING
 
     def compared(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
         if _part(outputs, "loss") is None:
             return self._classes.compared(outputs, targets)
         one_each = isinstance(targets, torch.Tensor) and targets.ndim == 1
         return super().compared(outputs, targets) if one_each else (scores(outputs), targets)
+
+
+class NextToken(Criterion):
+    """A loss for a causal language model whose labels are its input: the scores at a position predict the next label.
+
+    The module's own loss, and functions that the user has written, shift by themselves and get both as they are.
+    """
+
+    def __init__(self, loss: Criterion) -> None:
+        super().__init__(loss.name, loss._function)
+        self._loss = loss
+
+    def __call__(self, outputs: Any, targets: Any) -> torch.Tensor:
+        is_own = isinstance(self._loss, OwnLoss) and _part(outputs, "loss") is not None
+        if is_own or not isinstance(self._loss, Classes | OwnLoss):
+            return self._loss(outputs, targets)
+        return self._loss(*_shifted(outputs, targets))
+
+    def counted(self, outputs: Any, targets: Any, samples: int) -> float:
+        return self._loss.counted(*_shifted(outputs, targets), samples)
+
+    def hits(self, outputs: Any, targets: Any) -> torch.Tensor:
+        found, labels = _shifted(outputs, targets)
+        return _NOTHING if labels is targets else self._loss.hits(found, labels)
+
+    def compared(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        if isinstance(self._loss, OwnLoss) and _part(outputs, "loss") is not None:
+            return self._loss.compared(outputs, targets)
+        return self._loss.compared(*_shifted(outputs, targets))
+
+    def aligned(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        return _shifted(outputs, targets) if isinstance(self._loss, OwnLoss) else self.compared(outputs, targets)
+
+
+def _shifted(outputs: Any, targets: torch.Tensor) -> tuple[Any, torch.Tensor]:
+    """Return the scores of each position beside the next label; prompt tuning has more positions before them."""
+    found, length = scores(outputs), targets.shape[1]
+    if not isinstance(found, torch.Tensor) or found.ndim != 3 or found.shape[1] < length:
+        return outputs, targets
+    return found[:, -length:-1], targets[:, 1:]
 
 
 class Numbers(Criterion):
@@ -283,6 +352,18 @@ _KINDS: dict[Any, type[Criterion]] = {
     **dict.fromkeys((F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss), Numbers),
     **dict.fromkeys((nn.MSELoss, nn.L1Loss, nn.SmoothL1Loss, nn.HuberLoss), Numbers),
 }
+
+
+def criterion_for(module: nn.Module, choice: str | Loss | None) -> Criterion:
+    """Return the `criterion` of this choice for the outputs of a module."""
+    loss = OwnLoss(has_token_scores=is_transformers_model(module)) if choice is None else criterion(choice)
+    loss.is_causal = is_causal_lm(module)
+    return loss
+
+
+def unmeasured(outputs: Any, targets: Any) -> torch.Tensor:
+    """Stand in for the loss in a test that measures accuracy and metrics only."""
+    return torch.tensor(torch.nan)
 
 
 def criterion(choice: str | Loss | None) -> Criterion:

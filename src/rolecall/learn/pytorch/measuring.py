@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 
 import torch
+from torch import nn
+from torch.utils._pytree import tree_map_only
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.learn.metrics import as_number, metrics_fault
@@ -62,19 +64,21 @@ class Measurement:
         self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
         for metric in self._objects.values():
             getattr(metric, "reset", lambda: None)()  # of what the user has measured with it
+            if isinstance(metric, nn.Module):
+                metric.cpu()  # its state has to be where the batches are, and clients may have different devices
 
     @torch.no_grad()
-    def add(self, outputs: Any, targets: torch.Tensor) -> None:
-        """Take in a batch."""
+    def add(self, outputs: Any, targets: torch.Tensor, loss: Criterion | None = None) -> None:
+        """Take in a batch; `loss` is the one for this batch, where that is another."""
         if not self._functions and not self._objects:
             return
-        outputs, targets = self._loss.compared(outputs, targets)
-        if isinstance(outputs, torch.Tensor):
-            outputs, targets = outputs.detach().cpu(), targets.cpu()  # not what its gradients would need
+        loss = loss or self._loss
+        compared = _on_cpu(loss.compared(outputs, targets))
         for name, metric in self._objects.items():
-            _called(name, metric.update, outputs, targets)
+            is_aligned = loss is not self._loss and type(metric).__module__.startswith("torchmetrics.")
+            _called(name, metric.update, *(_on_cpu(loss.aligned(outputs, targets)) if is_aligned else compared))
         if self._functions:
-            self._batches.append((outputs, targets))
+            self._batches.append(compared)
 
     @torch.no_grad()
     def values(self) -> dict[str, float]:
@@ -84,6 +88,12 @@ class Measurement:
             outputs, targets = (_joined(part) for part in zip(*self._batches, strict=True))
             found |= {name: _called(name, metric, outputs, targets) for name, metric in self._functions.items()}
         return {name: _number(name, value) for name, value in found.items()}
+
+
+def _on_cpu(pair: tuple[Any, Any]) -> tuple[Any, Any]:
+    """Return outputs and targets on the processor, without what their gradients would need."""
+    outputs, targets = tree_map_only(torch.Tensor, lambda value: value.detach().cpu(), pair)
+    return outputs, targets
 
 
 def _called(name: str, function: Callable[..., Any], *arguments: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -11,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from rolecall.core.errors import CallerError, ConfigError, WrongType
+from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
-from rolecall.learn.data.items import AnyDataset, dataset_of
-from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, TrainingContext, Update, personal
+from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
+from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, TrainingContext, Update, batch_size_for, personal
 
 if TYPE_CHECKING:
     import torch
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from rolecall.learn.pytorch.devices import Device
     from rolecall.learn.pytorch.entries import Patterns
     from rolecall.learn.pytorch.functions import Function
-    from rolecall.learn.pytorch.losses import Loss
+    from rolecall.learn.pytorch.losses import Criterion, Loss
     from rolecall.learn.pytorch.measuring import Metrics
     from rolecall.learn.pytorch.optimizers import OptimizerFactory
     from rolecall.learn.pytorch.stacking import StackableModel
@@ -33,18 +34,25 @@ if TYPE_CHECKING:
 
 __all__ = ("TorchModel",)
 
+logger = logging.getLogger(__name__)
+
 
 class TorchModel:
     """Make a `Model` of a `torch.nn.Module`.
 
     `module` is a module (copied: the one given is left alone) or a function without arguments that makes one,
-    whose initial weights `seed` then decides. `loss` is `cross_entropy`, `nll`, `bce` (of logits), `mse`,
-    `l1`, one of torch's, or a function of (outputs, targets); by default the one that the module computes itself, as
-    those of `transformers` do, or else `cross_entropy`.
+    whose initial weights `seed` then decides; without `seed`, a run calls the function again with the run's seed.
+    `loss` is `cross_entropy`, `nll`, `bce` (of logits), `mse`, `l1`, one of torch's, or a function of (outputs,
+    targets); by default the one that the module computes itself, as those of `transformers` do, or else
+    `cross_entropy`. A causal language model of `transformers` whose labels are its input learns the next token.
 
-    `optimizer` is `sgd`, `adam`, `adamw`, a class of `torch.optim` (not `LBFGS`, whose steps need a closure), or a
-    function of (list of parameters, lr); `momentum` and `weight_decay` are passed on to it. It is made anew for each
-    `fit`. Its state goes on from one `train` or `apply_gradient` to the next where the caller hands it over.
+    A `LightningModule` is trained by its `training_step` and `configure_optimizers`, and tested by its
+    `validation_step`, unless `train` or `loss` is given. `optimizer` replaces its own.
+
+    `optimizer` is `sgd` (the default), `adam`, `adamw`, a class of `torch.optim` (not `LBFGS`, whose steps need a
+    closure), or a function of (list of parameters, lr); `momentum` and `weight_decay` are passed on to it. It is made
+    anew for each `fit`. Its state goes on from one `train` or `apply_gradient` to the next where the caller hands it
+    over.
 
     `metrics` are measured beside the loss, by name. Each is an object such as those of torchmetrics, or a function of
     (outputs, targets) that returns a number. All measure tests as a whole, objects also the last epoch of training.
@@ -91,7 +99,7 @@ class TorchModel:
         module: nn.Module | Callable[[], nn.Module],
         *,
         loss: str | Loss | None = None,
-        optimizer: str | OptimizerFactory = "sgd",
+        optimizer: str | OptimizerFactory | None = None,
         momentum: float | None = None,
         weight_decay: float | None = None,
         metrics: Metrics | None = None,
@@ -105,17 +113,17 @@ class TorchModel:
         evaluate: Function | None = None,
         uses_rng: bool | None = None,
         batched: bool = False,
-        seed: int = 0,
+        seed: int | None = None,
     ) -> None:
         require_torch(type(self).__name__)
-        from rolecall.learn.pytorch import training
+        from rolecall.learn.pytorch import lightning, training
         from rolecall.learn.pytorch.batching import Batching
         from rolecall.learn.pytorch.devices import checked_device
         from rolecall.learn.pytorch.entries import entries
         from rolecall.learn.pytorch.functions import checked_function
-        from rolecall.learn.pytorch.losses import criterion
+        from rolecall.learn.pytorch.losses import criterion_for
         from rolecall.learn.pytorch.measuring import checked_metrics
-        from rolecall.learn.pytorch.modules import made
+        from rolecall.learn.pytorch.modules import draws_weights, made
         from rolecall.learn.pytorch.optimizers import optimizer_factory, require_plain_steps
         from rolecall.learn.pytorch.stacking import train_together
         from rolecall.learn.pytorch.technique import technique
@@ -123,19 +131,30 @@ class TorchModel:
         training.one_thread()
         given = {"momentum": momentum, "weight_decay": weight_decay, "clip_norm": clip_norm, "autocast": autocast}
         doubled = {name: value is not None for name, value in given.items()}
-        doubled |= {"optimizer": optimizer != "sgd", "accumulate": accumulate != 1}
+        doubled |= {"optimizer": optimizer not in (None, "sgd"), "accumulate": accumulate != 1}
         self._train = checked_function("train", train, doubled)
         idle = {"loss": loss is not None, "metrics": bool(metrics)} if train else {}
         self._test = checked_function("evaluate", evaluate, idle)
-        self._loss, self._metrics = criterion(loss), checked_metrics(metrics or {})
-        self._optimizer = optimizer_factory(optimizer, momentum=momentum, weight_decay=weight_decay)
+        self._metrics = checked_metrics(metrics or {})
+        self._optimizer = optimizer_factory(optimizer or "sgd", momentum=momentum, weight_decay=weight_decay)
         self._technique = technique(clip_norm, accumulate, autocast)
-        self._module = made(module, seed)
+        self._make: Callable[[], nn.Module] | None = None
+        self._seed = seed or 0
+        if seed is None and (isinstance(module, type) or not hasattr(module, "state_dict")):
+            self._module, is_random = draws_weights(module, self._seed)
+            self._make = module if is_random else None
+        else:
+            self._module = made(module, self._seed)
+        self._loss = criterion_for(self._module, loss)
+        self._is_lightning = train is None and loss is None and lightning.uses_lightning(self._module)
+        self._has_own_optimizer = self._is_lightning and lightning.defines(self._module, "configure_optimizers")
+        if optimizer is not None or momentum is not None or weight_decay is not None:
+            self._has_own_optimizer = False
         self._device = checked_device(device, self._module)
         self._module.cpu()
         self._entries = entries(self._module, exchange, local)
-        own = [is_training for is_training, function in ((True, train), (False, evaluate)) if function]
-        self._batching = Batching(self._module, uses_rng, own)
+        own = [mode for mode, function in ((True, train), (False, evaluate)) if function or self._is_lightning]
+        self._batching = Batching(self._module, uses_rng, own, self._device)
         self._reset()
         require_plain_steps(self._optimizer([*self._module.parameters()], 0.1))
         self.train_together: Callable[..., list[Trained | None]] | None = train_together if batched else None
@@ -154,8 +173,13 @@ class TorchModel:
 
     @property
     def has_own_training(self) -> bool:
-        """Whether a function of the user's trains the module, so that there are no gradients."""
-        return self._train is not None
+        """Whether a function of the user's, or Lightning, trains the module, so that there are no gradients."""
+        return self._train is not None or self._is_lightning
+
+    @property
+    def can_keep_optimizer(self) -> bool:
+        """Whether the state of the optimizer can be kept between rounds; a function `train` makes its own anew."""
+        return self._train is None
 
     @property
     def stackable(self) -> StackableModel:
@@ -175,6 +199,7 @@ class TorchModel:
         They are what travels, and may have other entries of the module, such as the personal layers of a client.
         """
         self._checked(params, "params")
+        self._make = None
         values = params.torch()
         for name, parameter in self._module.named_parameters():
             if name in values and name not in self._entries.changing:  # its memory is that of other copies, too
@@ -182,6 +207,33 @@ class TorchModel:
         self._module.load_state_dict(values, strict=False)
         if len(params) != len(self._entries.shared):
             self._reset()
+
+    def for_run(self, seed: int) -> Self:
+        """Return the model that a run begins with: a copy with initial weights from `seed`, or this one.
+
+        It is this one if it was given a module or a seed, or if parameters were loaded into it.
+        """
+        from rolecall.learn.pytorch.modules import made
+
+        if self._make is None or seed == self._seed:
+            return self
+        again, now = made(self._make, self._seed).state_dict(), self._module.state_dict()
+        if Tensors(again).digest() != Tensors(now).digest():  # such as a lambda over the variable of a loop
+            problem = "the module, or what its function makes, has changed since the model was constructed"
+            logger.warning("%r keeps its weights whatever the run's seed is: %s. Give it seed=.", self, problem)
+            return self
+        del again
+        model = copy.deepcopy(self)
+        model._take_weights(made(self._make, seed))
+        model._seed = seed
+        return model
+
+    def _take_weights(self, source: nn.Module) -> None:
+        for name, parameter in self._module.named_parameters():
+            if name not in self._entries.changing:  # its memory is that of other copies, too
+                parameter.data = parameter.data.clone()
+        self._module.load_state_dict(source.state_dict())
+        self._reset()
 
     def snapshot(self) -> Tensors:
         """Return a copy of the module's whole state, with all that does not travel."""
@@ -205,7 +257,7 @@ class TorchModel:
         data: AnyDataset,
         *,
         epochs: int = 1,
-        batch_size: int = 32,
+        batch_size: int | None = None,
         lr: float = 0.1,
         seed: int = 0,
         steps: int | None = None,
@@ -213,11 +265,12 @@ class TorchModel:
     ) -> Update:
         """Train from `params`, for `epochs` or for exactly `steps` batches; the module itself stays as it is.
 
+        `batch_size` is by default that of the `DataLoader` that the data came in, else 32.
         The loss returned is the mean over the last epoch, without the proximal term of `mu` (see `fit_proximal`). In a
         worker thread of anyio, training stops between batches when the role that waits for it is cancelled.
         """
-        found = self.train(params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed)
-        return found.update
+        size = batch_size_for(dataset_of(data), batch_size)  # the `train` of a subclass may compute with it
+        return self.train(params, data, epochs=epochs, steps=steps, batch_size=size, lr=lr, mu=mu, seed=seed).update
 
     def fit_proximal(
         self,
@@ -226,7 +279,7 @@ class TorchModel:
         *,
         mu: float,
         epochs: int = 1,
-        batch_size: int = 32,
+        batch_size: int | None = None,
         lr: float = 0.1,
         seed: int = 0,
     ) -> Update:
@@ -245,7 +298,7 @@ class TorchModel:
         *,
         epochs: int = 1,
         steps: int | range | None = None,
-        batch_size: int = 32,
+        batch_size: int | None = None,
         lr: float = 0.1,
         mu: float = 0.0,
         seed: int = 0,
@@ -260,15 +313,25 @@ class TorchModel:
         `control` is added to each gradient; see `rolecall.learn.train`.
         """
         data = dataset_of(data)
-        if self._train is not None:
-            context = TrainingContext.of(data, batch_size, self._device_here, round, 1 if steps else epochs, lr, seed)
-            return self._trained_by(self._train, params, data, steps, context, mu, control, memory)
+        batch_size = batch_size_for(data, batch_size)
+        if self.has_own_training:
+            from rolecall.learn.pytorch.lightning import Training
+
+            first = steps.start if isinstance(steps, range) else 0  # all rounds of numbered batches have one seed
+            epochs = 1 if steps else epochs
+            context = TrainingContext.of(data, batch_size, self._device_here, round, epochs, lr, seed + first)
+            own = Training(
+                None if self._has_own_optimizer else self._optimizer, self._technique, keep_optimizer, memory
+            )
+            found = self._trained_by(self._train or own, params, data, steps, context, seed, mu, control, memory)
+            return Trained(found.update, own.state | found.memory, found.steps)
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.measuring import Measurement, accumulators
-        from rolecall.learn.pytorch.optimizers import Resumed, Steering
+        from rolecall.learn.pytorch.optimizers import Resumed, Steering, Stepper
+        from rolecall.learn.pytorch.reading import explain_failure
 
         metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
-        with self._borrowed(personal(params, memory), data) as module:
+        with self._borrowed(personal(params, memory), data) as module, explain_failure(module):
             optimizer = self._optimizer([*module.parameters()], lr)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
             steering = Steering(module, self._entries.shared, mu, control) if mu or control is not None else None
@@ -277,7 +340,7 @@ class TorchModel:
                 data,
                 self._batching.batches(data, epochs, steps, batch_size * self._technique.accumulate, seed),
                 loss=self._loss.on(self._device_here),
-                optimizer=resumed or optimizer,
+                optimizer=Stepper(optimizer, module),
                 measure=partial(Measurement, metrics, self._loss),
                 technique=self._technique._replace(part_size=batch_size),
                 steering=steering,
@@ -294,40 +357,44 @@ class TorchModel:
         data: Dataset,
         steps: int | range | None,
         context: TrainingContext,
+        seed: int,
         mu: float,
         control: Tensors | None,
         memory: Tensors | None,
     ) -> Trained:
         """Train by a function of the user's."""
-        from rolecall.learn.pytorch.functions import BatchLoader, trained_by
+        from rolecall.learn.pytorch.functions import trained_by
+        from rolecall.learn.pytorch.loaders import make_loader
         from rolecall.learn.pytorch.optimizers import Steering
 
-        epoch = self._batching.epochs(data, steps, context.batch_size, context.seed)
-        stream = self._batching.stream(data, context.seed, steps.start if isinstance(steps, range) else 0)
+        batches = self._batching.epochs(data, steps, context.batch_size, seed)
+        stream = self._batching.stream(data, seed, steps.start if isinstance(steps, range) else 0)
         with self._borrowed(personal(params, memory), data, reuse=False) as module:
-            loader = BatchLoader(data, module, epoch, context, stream)
+            loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed, stream=stream)
             steering = Steering(module, self._entries.shared, mu, control)
-            with stream.drawing(), steering.of_any_optimizer():
-                found = trained_by(function, module, loader, context)
-            read = sum(map(len, epoch(0))) if isinstance(steps, range) else len(data)
+            with stream.drawing():
+                found = trained_by(function, module, loader, context, steering)
+            read = sum(map(len, batches)) if isinstance(steps, range) and not callable(batches) else len(data)
             update = Update(self._entries.state(module), read, found.pop("loss", None), found, steering.mean())
             return Trained(update, self._entries.personal(module), steering.steps or None)
 
     def gradient(
-        self, params: Tensors, data: AnyDataset, *, batch_size: int = 32, step: int = 0, seed: int = 0
+        self, params: Tensors, data: AnyDataset, *, batch_size: int | None = None, step: int = 0, seed: int = 0
     ) -> Gradient:
         """Return the mean gradient at `params` of batch number `step` of those that `seed` decides.
 
         Raises `ConfigError` for a model with personal layers: who gets the gradient would make no step for them.
         """
         from rolecall.learn.pytorch import training
+        from rolecall.learn.pytorch.reading import explain_failure
 
         data = dataset_of(data)
+        batch_size = batch_size_for(data, batch_size)
         if self._entries.local:
             problem = f"local: {next(iter(self._entries.local))!r} would never be trained where gradients are exchanged"
             hint = "Use an architecture whose nodes make steps, such as fedavg, etree, gossip or dpsgd, or leave it out"
             raise ConfigError("TorchModel", problem, hint=hint)
-        with self._borrowed(params, data) as module:
+        with self._borrowed(params, data) as module, explain_failure(module):
             batch = self._batching.batch(data, batch_size * self._technique.accumulate, step, seed)
             shared = self._entries.shared
             values, loss = training.gradients(
@@ -346,7 +413,7 @@ class TorchModel:
     ) -> Trained:
         """Make one step of the optimizer along a gradient, such as the mean of several."""
         from rolecall.learn.pytorch import training
-        from rolecall.learn.pytorch.optimizers import Resumed
+        from rolecall.learn.pytorch.optimizers import SGD, Resumed, Stepper
 
         self._checked(params, "params")
         self._checked(gradient.values, "the gradient")
@@ -354,41 +421,76 @@ class TorchModel:
             known = tuple(entry for entry in self._spec if entry.part in ("statistics", "counter"))
             gradient.buffers.require_spec(known, f"{self!r}: the gradient's buffers")
         with self._copies.borrowed(params) as module:
-            optimizer = Resumed(self._optimizer([*module.parameters()], lr), memory)
+            make = SGD if self._is_lightning else self._optimizer  # Lightning's optimizer has made the gradient
+            optimizer = make([*module.parameters()], lr)
+            resumed = Resumed(optimizer, memory)
             training.put_gradients(module, gradient.values)
-            self._technique.clip(module)
-            optimizer.step()
+            if not self._is_lightning:
+                self._technique.clip(module)
+            Stepper(optimizer, module).step()
             moved = self._entries.state(module).replace(gradient.buffers)
-            return Trained(Update(moved, gradient.samples, gradient.loss), optimizer.state())
+            return Trained(Update(moved, gradient.samples, gradient.loss), resumed.state())
 
     def evaluate(self, params: Tensors, data: AnyDataset) -> Score:
         """Test `params` on all of `data`, in evaluation mode."""
-        from rolecall.learn.pytorch import training
-        from rolecall.learn.pytorch.measuring import Measurement
-
         data = dataset_of(data)
         if self._test is not None:
             return self._tested_by(self._test, params, data)
+        if self._is_lightning:
+            return self._test_by_lightning(params, data)
+        try:
+            return self._score(params, data, self._loss)
+        except Exception as error:
+            if self._train is None or isinstance(error, WrongType | ConfigError):
+                raise
+            problem = f"there is train= and no evaluate=, so it is tested by `forward` and the loss {self._loss.name!r}"
+            cure = "Give evaluate= a function of (module, loader, context); it may return None"
+            raise CallerError(f"{self!r}: {problem}, which failed: {summary_of(error).rstrip('.')}. {cure}.") from error
+
+    def _score(self, params: Tensors, data: Dataset, loss: Criterion) -> Score:
+        """Test by the outputs of `forward`."""
+        from rolecall.learn.pytorch import training
+        from rolecall.learn.pytorch.measuring import Measurement
+
         with self._borrowed(params, data) as module:
             return training.score(
                 module,
                 data,
-                loss=self._loss.on(self._device_here),
+                loss=loss.on(self._device_here),
                 stream=self._batching.stream(data, seed=0, training=False),
-                measurement=Measurement(self._metrics, self._loss),
+                measurement=Measurement(self._metrics, loss),
                 technique=self._technique,
                 borrow=partial(self._borrowed, params, data),
             )
 
+    def _test_by_lightning(self, params: Tensors, data: Dataset) -> Score:
+        """Test by the module's own steps; `metrics`, and an accuracy that they do not log, are those of `forward`."""
+        from rolecall.learn.pytorch.lightning import validate
+        from rolecall.learn.pytorch.losses import criterion_for, unmeasured
+
+        own = self._tested_by(partial(validate, self._technique), params, data)
+        if not self._metrics and not math.isnan(own.accuracy):
+            return own
+        try:
+            ours = self._score(params, data, criterion_for(self._module, unmeasured))
+        except Exception:
+            if self._metrics:
+                raise
+            return own  # a LightningModule needs no `forward` that takes its batches
+        accuracy = ours.accuracy if math.isnan(own.accuracy) or "accuracy" in self._metrics else own.accuracy
+        return Score(accuracy, own.loss, len(data), own.metrics | ours.metrics)
+
     def _tested_by(self, function: Function, params: Tensors, data: Dataset) -> Score:
         """Test by a function of the user's."""
-        from rolecall.learn.pytorch.functions import BatchLoader, measured_by
+        from rolecall.learn.pytorch.functions import measured_by
+        from rolecall.learn.pytorch.loaders import make_loader
         from rolecall.learn.pytorch.training import TEST_BATCH, in_order
 
-        context = TrainingContext.of(data, TEST_BATCH, self._device_here, round=0, epochs=1, lr=0.0, seed=0)
-        batches, stream = in_order(len(data), context.batch_size), self._batching.stream(data, seed=0, training=False)
+        size = loader_batch_size(data) or TEST_BATCH
+        context = TrainingContext.of(data, size, self._device_here, round=0, epochs=1, lr=0.0, seed=0)
+        batches, stream = in_order(len(data), size), self._batching.stream(data, seed=0, training=False)
         with self._borrowed(params, data, reuse=False) as module, stream.drawing():
-            loader = BatchLoader(data, module, lambda epoch: batches, context, stream)
+            loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0, stream=stream)
             found = measured_by("evaluate", function, module.eval(), loader, context)
         return Score(found.pop("accuracy", math.nan), found.pop("loss", math.nan), len(data), found)
 
@@ -413,11 +515,17 @@ class TorchModel:
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Return a model of its own, which shares frozen parameters, and the copies that compute."""
         from rolecall.learn.pytorch.module_pool import in_common
+        from rolecall.learn.pytorch.modules import duplicate
 
         made = memo[id(self)] = type(self).__new__(type(self))
         memo.update(in_common(self._module, self._entries.changing))
+        memo[id(self._make)] = self._make
+        duplicate(self._module, memo)
         vars(made).update({name: copy.deepcopy(value, memo) for name, value in vars(self).items()})
         return made
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_make": None}  # a run has called `for_run` before it sends the model
 
     def _reset(self) -> None:
         """Compute with copies of the module as it is now."""
@@ -442,8 +550,8 @@ class TorchModel:
         return device_here(self._device)
 
     def _checked(self, found: Tensors, what: str) -> None:
-        """Raise `WrongType` unless `found` has all that travels; other entries of the module may be there, too."""
+        """Raise `WrongType` unless `found` has all that travels, in any order; it may have other entries, too."""
         if not isinstance(found, Tensors):
             raise WrongType(f"{self!r}: {what}", "Tensors", type(found).__name__)
-        if len(found) == len(self._spec) or not self._entries.fit(self._module, found):
+        if found.spec != self._spec and not self._entries.fit(self._module, found):
             found.require_spec(self._spec, f"{self!r}: {what}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import copy
+import logging
 from collections.abc import Container, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum
@@ -17,9 +17,12 @@ from rolecall.core.errors import CallerError
 from rolecall.core.randomness import PrivateRandom, states
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn.pytorch.devices import CPU
+from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries
+from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.reading import Inputs, run
+
+logger = logging.getLogger(__name__)
 
 
 class DrawStream(NamedTuple):
@@ -46,7 +49,8 @@ def draws(module: nn.Module, inputs: Inputs) -> tuple[str, ...]:
         before = states()
         run(module, inputs)
         found = tuple(name for name, state in states().items() if state != before.get(name))
-        return (*found, "cuda", "mps") if "torch" in found else found  # the module may compute on a GPU later
+        of_torch = ("torch", "cuda", "mps")  # other clients may compute on another device
+        return tuple(dict.fromkeys((*found, *of_torch))) if set(found) & set(of_torch) else found
 
 
 # ---------------------------------------------------------------------------------------------------------- torch pool
@@ -91,9 +95,12 @@ class ModulePool:
 
         So is one that is not to be used again, since its borrower may freeze layers, add hooks and the like.
         """
-        values = self.completed(params)
+        with exclusive(device):
+            yield from self._lend(self.completed(params), device, reuse)
+
+    def _lend(self, values: Tensors, device: torch.device, reuse: bool) -> Iterator[nn.Module]:
         if len(values) != len(self._changing):  # what is frozen is to be other than everywhere
-            module = copy.deepcopy(self._module)
+            module = duplicate(self._module)
             module.load_state_dict(values.torch(), strict=False)
             yield module.to(device)
             return
@@ -102,10 +109,11 @@ class ModulePool:
             lent = idle.pop()  # one step: two threads never get the same
         except IndexError:
             module = self._on(device)
-            lent = _Copy(copy.deepcopy(module, in_common(module, self._changing)), self._changing, device)
+            lent = _Copy(duplicate(module, in_common(module, self._changing)), self._changing, device)
         lent.load(values)
+        checksums = {} if reuse else lent.frozen_checksums()
         yield lent.module
-        lent.require_frozen()
+        lent.require_frozen(checksums)
         if reuse and lent.is_as_new():
             lent.module.zero_grad()
             idle.append(lent)
@@ -115,14 +123,15 @@ class ModulePool:
         if device == CPU:
             return self._module
         if device not in self._elsewhere:  # two threads may both make one, of which one is kept
-            self._elsewhere[device] = copy.deepcopy(self._module).to(device)
+            self._elsewhere[device] = duplicate(self._module).to(device)
         return self._elsewhere[device]
 
 
 def in_common(module: nn.Module, changing: Container[str]) -> dict[int, Any]:
     """Return a memo for `copy.deepcopy` with which copies of a module share the memory of what never changes."""
     frozen = (value for name, value in module.named_parameters() if name not in changing)
-    return {id(value): nn.Parameter(value.detach(), False) for value in frozen if type(value) is nn.Parameter}
+    # With `detach()`, an in-place write to one copy would count as a change of all, even one of equal values.
+    return {id(value): nn.Parameter(value.data, False) for value in frozen if type(value) is nn.Parameter}
 
 
 class _Copy:
@@ -152,19 +161,39 @@ class _Copy:
         for place in self._places:  # a tenth of the time of load_state_dict
             np.copyto(place.array, values[place.name])
 
-    def require_frozen(self) -> None:
-        """Raise `CallerError` where a frozen parameter has changed: that would be lost."""
+    def frozen_checksums(self) -> dict[str, int]:
+        """Return a checksum of each frozen parameter; copies share their memory, so there is none to compare with."""
+        return {name: _checksum(before) for name, _, before, _ in self._frozen}
+
+    def require_frozen(self, checksums: Mapping[str, int]) -> None:
+        """Raise `CallerError` where a frozen parameter has changed: that would be lost.
+
+        One that was overwritten with its own values, as by `load_state_dict`, is recognised by its checksum.
+        """
         for name, value, before, version in self._frozen:
             is_moved = value.data_ptr() != before.data_ptr()  # to another device and back, perhaps
-            if (is_moved and not value.detach().to(before).equal(before)) or value._version != version:
-                problem = f"{type(self.module).__name__}: {name!r} has changed, and requires no gradient"
-                cure = (
-                    "Give `TorchModel` exchange='*' to let it travel, or local= and its name to keep it at each client"
-                )
+            is_written = value._version != version
+            is_same = _checksum(before) == checksums[name] if name in checksums else not is_written
+            is_replaced = is_moved and not value.detach().to(before).equal(before)
+            if is_same and not is_replaced:
+                continue
+            problem = f"{type(self.module).__name__}: {name!r} has changed, and requires no gradient"
+            cure = "Give `TorchModel` exchange='*' to let it travel, or local= and its name to keep it at each client"
+            if is_written or is_replaced:
                 raise CallerError(f"{problem}: the change would be lost. {cure}.")
+            # A write to `.data` may be no more than the rounding that merging and unmerging adapters leaves.
+            logger.warning("%s: the clients of this process share it, and it is not sent. %s.", problem, cure)
+            return
 
     def is_as_new(self) -> bool:
         return self._kept is not None and _beside_state(self.module) == self._kept
+
+
+def _checksum(value: torch.Tensor) -> int:
+    """Return the sum of a tensor's bits, taken as integers: one pass over its memory, on its device."""
+    raw = value.to_dense().flatten().contiguous().view(torch.uint8)
+    is_aligned = len(raw) % 8 == 0 and raw.storage_offset() % 8 == 0
+    return int((raw.view(torch.int64) if is_aligned and len(raw) else raw).sum())
 
 
 class _Place(NamedTuple):

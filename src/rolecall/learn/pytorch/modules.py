@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator
+from functools import update_wrapper
 from typing import Any
 
 import torch
@@ -11,7 +12,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.randomness import PrivateRandom
+from rolecall.core.randomness import PrivateRandom, states
 
 _INITIAL = 0  # a purpose of a seed
 
@@ -26,6 +27,20 @@ def made(module: nn.Module | Callable[[], nn.Module], seed: int) -> nn.Module:
     if not isinstance(made, nn.Module):
         raise ConfigError("TorchModel", f"{module!r} made a {type(made).__name__}, expected a torch.nn.Module")
     return copied(_sized(_unwrapped(made)))  # a function may give the same module again
+
+
+def draws_weights(make: Callable[[], nn.Module], seed: int) -> tuple[nn.Module, bool]:
+    """Return what `made` does, and whether `make` has used random numbers."""
+    changed: list[bool] = []
+
+    def watched() -> nn.Module:
+        before = states()
+        module = make()
+        changed.append(any(before.get(name, state) != state for name, state in states().items()))
+        return module
+
+    _require_callable(make)
+    return made(update_wrapper(watched, make, updated=()), seed), changed[0]
 
 
 def _unwrapped(module: nn.Module) -> nn.Module:
@@ -49,7 +64,17 @@ def copied(module: nn.Module) -> nn.Module:
         hint = "Give the nn.Module that it was made from, and script the trained one"
         raise ConfigError("TorchModel", "a module of torch.jit cannot be copied for training", hint=hint)
     kept = (tensor for part in module.modules() for tensor in _tensors(vars(part)) if not tensor.is_leaf)
-    return copy.deepcopy(module, {id(tensor): tensor.detach().clone() for tensor in kept})
+    return duplicate(module, {id(tensor): tensor.detach().clone() for tensor in kept})
+
+
+def duplicate(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module:
+    """Return `copy.deepcopy(module, memo)` with the attributes of parameters, which torch drops and Opacus needs."""
+    memo = {} if memo is None else memo
+    result = copy.deepcopy(module, memo)
+    for parameter in module.parameters():
+        if type(parameter) is nn.Parameter and vars(parameter) and id(parameter) in memo:
+            vars(memo[id(parameter)]).update(vars(parameter))
+    return result
 
 
 def _tensors(value: Any) -> Iterator[torch.Tensor]:

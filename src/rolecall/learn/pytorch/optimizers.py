@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol, TypeAlias
+from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
@@ -51,6 +52,10 @@ class SGD:
         self._parameters = [parameter for parameter in parameters if parameter.requires_grad]
         self._lr, self._momentum, self._weight_decay = lr, momentum, weight_decay
         self._velocities: dict[int, torch.Tensor] = {}
+
+    def to_torch(self) -> torch.optim.SGD:
+        """Return a new `torch.optim.SGD` with the same parameters and settings."""
+        return torch.optim.SGD(self._parameters, self._lr, momentum=self._momentum, weight_decay=self._weight_decay)
 
     def zero_grad(self) -> None:
         for parameter in self._parameters:
@@ -116,6 +121,38 @@ def require_plain_steps(optimizer: Optimizer) -> None:
         raise ConfigError(f"optimizer {type(optimizer).__name__}", "its steps need a closure", hint=hint)
 
 
+def restore_sparse_gradients(optimizer: object) -> None:
+    """Give `SparseAdam`, which takes no others, sparse gradients again after clipping or steering made them dense."""
+    if isinstance(optimizer, torch.optim.SparseAdam):
+        for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.to_sparse(1)
+
+
+class Stepper:
+    """Make the steps of any optimizer in rolecall's own loop.
+
+    `is_custom` says that it is not torch's: it may draw random numbers, and keep per-sample gradients, as Opacus does.
+    """
+
+    def __init__(self, optimizer: Optimizer, module: nn.Module) -> None:
+        self._optimizer, self._parameters = optimizer, [*module.parameters()]
+        self._module = None if type(module).zero_grad is nn.Module.zero_grad else module
+        self.is_custom = not type(optimizer).__module__.startswith(("torch.", "rolecall."))
+
+    def zero_grad(self) -> None:
+        if self._module is not None:
+            self._module.zero_grad()
+        if self.is_custom and hasattr(self._optimizer, "zero_grad"):
+            self._optimizer.zero_grad()
+        for parameter in self._parameters:  # a third of the time of torch's zero_grad
+            parameter.grad = None
+
+    def step(self) -> None:
+        restore_sparse_gradients(self._optimizer)
+        self._optimizer.step()
+
+
 class Steering:
     """Add to the gradients of each step what an architecture asks for; count the steps, and know their mean gradient.
 
@@ -135,12 +172,16 @@ class Steering:
         self._added = {name: value.to(known[name]) for name, value in (control.torch() if control else {}).items()}
         self._totals = {name: _zeros_to_sum(value) for name, value in self._added.items()}
         self._made, self._within = Counter[str](), list[torch.optim.Optimizer]()
+        self.foreign = WeakValueDictionary[int, torch.Tensor]()
+        """The parameters of other modules that steps were made for, as long as they exist."""
 
     @torch.no_grad()
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Add to the gradients of these parameters, with which a step is about to be made."""
         for parameter in parameters:
             name = self._names.get(parameter)
+            if name is None:
+                self.foreign[id(parameter)] = parameter
             if name is None or parameter.grad is None:
                 continue
             self._made[name] += 1
@@ -164,15 +205,15 @@ class Steering:
 
     @contextmanager
     def of_any_optimizer(self) -> Iterator[None]:
-        """Add at the steps that any optimizer of torch makes in this context: that of a user's own function `train=`.
-
-        Raises `CallerError` where there was none, so that nothing could be added.
-        """
+        """Add at the steps that any optimizer of torch makes in this context: that of a user's function `train=`."""
         token = _STEERING.set(self)
         try:
             yield
         finally:
             _STEERING.reset(token)
+
+    def require_steps(self) -> None:
+        """Raise `CallerError` where something was to be added to gradients, and no optimizer has made a step."""
         if not self.steps and (self._starts or self._added):
             problem = "train= has made no step of an optimizer of torch, where something is added to its gradients"
             raise CallerError(f"TorchModel: {problem}. Make the steps with one of torch.optim.")
@@ -187,11 +228,13 @@ class Steering:
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
             self.add(parameters)
+            restore_sparse_gradients(optimizer)
             return None
 
         def steered() -> Any:
             loss = closure()
             self.add(parameters)
+            restore_sparse_gradients(optimizer)
             return loss
 
         return (optimizer, steered, *args[2:]), {name: value for name, value in kwargs.items() if name != "closure"}
@@ -236,12 +279,13 @@ class Resumed:
     Raises `ConfigError` where the optimizer does not tell its state, or has more in it than tensors and numbers.
     """
 
-    def __init__(self, optimizer: Optimizer, memory: Tensors | None = None) -> None:
+    def __init__(self, optimizer: Optimizer, memory: Tensors | None = None, number: int = 0) -> None:
+        self._prefix = f"optimizer {number}." if number else _MEMORY  # a LightningModule may have several
         self._name = f"optimizer {type(optimizer).__name__}"
         if not hasattr(optimizer, "state_dict") or not hasattr(optimizer, "load_state_dict"):
             problem = "it has no state_dict() and load_state_dict(), so that it would begin anew in each round"
             raise ConfigError(self._name, problem, hint="Add the two methods")
-        self._optimizer, self.step = optimizer, optimizer.step
+        self._optimizer = optimizer
         self._settings = [dict(group) for group in optimizer.state_dict()["param_groups"]]
         if memory:
             self._restore(memory)
@@ -249,9 +293,9 @@ class Resumed:
     def _restore(self, memory: Tensors) -> None:
         restored = self._optimizer.state_dict()
         for name, tensor in memory.torch().items():
-            if not name.startswith(_MEMORY):
+            if not name.startswith(self._prefix):
                 continue
-            owner, _, key = name.removeprefix(_MEMORY).partition(".")
+            owner, _, key = name.removeprefix(self._prefix).partition(".")
             value = tensor.item() if key.endswith("=") else tensor
             if owner.startswith(_GROUP):
                 target = restored["param_groups"][int(owner.removeprefix(_GROUP))]
@@ -275,4 +319,4 @@ class Resumed:
         for at, (group, before) in enumerate(zip(now["param_groups"], self._settings, strict=True)):
             changed = {key: value for key, value in group.items() if key != "lr" and isinstance(value, int | float)}
             found |= {f"{_GROUP}{at}.{key}=": value for key, value in changed.items() if value != before.get(key)}
-        return Tensors({f"{_MEMORY}{name}": value for name, value in found.items()})
+        return Tensors({f"{self._prefix}{name}": value for name, value in found.items()})

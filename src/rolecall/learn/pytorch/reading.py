@@ -3,28 +3,88 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+import logging
+import math
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache, cached_property
-from typing import Any, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
 
 import numpy as np
 import torch
 from torch import nn
 
-from rolecall.core.errors import CallerError
+from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
 from rolecall.learn.data.items import LABELS, ItemDataset
 from rolecall.learn.pytorch.devices import CPU
+from rolecall.learn.pytorch.language import is_seq2seq
 
 Inputs: TypeAlias = torch.Tensor | tuple[torch.Tensor, ...] | dict[str, torch.Tensor]
 
+logger = logging.getLogger(__name__)
+
+_REFUSED_COLUMN: Final = re.compile(
+    r"(?:unexpected keyword argument|multiple values for (?:keyword )?argument) '(\w+)'"
+)
+_WRONG_DTYPE: Final = re.compile(r"\b(?:Long|Int|Short|Char|Bool|long|int|short|char|bool|int\d+)\b")
+_TABLE_MOST: Final = 16
+_IMAGE_LEAST: Final = 128
+
 
 def run(module: nn.Module, inputs: Inputs) -> Any:
-    """Return what a module makes of a batch: `module(x)`, `module(*parts)` or `module(**columns)`."""
+    """Return what a module makes of a batch: `module(x)`, `module(*parts)` or `module(**columns)`.
+
+    The module gets the batch as plain torch would pass it. Only if it refuses that, it is called again: without a
+    column that `**kwargs` has passed to a layer that does not take it, or with integers as floats.
+    """
+    try:
+        return _call(module, inputs)
+    except TypeError as error:
+        refused = _REFUSED_COLUMN.search(str(error))
+        if not isinstance(inputs, dict) or refused is None or refused[1] not in inputs:
+            raise
+        return run(module, {name: value for name, value in inputs.items() if name != refused[1]})
+    except RuntimeError as error:
+        if not _WRONG_DTYPE.search(str(error)) or _has_embedding(module):
+            raise
+        dtype = _dtype_of(module)
+        if isinstance(inputs, dict):
+            return _call(module, {name: value if name in LABELS else value.to(dtype) for name, value in inputs.items()})
+        return _call(module, _each(lambda value: value.to(dtype), inputs))
+
+
+@contextmanager
+def explain_failure(module: nn.Module) -> Iterator[None]:
+    """Turn a failure into a `CallerError` that names `train=`, for modules that `loss(forward(x), y)` cannot train."""
+    try:
+        yield
+    except Exception as error:
+        name = type(module).__name__
+        if getattr(module.forward, "__func__", None) is nn.Module.forward:
+            cause = f"{name} has no `forward`, like a GAN of two networks"
+        elif "targets" in inspect.signature(module.forward).parameters:
+            cause = f"{name}.forward takes `targets`, like a detection model"
+        else:
+            raise
+        cure = "Give TorchModel train= and evaluate=, functions of (module, loader, context)"
+        raise CallerError(f"{cause}, and rolecall's loop failed: {summary_of(error).rstrip('.')}. {cure}.") from error
+
+
+def _call(module: nn.Module, inputs: Inputs) -> Any:
     if isinstance(inputs, dict):
         return module(**inputs)
     return module(*inputs) if isinstance(inputs, tuple) else module(inputs)
+
+
+def _has_embedding(module: nn.Module) -> bool:
+    return any(isinstance(part, nn.Embedding | nn.EmbeddingBag) for part in module.modules())
+
+
+def _dtype_of(module: nn.Module) -> torch.dtype:
+    return next((parameter.dtype for parameter in module.parameters() if parameter.is_floating_point()), torch.float32)
 
 
 class BatchReader:
@@ -39,8 +99,8 @@ class BatchReader:
         else:
             self._x = as_numbers(data.x, f"data set {self._name!r}: samples")
             self._y = as_numbers(data.y, f"data set {self._name!r}: labels")
-        floats = (parameter.dtype for parameter in module.parameters() if parameter.is_floating_point())
-        self._dtype = next(floats, torch.float32)
+        self._dtype = _dtype_of(module)
+        self._scales: bool | None = None
 
     def too_few(self) -> CallerError:
         """Return the error for a batch of one sample in a module that needs two."""
@@ -60,7 +120,8 @@ class BatchReader:
         return _each(self._moved, inputs), _each(self._moved, targets)
 
     def _moved(self, value: torch.Tensor) -> torch.Tensor:
-        return value.to(self._device, non_blocking=True)
+        # Only CUDA keeps the source alive until an asynchronous copy has finished.
+        return value.to(self._device, non_blocking=self._device.type == "cuda")
 
     def _read_here(self, batch: Indices) -> tuple[Inputs, Any]:
         if not isinstance(self._data, ItemDataset):
@@ -73,13 +134,34 @@ class BatchReader:
             return self._input(inputs), targets
         inputs = _each(self._part, inputs)
         if isinstance(inputs, dict) and targets is not None:  # a module that takes labels computes its own loss
-            inputs |= {name: targets for name in LABELS if name in (self._names or LABELS[:1])}
+            inputs |= dict.fromkeys(self._label_names, targets)
         return inputs, targets
 
     def _input(self, value: torch.Tensor) -> torch.Tensor:
         if value.dtype == torch.uint8:
-            return value.to(self._dtype).div_(255)
+            if self._scales is None:
+                self._scales = self._holds_images(value)
+            if self._scales:
+                return value.to(self._dtype).div_(255)
+            return value.to(torch.int64 if _has_embedding(self._module) else self._dtype)
         return value.to(self._dtype) if value.is_floating_point() else value
+
+    def _holds_images(self, batch: torch.Tensor) -> bool:
+        """Return whether bytes are pixels, and not a table or tokens; raise `CallerError` where they may be either."""
+        most = int(batch.max() if isinstance(self._data, ItemDataset) else self._x[:1024].max())
+        if batch.ndim > 2:
+            return most != 1  # masks and one-hot codes
+        width = batch[0].numel()
+        is_square = any(side > 1 and side.is_integer() for side in (math.sqrt(width), math.sqrt(width / 3)))
+        if most <= _TABLE_MOST or _has_embedding(self._module) or not (is_square or width >= 256):
+            return most == 0 and is_square  # a black image
+        cure = "Convert them: x.astype('float32') for a table, x.astype('float32') / 255 for images"
+        if most < _IMAGE_LEAST:
+            problem = f"rows of {width} uint8 values up to {most} may be a table or flattened images"
+            raise CallerError(f"data set {self._name!r}: {problem}. {cure}.")
+        if width < 64:
+            _warn_once(f"data set {self._name!r}: rows of {width} uint8 values are scaled as images are. {cure}.")
+        return True
 
     def _part(self, value: torch.Tensor) -> torch.Tensor:
         """Return one of several inputs, of which only images are scaled: bytes may also be a mask."""
@@ -95,8 +177,22 @@ class BatchReader:
         named = (each for each in taken if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD))
         return {each.name: each.default is each.empty for each in named}
 
+    @cached_property
+    def _takes_any(self) -> bool:
+        """Whether `forward` has `**kwargs`, as wrappers and adapters do, which pass columns on to an inner model."""
+        return any(
+            each.kind is each.VAR_KEYWORD for each in inspect.signature(self._module.forward).parameters.values()
+        )
+
+    @cached_property
+    def _label_names(self) -> list[str]:
+        """The arguments that get the labels."""
+        named = [name for name in LABELS if name in self._names]
+        needs_them = not self._names or (self._takes_any and is_seq2seq(self._module))
+        return named or ([LABELS[0]] if needs_them else [])
+
     def _arguments(self, columns: dict[str, Any]) -> Any:
-        """Return the columns of the names that `forward` takes, or else the only one there is."""
+        """Return the columns that `forward` takes, by name or by `**kwargs`, or else the only one there is."""
         numbers = {name: value for name, value in columns.items() if isinstance(value, torch.Tensor)}
         chosen = {name: value for name, value in columns.items() if name in self._names} if self._names else numbers
         if not chosen and len(numbers) == 1:
@@ -104,7 +200,7 @@ class BatchReader:
         missing = [name for name, is_needed in self._names.items() if is_needed and name not in (*chosen, *LABELS)]
         if missing or not chosen or not chosen.keys() <= numbers.keys():
             raise self._misfit(columns)
-        return chosen
+        return numbers if self._takes_any else chosen
 
     def _misfit(self, columns: dict[str, Any]) -> CallerError:
         found = ", ".join(f"{name!r}{_trouble(value)}" for name, value in columns.items()) or "no columns but labels"
@@ -113,6 +209,11 @@ class BatchReader:
         by = "or have the `collate_fn` of a DataLoader do it"
         problem = f"{type(self._module).__name__}.forward takes {taken}; the data set {self._name!r} has {found}"
         return CallerError(f"{problem}. {cure}, {by}.")
+
+
+@cache
+def _warn_once(message: str) -> None:
+    logger.warning("%s", message)
 
 
 def _trouble(values: Any) -> str:

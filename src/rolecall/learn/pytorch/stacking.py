@@ -22,7 +22,7 @@ from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.data.items import ItemDataset
-from rolecall.learn.model import NO_TENSORS, Trained, Update, personal, stop_if_cancelled
+from rolecall.learn.model import NO_TENSORS, Trained, Update, batch_size_for, personal, stop_if_cancelled
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
 from rolecall.learn.pytorch.entries import Entries
@@ -83,8 +83,8 @@ class ClientTraining:
         self.control: Tensors | None = settings["control"]
         self.is_whole = not isinstance(settings["steps"], range)
         """Whether it trains for epochs, and not on a few batches."""
-        order = (settings[name] for name in ("epochs", "steps", "batch_size", "seed"))
-        self.batches = [*model.batching.batches(data, *order)]
+        size = batch_size_for(data, settings["batch_size"])
+        self.batches = [*model.batching.batches(data, settings["epochs"], settings["steps"], size, settings["seed"])]
 
     def key(self) -> Hashable:
         """Return a value that is equal for trainings that can share a stack."""
@@ -132,6 +132,8 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
         raise CallerError("the module draws random numbers, as dropout does, or has hooks")
     if any(getattr(part, "padding_idx", None) is not None for part in model.module.modules()):
         raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
+    if model.loss.is_causal:
+        raise CallerError("the module is a language model")
     device, mu = device_here(model.device), first.settings["mu"]
     with model.copies.borrowed(first.state, device, reuse=False) as module:
         readers = [BatchReader(client.data, module) for client in clients]

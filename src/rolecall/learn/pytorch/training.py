@@ -22,16 +22,19 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
+from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.module_pool import DrawStream, memories
-from rolecall.learn.pytorch.optimizers import Steering, Steps
+from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.technique import Technique
 from rolecall.runtime.hosting.computing import usable_cores
 
 TEST_BATCH = 250
 """Samples that are tested at a time: with more, the activations of a small convolutional network need new pages."""
+TEXT_TEST_BATCH = 8
+"""The same for language models, which give a score for each position and each word of their vocabulary."""
 TEST_THREADS = 4
 """Threads of one test at most, each with a copy of the module."""
 THREADED_S = 0.005
@@ -95,7 +98,7 @@ def train(
     batches: Iterable[Batch],
     *,
     loss: Criterion,
-    optimizer: Steps,
+    optimizer: Stepper,
     measure: Callable[[], Measurement],
     technique: Technique,
     steering: Steering | None = None,
@@ -112,13 +115,13 @@ def train(
         if epoch != current:
             mean, measurement, current = _Mean(), measure(), epoch
         samples += len(batch)
-        for parameter in parameters:  # a third of the time of zero_grad
-            parameter.grad = None
+        optimizer.zero_grad()
         mean.add(*_backward(module, reader, batch, loss, stream, technique, measurement))
         technique.clip(module)
         if steering is not None:
             steering.add(parameters)
-        optimizer.step()
+        with stream.drawing() if optimizer.is_custom else nullcontext():
+            optimizer.step()
         steps += 1
     return steps, samples, mean.value, measurement.values()
 
@@ -195,6 +198,7 @@ def _backward_part(
             if len(batch) == 1 and _TOO_FEW in str(error):
                 raise reader.too_few() from error
             raise
+        loss = loss.for_batch(inputs, targets)
         value = loss(outputs, targets)
         weight = loss.counted(outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
         if value.requires_grad:
@@ -202,7 +206,7 @@ def _backward_part(
     if all(parameter.grad is None for parameter in module.parameters()):
         raise _untrained(module)
     if measurement is not None:
-        measurement.add(outputs, targets)
+        measurement.add(outputs, targets, loss)
     mean = value.item()
     if not is_part:
         weight = loss.counted(outputs, targets, len(batch)) if math.isnan(mean) else len(batch)  # NaN: none may count
@@ -236,11 +240,12 @@ def score(
     """Test the module on all samples, in order; `borrow` lends further copies of it, for further threads."""
     losses, hits = _Mean(), _Mean()
 
-    def add(outputs: Any, targets: Any, samples: int) -> None:
-        losses.add(loss(outputs, targets).item(), loss.counted(outputs, targets, samples))
-        found = loss.hits(outputs, targets)
+    def add(inputs: Inputs, outputs: Any, targets: Any, samples: int) -> None:
+        of_batch = loss.for_batch(inputs, targets)
+        losses.add(of_batch(outputs, targets).item(), of_batch.counted(outputs, targets, samples))
+        found = of_batch.hits(outputs, targets)
         hits.add(found.cpu().to(torch.float64).mean().item(), found.numel())  # Apple's GPUs have no float64
-        measurement.add(outputs, targets)
+        measurement.add(outputs, targets, of_batch)
 
     _test_batches(module.eval(), data, stream, technique, borrow, add)
     metrics = measurement.values()
@@ -253,9 +258,9 @@ def _test_batches(
     stream: DrawStream,
     technique: Technique,
     borrow: Borrow,
-    add: Callable[[Any, Any, int], None],
+    add: Callable[[Inputs, Any, Any, int], None],
 ) -> None:
-    """Pass the outputs, targets and size of each batch to `add`, in order.
+    """Pass the inputs, outputs, targets and size of each batch to `add`, in order.
 
     All clients wait while a server tests. So slow batches are computed side by side, each by one thread as ever, which
     gives the same bits unless the module draws or remembers anything.
@@ -271,10 +276,11 @@ def _test_batches(
             with stream.drawing():
                 with stream.reading():
                     inputs, targets = zip(*map(reader.read, some), strict=True)
-                for found in zip(apply(forward, copies, inputs), targets, map(len, some), strict=True):
+                for found in zip(inputs, apply(forward, copies, inputs), targets, map(len, some), strict=True):
                     add(*found)
 
-    size = min(TEST_BATCH, loader_batch_size(data) or TEST_BATCH)  # a user's may be all that memory has room for
+    usual = TEXT_TEST_BATCH if is_causal_lm(module) or is_seq2seq(module) else TEST_BATCH
+    size = min(TEST_BATCH, loader_batch_size(data) or usual)  # a user's may be all that memory has room for
     reader, (first, *rest) = BatchReader(data, module), in_order(len(data), size)
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
     may_spread = threads > 1 and stream.computing is None and asyncio._get_running_loop() is None

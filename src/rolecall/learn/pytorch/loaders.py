@@ -1,0 +1,224 @@
+"""The `DataLoader` that a user's function gets: torch's own class, over the user's own data set.
+
+Libraries such as Lightning, Accelerate and Opacus build a new loader from the attributes of the one that they are
+given, so all that rolecall adds (the order, cancellation) is in the sampler.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import islice
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import BatchSampler, DataLoader, Sampler, Subset, TensorDataset
+from torch.utils.data import Dataset as TorchData
+
+from rolecall.core.context import stop_if_cancelled
+from rolecall.core.randomness import lend
+from rolecall.learn.data.dataset import Dataset, Indices
+from rolecall.learn.data.hugging import is_hugging
+from rolecall.learn.data.items import ItemDataset
+from rolecall.learn.data.streams import SampleStream
+from rolecall.learn.pytorch.batching import Epoch
+from rolecall.learn.pytorch.devices import CPU
+from rolecall.learn.pytorch.module_pool import DrawStream
+from rolecall.learn.pytorch.reading import BatchReader
+
+_END: Final = object()
+
+
+def make_loader(
+    data: Dataset,
+    module: nn.Module,
+    batches: Epoch | Sequence[Indices],
+    *,
+    batch_size: int,
+    seed: int,
+    stream: DrawStream,
+) -> DataLoader[Any]:
+    """Return a loader with the options of the `DataLoader` that the data came in, if any.
+
+    `batches` gives the batches of each epoch. Where it is a list of batches, the loader's data set has their samples
+    only: code that samples from `loader.dataset` by itself, as Opacus does, then reads as many as the loader would.
+    """
+    chosen = None
+    if not callable(batches):
+        chosen = np.concatenate(batches)
+        batches = _repeat(
+            np.split(np.arange(len(chosen)), np.cumsum([len(batch) for batch in batches[:-1]], dtype=int))
+        )
+    options: dict[str, Any] = {}
+    if isinstance(data, ItemDataset):
+        options = {name: value for name, value in data.loading.items() if name not in ("batch_size", "shuffle")}
+        options["collate_fn"] = data.collate or data.batch
+        dataset = _user_dataset(data if chosen is None else data.subset(chosen))
+    else:
+        dataset = ArraySamples(data, module, chosen)
+    sampler = EpochSampler(batches)
+    *full, last = sampler.sizes
+    options["drop_last"] = options.get("drop_last", False) and last == batch_size
+    reads_apart = stream.items is not None and not options.get("num_workers")  # workers draw in their own processes
+    generator = torch.Generator().manual_seed(seed % 2**63)
+    loader = (_SeededLoader if reads_apart else DataLoader)(
+        dataset, batch_size, sampler=sampler, generator=generator, **options
+    )
+    if reads_apart:
+        vars(loader)["stream"] = stream
+    if last > batch_size or any(size != batch_size for size in full):
+        vars(loader)["batch_sampler"] = _UnevenBatches(sampler, batch_size, False)  # torch refuses the assignment
+    return loader
+
+
+def _repeat(batches: Sequence[Indices]) -> Epoch:
+    return lambda epoch: batches
+
+
+class EpochSampler(Sampler[int]):
+    """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled."""
+
+    def __init__(self, epoch: Epoch) -> None:
+        self._epoch, self._done = epoch, 0
+        self.sizes = [len(batch) for batch in epoch(0)]
+
+    def __iter__(self) -> Iterator[int]:
+        batches = self._epoch(self._done)
+        self._done += 1
+        for batch in batches:
+            stop_if_cancelled()
+            lend()  # the generators of random numbers, to threads that wait for them
+            yield from batch.tolist()
+
+    def __len__(self) -> int:
+        return sum(self.sizes)
+
+
+class _UnevenBatches(BatchSampler):
+    """Batches of the sampler's own sizes, such as a last one that has taken in a lone sample for batch norm."""
+
+    def __iter__(self) -> Iterator[list[int]]:
+        if not isinstance(self.sampler, EpochSampler):  # a library has replaced it
+            yield from super().__iter__()
+            return
+        indices = iter(self.sampler)
+        for size in self.sampler.sizes:
+            yield list(islice(indices, size))
+
+    def __len__(self) -> int:
+        return len(self.sampler.sizes) if isinstance(self.sampler, EpochSampler) else super().__len__()
+
+
+class _SeededLoader(DataLoader[Any]):
+    """For `uses_rng=False`: functions run side by side, and only the data set's transforms draw from the seed."""
+
+    stream = DrawStream()
+
+    def __iter__(self) -> Any:
+        batches = super().__iter__()
+        while True:
+            with self.stream.reading():
+                batch = next(batches, _END)
+            if batch is _END:
+                return
+            yield batch
+
+
+def _user_dataset(data: ItemDataset) -> Any:
+    """Return the user's data set if the client has all of it, else the client's partition in the nearest type."""
+    items, indices = data.items, data.indices
+    if isinstance(items, SampleStream):
+        return _StreamSamples(data)
+    is_whole = np.array_equal(indices, np.arange(len(items)))
+    if is_hugging(items, "Dataset"):
+        return items if is_whole else items.select(indices, keep_in_memory=True)
+    if type(items) is TensorDataset:
+        part: Any = copy.copy(items)
+        if not is_whole:
+            vars(part).update({name: data.attribute(name) for name in vars(items) if _is_attribute(data, name)})
+            part.tensors = tuple(tensor[torch.tensor(indices)] for tensor in items.tensors)
+        vars(part).setdefault("targets", part.tensors[-1].detach().cpu())
+        return part
+    return items if is_whole and type(items) is not Subset else ClientSubset(data)
+
+
+def _is_attribute(data: ItemDataset, name: str) -> bool:
+    try:
+        data.attribute(name)
+    except AttributeError:
+        return False
+    return True
+
+
+class ClientSubset(Subset[Any]):
+    """A client's partition, with the attributes of the whole data set, such as `classes`, and its own `targets`.
+
+    An attribute that is assigned, such as `transform`, is set on a shallow copy: other clients share the data set.
+    """
+
+    def __init__(self, data: ItemDataset) -> None:
+        items, indices = data.items, data.indices
+        while type(items) is Subset:
+            items, indices = items.dataset, np.asarray(items.indices, np.int64)[indices]
+        vars(self).update(dataset=items, indices=indices.tolist(), _data=data)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # copies look for such names before they have `_data`
+            raise AttributeError(name)
+        return self._data.attribute(name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name not in ("dataset", "indices"):
+            self.dataset = copy.copy(self.dataset)
+            setattr(self.dataset, name, value)
+        vars(self)[name] = value
+
+
+class _StreamSamples(TorchData[Any]):
+    """A client's samples of an iterable data set, by index."""
+
+    def __init__(self, data: ItemDataset) -> None:
+        self._data = data
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return self._data.attribute(name)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.__getitems__([index])[0]
+
+    def __getitems__(self, indices: list[int]) -> list[Any]:
+        if "_fetch" not in vars(self):
+            self._fetch = self._data.fetcher()  # in the process that reads
+        return self._fetch(np.asarray(indices, np.int64))
+
+
+class ArraySamples(TensorDataset):
+    """Arrays as a `TensorDataset`: images scaled, numbers in the module's dtype, converted as they are read."""
+
+    def __init__(self, data: Dataset, module: nn.Module, chosen: Indices | None) -> None:
+        self._reader = BatchReader(data, module, CPU)
+        self._indices = np.arange(len(data)) if chosen is None else chosen
+        self.targets = data.y if chosen is None else np.asarray(data.y)[chosen]
+
+    @cached_property
+    def tensors(self) -> tuple[Any, ...]:  # type: ignore[override]
+        """All samples and all labels."""
+        return self._reader.read(self._indices)
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, index: Any) -> Any:
+        at = self._indices[np.asarray(index) if isinstance(index, torch.Tensor) else index]
+        return self._reader.read(at) if at.ndim else self.__getitems__([int(index)])[0]
+
+    def __getitems__(self, indices: list[int]) -> list[Any]:
+        return list(zip(*self._reader.read(self._indices[indices]), strict=True))

@@ -1,0 +1,59 @@
+"""LightningModules for tests; in a module of their own, since importing Lightning takes seconds."""
+
+from __future__ import annotations
+
+import torch
+import torch.nn.functional as F
+from pytorch_lightning import LightningModule
+from torch import nn
+
+
+class Weighted(LightningModule):
+    def __init__(self, rate=0.01):
+        super().__init__()
+        self.save_hyperparameters()
+        self.layer = nn.Linear(4, 2)
+
+    def forward(self, x):
+        return self.layer(x)
+
+    def loss(self, batch):
+        return (F.cross_entropy(self(batch[0]), batch[1], reduction="none") * (1 + 4 * batch[1])).mean()
+
+    def training_step(self, batch, index):
+        return self.loss(batch)
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), self.hparams.rate)
+
+
+class Validated(Weighted):
+    def validation_step(self, batch, index):
+        self.log_dict({"val_loss": self.loss(batch) + 1, "val_acc": 0.25, "val/ones": batch[1].float().mean()})
+
+    def predict_step(self, batch, index):
+        return batch[1]
+
+
+class Scheduled(Weighted):
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1)
+        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5), "interval": "step"}]
+
+
+class Adversarial(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+        self.generator, self.critic = nn.Linear(2, 4), nn.Linear(4, 1)
+
+    def training_step(self, batch, index):
+        for optimizer, sign in zip(self.optimizers(), (-1, 1), strict=True):
+            optimizer.zero_grad()
+            loss = self.critic(self.generator(torch.randn(8, 2))).mean() - self.critic(batch[0]).mean()
+            self.manual_backward(sign * loss)
+            optimizer.step()
+        self.log("gap", loss)
+
+    def configure_optimizers(self):
+        return [torch.optim.Adam(part.parameters(), 0.01) for part in (self.generator, self.critic)]

@@ -1,0 +1,260 @@
+"""What `TorchModel` must not guess, drop or refuse: dtypes, seeds, ordinary loops, and devices."""
+
+from __future__ import annotations
+
+import copy
+import threading
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.errors import CallerError
+from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.learn.pytorch import batching, devices
+
+RNG = np.random.default_rng(0)
+LABELS = np.arange(40) % 2
+DATA = ArrayDataset(RNG.normal(size=(40, 4)).astype(np.float32), LABELS)
+
+
+def fitted(module, x, wrap=ArrayDataset):
+    model = TorchModel(module)
+    return model.fit(model.parameters(), wrap(x, LABELS))
+
+
+def as_tensors(x, y):
+    return TensorDataset(torch.tensor(x), torch.tensor(y))
+
+
+# ------------------------------------------------------------------------------------------------------------ integers
+
+
+@pytest.mark.parametrize("wrap", [ArrayDataset, as_tensors])
+@pytest.mark.parametrize(
+    ("dtype", "width", "most"),
+    [("uint8", 3, 4), ("uint8", 7, 200), ("uint8", 100, 1), ("int64", 4, 300), ("int32", 3, 9), ("bool", 5, 1)],
+)
+def test_a_table_of_integers_is_the_same_table_of_floats(dtype, width, most, wrap):
+    x, module = RNG.integers(0, most + 1, (40, width)), nn.Linear(width, 2)
+    assert fitted(module, x.astype(dtype), wrap) == fitted(module, x.astype("float32"), wrap)
+
+
+@pytest.mark.parametrize("shape", [(784,), (3072,), (62 * 47,), (5, 7), (3, 4, 4)])
+def test_images_are_scaled_also_when_they_are_flattened(shape):
+    x = RNG.integers(0, 256, (40, *shape), np.uint8)
+    module = nn.Sequential(nn.Flatten(), nn.Linear(x[0].size, 2))
+    assert fitted(module, x) == fitted(module, x / np.float32(255))
+
+
+def test_bytes_that_may_be_either_are_refused():
+    with pytest.raises(CallerError, match=r"16 uint8 values up to 99 may be a table or flattened images.*astype"):
+        fitted(nn.Linear(16, 2), np.full((40, 16), 99, np.uint8))
+
+
+def test_integers_stay_indices_where_the_module_takes_them():
+    class OneHot(nn.Linear):
+        def forward(self, x):
+            return super().forward(nn.functional.one_hot(x, 200).float().sum(1))
+
+    x, embedding = RNG.integers(0, 200, (40, 4)), nn.EmbeddingBag(200, 2)
+    assert fitted(embedding, x.astype(np.uint8)) == fitted(embedding, x)
+    counts, module = np.eye(200, dtype=np.float32)[x].sum(1), OneHot(200, 2)
+    plain = nn.Linear(200, 2)
+    plain.load_state_dict(module.state_dict())
+    assert fitted(module, x) == fitted(plain, counts)
+
+
+# --------------------------------------------------------------------------------------------------------------- seeds
+
+
+def partly_frozen():
+    return nn.Sequential(nn.Linear(4, 8).requires_grad_(False), nn.Linear(8, 2))
+
+
+def first_weights(model, seed, **options):
+    return rc.run_sync(fedavg.app(model, DATA, clients=1, rounds=1, lr=0.0), seed=seed, **options).final
+
+
+def test_the_runs_seed_gives_a_torch_model_the_weights_that_it_gives_the_function():
+    model = TorchModel(partly_frozen, momentum=0.9)
+    before = model.snapshot()
+    first, second = (first_weights(model, seed) for seed in (1, 2))
+    assert all((first[name] != second[name]).all() for name in first)
+    assert first == first_weights(partly_frozen, 1) and model.snapshot() == before
+
+
+@pytest.mark.timeout(120)
+def test_the_runs_seed_reaches_a_lambda_in_other_processes():
+    model = TorchModel(lambda: nn.Linear(4, 2))
+    assert first_weights(model, 1, engine="processes", workers=1) == first_weights(model, 1) != model.snapshot()
+
+
+def test_weights_that_were_chosen_stay(caplog):
+    loaded, edited = TorchModel(partly_frozen), TorchModel(partly_frozen)
+    loaded.load(loaded.parameters() * 2)
+    nn.init.ones_(edited.module[0].weight)
+    late = [TorchModel(lambda: nn.Linear(4, width)) for width in (2, 3)]  # noqa: B023
+    for model in (TorchModel(partly_frozen, seed=0), TorchModel(partly_frozen()), loaded, edited, late[0]):
+        assert first_weights(model, 1) == model.snapshot()
+    assert caplog.text.count("keeps its weights whatever the run's seed is") == 2
+
+
+def test_parameters_are_taken_in_any_order():
+    model = TorchModel(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)))
+    wanted = model.parameters() * 2
+    reordered = rc.Tensors({name: wanted[name] for name in reversed([*wanted])})
+    assert model.fit(reordered, DATA) == model.fit(wanted, DATA)
+    model.load(reordered)
+    assert model.parameters() == wanted
+
+
+# -------------------------------------------------------------------------------------------------------------- guards
+
+
+def epoch(net, loader):
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(net(x), y).backward()
+        optimizer.step()
+
+
+def restore_last(net, loader, context):
+    epoch(net, loader)
+    best = copy.deepcopy(net.state_dict())
+    epoch(net, loader)
+    net.load_state_dict(best)
+
+
+def restore_first(net, loader, context):
+    best = copy.deepcopy(net.state_dict())
+    epoch(net, loader)
+    net.load_state_dict(best)
+
+
+def assign_first(net, loader, context):
+    net.load_state_dict(copy.deepcopy(net.state_dict()), assign=True)
+
+
+def discard_copy(net, loader, context):
+    epoch(copy.deepcopy(net), loader)
+
+
+def skip(net, loader, context):
+    pass
+
+
+@pytest.mark.parametrize("mu", [0.0, 0.5])
+@pytest.mark.parametrize("function", [restore_last, restore_first, assign_first, discard_copy, skip])
+def test_early_stopping_and_skipped_rounds_are_valid_training(function, mu):
+    model, plain = TorchModel(partly_frozen, train=function), TorchModel(partly_frozen)
+    params = model.parameters()
+    wanted = plain.fit(params, DATA, mu=mu).params if function is restore_last else params
+    assert model.fit(params, DATA, mu=mu).params.allclose(wanted, atol=1e-6)
+
+
+def test_a_forgotten_step_is_reported(caplog):
+    model = TorchModel(partly_frozen, train=lambda net, loader, context: net(torch.ones(4)).sum().backward())
+    model.fit(model.parameters(), DATA)
+    assert "it has computed gradients, and no optimizer has made a step" in caplog.text
+
+
+def test_a_frozen_layer_that_really_changes_is_reported(caplog):
+    def overwrite(net, loader, context):
+        net.load_state_dict({name: value + 1 for name, value in net.state_dict().items()})
+
+    def decay(net, loader, context):
+        net[0].weight.data.mul_(0.999)
+
+    model = TorchModel(partly_frozen, train=overwrite)
+    with pytest.raises(CallerError, match=r"'0\.weight' has changed, and requires no gradient"):
+        model.fit(model.parameters(), DATA)
+    model = TorchModel(partly_frozen, train=decay)
+    model.fit(model.parameters(), DATA)
+    assert "'0.weight' has changed, and requires no gradient" in caplog.text
+
+
+# ------------------------------------------------------------------------------------------------ other kinds of task
+
+
+class Detector(nn.Linear):
+    def forward(self, images, targets=None):
+        found = super().forward(torch.stack(images))
+        return {"box": (found - targets[0]["boxes"]).square().mean()} if self.training else [{"boxes": found}]
+
+
+def detection():
+    items = [(torch.ones(4), {"boxes": torch.ones(1, 4)})] * 4
+    return Detector(4, 4), DataLoader(items, 2, collate_fn=lambda batch: tuple(zip(*batch, strict=True)))
+
+
+def gan():
+    return nn.ModuleDict({"generator": nn.Linear(2, 4), "critic": nn.Linear(4, 1)}), DATA
+
+
+@pytest.mark.parametrize("task", [gan, detection])
+def test_a_task_that_our_loops_cannot_do_names_the_options(task):
+    module, data = task()
+    model = TorchModel(module)
+    with pytest.raises(CallerError, match="Give TorchModel train= and evaluate="):
+        model.fit(model.parameters(), data)
+    model = TorchModel(module, train=skip)
+    with pytest.raises(CallerError, match=r"there is train= and no evaluate=.*Give evaluate= a function"):
+        model.evaluate(model.parameters(), data)
+
+
+# ------------------------------------------------------------------------------------------------------------- devices
+
+
+def test_the_trial_pass_runs_on_the_chosen_device(monkeypatch):
+    seen = []
+
+    class Noting(nn.Linear):
+        def forward(self, x):
+            seen.append((x.device.type, self.weight.device.type))
+            return super().forward(x)
+
+    monkeypatch.setattr(batching, "device_here", torch.device)  # `meta` is the one other device that all machines have
+    batching.Batching(Noting(4, 2), None, (), "meta").stream(DATA, seed=0)
+    assert seen == [("meta", "meta")]
+
+
+def test_one_thread_at_a_time_computes_on_apples_gpus():
+    order, asked = [], threading.Event()
+
+    def second():
+        asked.set()
+        with devices.exclusive(torch.device("mps")):
+            order.append("second")
+
+    thread = threading.Thread(target=second)
+    with devices.exclusive(torch.device("mps")):
+        thread.start()
+        asked.wait()
+        thread.join(0.1)
+        order.append("first")
+    thread.join()
+    assert order == ["first", "second"]
+
+
+def test_the_state_of_a_metric_is_moved_to_where_its_batches_are():
+    class Moved(nn.Module):
+        is_moved = False
+
+        def cpu(self):
+            self.is_moved = True
+            return self
+
+        def update(self, outputs, targets): ...
+
+        def compute(self):
+            return float(self.is_moved)
+
+    metric = Moved()
+    model = TorchModel(nn.Linear(4, 2), metrics={"moved": metric})
+    assert model.evaluate(model.parameters(), DATA).metrics == {"moved": 1} and not metric.is_moved
