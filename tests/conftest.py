@@ -48,7 +48,7 @@ PR_SET_CHILD_SUBREAPER = 36
 MAY_BLOCK = (
     ("<frozen importlib._bootstrap>", "_find_and_load"),  # a first import reads files; it happens once
     ("rolecall/runtime/hosting/event_loop.py", "__exit__"),  # joins a thread that has been told to end
-    ("rolecall/wire/transport/identity.py", "is_stopped"),  # reads /proc, which is no disk
+    ("rolecall/wire/transport/identity.py", "_status"),  # reads /proc, which is no disk
 )
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import typer
 
+from rolecall.core.errors import ConfigError
 from rolecall.observe.events import Format
 
 if TYPE_CHECKING:
@@ -58,6 +59,9 @@ def detach(arguments: Sequence[str], format: Format) -> None:
     If the other process ends before, this one ends with its exit code. Ctrl-C is passed on to it. Its output goes to
     `output.txt` once it has a run directory.
     """
+    if not hasattr(os, "setsid"):
+        problem = "this system cannot detach a process from its terminal"
+        raise ConfigError("--detach", problem, hint="Run the command without it, in a terminal of its own")
     sys.stdout.flush()
     sys.stderr.flush()
     reading, writing = os.pipe()

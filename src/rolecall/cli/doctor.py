@@ -6,6 +6,7 @@ import importlib.util
 import os
 import platform
 import sys
+import warnings
 from collections.abc import Iterator
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -15,7 +16,7 @@ import typer
 from rolecall.cli.data import data_sets, use_data_dir
 from rolecall.cli.options import DataDir, Debug, FormatOption, command
 from rolecall.cli.targets import DockerAt
-from rolecall.core.errors import ConfigError, RolecallError
+from rolecall.core.errors import ConfigError, RolecallError, summary_of
 from rolecall.observe.events import Format, Printer
 from rolecall.observe.failures import ExitCode
 
@@ -23,11 +24,16 @@ _PYTHON_AT_LEAST: Final = (3, 11)
 _PURPOSES: Final = {
     "": "",
     "torch": "torch models",
-    "data": "the data set digits",
+    "data": "CSV and Parquet files, and the data set digits",
     "plots": "curve.png in run directories",
     "containers": "the engine containers",
+    "tensorboard": "--tensorboard",
+    "mlflow": "--mlflow",
+    "wandb": "--wandb",
 }
 """Purposes of the extras for users; "" stands for the packages that are always needed."""
+_MODULES: Final = {"scikit-learn": "sklearn", "cryptography": "cryptography.x509"}
+"""What to import to see that a package loads, where that is not its name."""
 
 
 class Finding(NamedTuple):
@@ -39,10 +45,10 @@ class Finding(NamedTuple):
 
 
 def doctor(format: FormatOption = Format.TEXT, data_dir: DataDir = None, debug: Debug = False) -> None:
-    """Check this installation: Python, packages, torch, data sets.
+    """Check this installation: Python, packages, engines, torch, data sets.
 
     Exit code 0 means that all that is always needed is there; missing extras
-    are no fault. Exit code 4 means that something is too old, does not load,
+    are no fault. Exit code 4 means that something is too old, does not work,
     or is missing though needed.
 
     Example:  rolecall doctor
@@ -67,8 +73,7 @@ def _findings() -> Iterator[Finding]:
     else:
         yield Finding("python", "problem", f"{version}; at least {'.'.join(map(str, _PYTHON_AT_LEAST))} is needed")
     yield from _packages()
-    fast = importlib.util.find_spec("uvloop") is not None
-    yield Finding("event loop", "ok", "uvloop" if fast else "asyncio's own, which is slower: pip install uvloop")
+    yield from _system()
     yield from _torch()
     yield from _data()
 
@@ -98,8 +103,20 @@ def _packages() -> Iterator[Finding]:
                 yield Finding(name, "missing" if extra else "problem", needed)
             elif not package.specifier.contains(version, prereleases=True):
                 yield Finding(name, "problem", f"{version} is installed, {package.specifier} is needed: {install}")
+            elif failure := _try_import(name):
+                yield Finding(name, "problem", f"{version} is installed, and does not load: {failure}")
             else:
                 yield Finding(name, "ok", f"{version} (extra {extra})" if extra else version)
+
+
+def _try_import(package: str) -> str:
+    """Import a package; return the error if that fails, else ""."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            importlib.import_module(_MODULES.get(package, package.replace("-", "_")))
+    except Exception as error:  # a mismatch of versions may raise anything
+        return summary_of(error)
+    return ""
 
 
 def installed_version(name: str) -> str | None:
@@ -109,7 +126,39 @@ def installed_version(name: str) -> str | None:
     try:
         return metadata.version(name)
     except metadata.PackageNotFoundError:
-        return None
+        return installed_version("mlflow-skinny") if name == "mlflow" else None
+
+
+def _system() -> Iterator[Finding]:
+    """Try what depends on the operating system and on how this Python was built."""
+    try:
+        from rolecall.runtime.hosting.event_loop import has_uvloop
+        from rolecall.wire.transport.memory_files import why_unavailable
+    except ImportError as error:
+        yield Finding("runtime", "problem", f"it does not load: {summary_of(error)}")
+        return
+    yield Finding("event loop", "ok", "uvloop" if has_uvloop() else "asyncio's own, which is slower than uvloop's")
+    if why := why_unavailable():
+        yield Finding("shared memory", "missing", f"{why}; large tensors use sockets, which is slower")
+    else:
+        yield Finding("shared memory", "ok", "for large tensors between processes")
+    yield _try_engine("local")
+    if hasattr(os, "fork"):
+        yield _try_engine("processes")
+    else:
+        yield Finding("engine processes", "missing", "this system cannot fork processes; use local or sim")
+
+
+def _try_engine(engine: str) -> Finding:
+    """Run an application of one idle role."""
+    import rolecall as rc
+
+    try:
+        app = rc.App(name="doctor", nodes={"node": rc.NodeSpec()}, roles={"node": {"idle": rc.RoleSpec(rc.Role)}})
+        rc.run_sync(app, engine=engine)
+    except Exception as error:
+        return Finding(f"engine {engine}", "problem", f"a trial run fails: {summary_of(error)}")
+    return Finding(f"engine {engine}", "ok", "a trial run works")
 
 
 def _torch() -> Iterator[Finding]:

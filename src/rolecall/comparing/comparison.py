@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import hashlib
-import importlib.util
+import importlib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from statistics import fmean, stdev
@@ -21,8 +21,9 @@ from rolecall.app.spec import App
 from rolecall.app.validation import validate
 from rolecall.comparing.measuring import Measured, Point, measure
 from rolecall.comparing.workload import Workload, application, model_of
-from rolecall.core.errors import ConfigError, DataError, MissingDependency
+from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import write_whole
+from rolecall.core.imports import require_package
 from rolecall.learn import test_set
 from rolecall.observe.run_directory import versions
 
@@ -198,8 +199,8 @@ def save_figure(path: Path, results: Sequence[Result], *, title: str) -> bool:
     """
     if not results:
         return False
-    if importlib.util.find_spec("matplotlib") is None:
-        raise MissingDependency("matplotlib", needed_for=f"the plot {path.name}", extra="plots")
+    with require_package("matplotlib", needed_for=f"the plot {path.name}", extra="plots"):
+        importlib.import_module("matplotlib.figure")
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(12.0, 3.8), dpi=100, layout="constrained")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import combinations
@@ -14,6 +13,7 @@ import msgspec
 
 from rolecall.app.resolution import deployment
 from rolecall.app.spec import App
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import seed_for
@@ -110,7 +110,7 @@ def _alone(history: History, hostings: dict[RoleId, ResolvedRole], seed: int) ->
 
 def _settings(hosting: ResolvedRole, data: Dataset) -> dict[str, Any]:
     """Return the batch size and the first learning rate of a role, from its options or the defaults of its class."""
-    parameters = inspect.signature(hosting.role_class).parameters
+    parameters = signature_of(hosting.role_class).parameters
     defaults = {name: parameters[name].default for name in ("batch_size", "lr") if name in parameters}
     given = {**defaults, **{name: hosting.options[name] for name in defaults if name in hosting.options}}
     if "lr" in given:

@@ -6,12 +6,14 @@ result in the directory. It ends when nobody reads its output.
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
+from types import FrameType
 from typing import Any, TextIO
 
 import anyio
@@ -24,6 +26,7 @@ from rolecall.comparing.measuring import Point
 from rolecall.core.errors import MissingDependency, RolecallError
 from rolecall.observe.events import Failure, Printer
 from rolecall.observe.failures import failure_of
+from rolecall.runtime.hosting.event_loop import handled
 
 _LAST_CHARACTERS = 2_000
 
@@ -76,21 +79,24 @@ class ComparisonRunner:
             finally:
                 places.release()
 
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._stop_on_signal, tasks.cancel_scope)
-            async with anyio.create_task_group() as workers:
+        loop = asyncio.get_running_loop()
+
+        def on_signal(number: int, frame: FrameType | None) -> None:
+            loop.call_soon_threadsafe(self._stop, workers.cancel_scope)
+
+        # Python's handlers, since the event loops of Windows have none.
+        workers = anyio.create_task_group()
+        with handled(dict.fromkeys((signal.SIGINT, signal.SIGTERM), on_signal)):
+            async with workers:
                 for spec in missing:
                     await places.acquire()
                     workers.start_soon(one, spec)
-            tasks.cancel_scope.cancel()
 
-    async def _stop_on_signal(self, scope: anyio.CancelScope) -> None:
-        with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-            async for _ in signals:
-                self._interrupted = True
-                _warn("Stopping; what is done is kept, and the same command goes on from there.")
-                scope.cancel()
-                return
+    def _stop(self, scope: anyio.CancelScope) -> None:
+        if not self._interrupted:
+            self._interrupted = True
+            _warn("Stopping; what is done is kept, and the same command goes on from there.")
+            scope.cancel()
 
     async def _run_worker(self, spec: RunSpec) -> None:
         command = [sys.executable, "-m", "rolecall.comparing.runner", str(self._store.directory)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -18,6 +17,7 @@ from rolecall.app.values import overridden
 from rolecall.architectures import CATALOGUE
 from rolecall.architectures.base import Tester
 from rolecall.architectures.base.workloads import model_element
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.learn import load, partition
 
@@ -146,7 +146,7 @@ def _options(app: App) -> set[str]:
 
 def _options_of(spec: RoleSpec) -> list[str]:
     found = importing.find(spec.class_)
-    return [name for name in inspect.signature(found).parameters if name != "self"]
+    return [name for name in signature_of(found).parameters if name != "self"]
 
 
 def _with_settings(app: App, settings: Mapping[str, Any]) -> App:

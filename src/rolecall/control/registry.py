@@ -80,7 +80,8 @@ def state_directory(environment: Mapping[str, str] | None = None) -> Path:
     runtime = environment.get("XDG_RUNTIME_DIR")
     if runtime and Path(runtime).is_dir():
         return Path(runtime) / "rolecall"
-    return Path(tempfile.gettempdir()) / f"rolecall-{os.getuid()}"
+    # Windows has no user ids, and a temporary directory for each user.
+    return Path(tempfile.gettempdir()) / (f"rolecall-{os.getuid()}" if hasattr(os, "getuid") else "rolecall")
 
 
 @contextmanager
@@ -131,6 +132,8 @@ def private_directory(directory: Path) -> Path:
         status = directory.lstat()
     except OSError as error:
         raise ConfigError(str(directory), f"it cannot be used ({error.strerror})", hint=f"Set {STATE}") from None
+    if not hasattr(os, "getuid"):  # on Windows, owner and mode say nothing: access lists are inherited
+        return directory
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid():
         raise ConfigError(str(directory), "it belongs to another user", hint=f"Set {STATE} to a directory of yours")
     if status.st_mode & 0o077:

@@ -11,6 +11,9 @@ import typing
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+if sys.version_info >= (3, 14):
+    import annotationlib
+
 _SCOPE, _GLOBALS = "__rolecall_scope__", "__rolecall_globals__"
 _NAME = re.compile(r"[^\W\d]\w*")
 
@@ -37,8 +40,8 @@ def class_hints(cls: type, name: str) -> list[Any]:
     A class that derives from another overrides its annotation; a role and its extensions keep theirs. Raises
     `NameError` where one cannot be resolved.
     """
-    found = side_by_side(cls, lambda base: inspect.get_annotations(base).get(name) is not None)
-    return [_resolve({name: inspect.get_annotations(base)[name]}, _globals(base), base)[name] for base in found]
+    found = side_by_side(cls, lambda base: _annotations(base).get(name) is not None)
+    return [_resolve({name: _annotations(base)[name]}, _globals(base), base)[name] for base in found]
 
 
 def side_by_side(cls: type, declares: Callable[[type], bool]) -> list[type]:
@@ -53,7 +56,7 @@ def side_by_side(cls: type, declares: Callable[[type], bool]) -> list[type]:
 def function_hints(function: Callable[..., Any], owner: type) -> dict[str, Any]:
     """Return the resolved parameter and result annotations of a method of `owner`, or raise `NameError`."""
     written: Any = inspect.unwrap(function)
-    return _resolve(dict(written.__annotations__), written.__globals__, _defining(function, owner))
+    return _resolve(_annotations(written), written.__globals__, _defining(function, owner))
 
 
 def parameter_hints(function: Callable[..., Any]) -> dict[str, Any]:
@@ -62,11 +65,22 @@ def parameter_hints(function: Callable[..., Any]) -> dict[str, Any]:
     code: Any = inspect.unwrap(function.__init__ if isinstance(function, type) else function)  # type: ignore[misc]
     globalns = getattr(code, "__globals__", None) or vars(sys.modules.get(owner.__module__, types))
     found: dict[str, Any] = {}
-    for name, parameter in inspect.signature(function).parameters.items():
+    for name, parameter in signature_of(function).parameters.items():
         if parameter.annotation is not parameter.empty:
             with contextlib.suppress(Exception):  # such as a name that is there for type checkers only
                 found |= _resolve({name: parameter.annotation}, globalns, _defining(code, owner))
     return found
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return `inspect.signature(function)`, also where an annotation names something that is not defined yet."""
+    if sys.version_info >= (3, 14):
+        try:
+            return inspect.signature(function)
+        except NameError:
+            return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
+    else:
+        return inspect.signature(function)
 
 
 def type_name(hint: Any) -> str:
@@ -86,6 +100,20 @@ def type_name(hint: Any) -> str:
 
 
 # ---------------------------------------------------------------------------------------------- resolving
+
+
+def _annotations(owner: Any) -> dict[str, Any]:
+    """Return the annotations of a class or function; as text if one of them names something that is not defined yet.
+
+    From Python 3.14 on, annotations are evaluated when they are read, which for a role is before its name is bound.
+    """
+    if sys.version_info >= (3, 14):
+        try:
+            return annotationlib.get_annotations(owner)
+        except NameError:
+            return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
+    else:
+        return inspect.get_annotations(owner)
 
 
 def _resolve(annotations: dict[str, Any], globalns: dict[str, Any], cls: type) -> dict[str, Any]:
@@ -120,10 +148,10 @@ def _defining(function: Callable[..., Any], owner: type) -> type:
 
 
 def _names_in_annotations(cls: type) -> set[str]:
-    annotations = list(inspect.get_annotations(cls).values())
+    annotations = list(_annotations(cls).values())
     for member in vars(cls).values():
         function = getattr(member, "handler", member)
-        annotations += getattr(function, "__annotations__", {}).values() if callable(function) else ()
+        annotations += _annotations(function).values() if callable(function) else ()
     return {name for text in annotations if isinstance(text, str) for name in _NAME.findall(text)}
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import types
 import typing
 from collections.abc import Callable
@@ -10,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from rolecall.core.annotations import function_hints, type_name
+from rolecall.core.annotations import function_hints, signature_of, type_name
 from rolecall.core.errors import DeclarationError, WrongArgument
 
 _UNCHECKED = (object,)
@@ -40,7 +39,7 @@ class Signature:
         self.channel = channel
         self.parameters = tuple(self._parameters(function, hints))
         self.result = hints.get("return", Any)
-        self._bindable = inspect.signature(function)
+        self._bindable = signature_of(function)
         self._text = _shown(self.parameters, self.result)
         self._accepted = tuple(accepted_classes(p.hint) for p in self.parameters if not p.keyword_only)
         self._required = sum(not p.optional and not p.keyword_only for p in self.parameters)
@@ -75,7 +74,7 @@ class Signature:
 
     def _parameters(self, function: Callable[..., Any], hints: dict[str, Any]) -> list[Parameter]:
         found = []
-        for parameter in list(inspect.signature(function).parameters.values())[1:]:
+        for parameter in list(signature_of(function).parameters.values())[1:]:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 stars = "*" if parameter.kind is parameter.VAR_POSITIONAL else "**"
                 raise DeclarationError(

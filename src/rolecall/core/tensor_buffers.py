@@ -327,7 +327,8 @@ def read_safetensors(path: Path) -> tuple[dict[str, str], dict[str, dict[str, An
     except safetensors.SafetensorError as error:
         raise DataError(path, f"is not a whole safetensors file: {error}") from error
     header = msgspec.json.decode(raw[8 : 8 + int.from_bytes(raw[:8], "little")])
-    return header.get("__metadata__") or {}, entries
+    in_order = {name: entries[name] for name in header if name in entries}  # `deserialize` shuffles them
+    return header.get("__metadata__") or {}, in_order
 
 
 def _stored(metadata: Mapping[str, str], key: str, kind: type[T]) -> T | None:

@@ -18,7 +18,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rolecall.core.errors import CallerError, MissingDependency, WrongType, nearest
+from rolecall.core.errors import CallerError, WrongType, nearest
+from rolecall.core.imports import require_package
 from rolecall.core.tensor_buffers import (
     DTYPES,
     Array,
@@ -427,10 +428,8 @@ def _number(value: object) -> int | float | None:
 
 def require_torch(needed_for: str) -> Any:
     """Return the module `torch`; raise `MissingDependency` where it is not installed."""
-    try:
+    with require_package("torch", needed_for=needed_for, extra="torch"):
         import torch
-    except ImportError:
-        raise MissingDependency("torch", needed_for=needed_for, extra="torch") from None
     return torch
 
 

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar, get_args, overload
 
 import msgspec
 
-from rolecall.core.annotations import type_name
+from rolecall.core.annotations import signature_of, type_name
 from rolecall.core.endpoints import EventOverflow, TopicEnd
 from rolecall.core.errors import DeclarationError, nearest
 from rolecall.core.ids import RoleId
@@ -127,7 +127,7 @@ def _check_handler(handler: Callable[..., Any], arguments: tuple[str, ...]) -> N
     if not inspect.iscoroutinefunction(handler):
         raise DeclarationError(handler.__qualname__, f"it must be a coroutine function: `{expected}`")
     try:
-        inspect.signature(handler).bind("self", *arguments)
+        signature_of(handler).bind("self", *arguments)
     except TypeError as error:
         raise DeclarationError(
             handler.__qualname__, f"it cannot be called with {' and '.join(arguments)}: {error}",

@@ -4,29 +4,40 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import secrets
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any, Final, Self
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import anyio
 import anyio.to_thread
 import msgspec
-from aiodocker.containers import DockerContainer
 
 from rolecall.app.importing import modules, own_file
 from rolecall.core.errors import ConfigError
-from rolecall.engines.docker import DOCKER_ERRORS, docker_engine, reason_of, remove_run, run_labels, runs_on
+from rolecall.engines.docker import (
+    DOCKER_ERRORS,
+    docker_engine,
+    get_engine_host,
+    reason_of,
+    remove_run,
+    report_refusals,
+    run_labels,
+    runs_on,
+)
 from rolecall.engines.images import image_of
 from rolecall.engines.node.process import ALIVE_FILE, ALIVE_S, WorkerConfig
 from rolecall.engines.run_state import RunState
 from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.runtime.hosting.contents import SCRATCH
 from rolecall.wire.transport.sockets import address_toward
+
+if TYPE_CHECKING:
+    from aiodocker.containers import DockerContainer
 
 _COMMAND: Final = "from rolecall.engines.node.process import main_of_container; main_of_container()"
 _HEALTH: Final = f"import os, sys, time; sys.exit(time.time() - os.path.getmtime({ALIVE_FILE!r}) > {6 * ALIVE_S})"
@@ -80,7 +91,8 @@ class ContainerLauncher:
             # Read once: a container that starts later runs the same code, whatever has been edited meanwhile.
             self._modules = await anyio.to_thread.run_sync(own_modules, self._run.application, self._links)
             await self._make_network()
-            self._image = await image_of(self._docker, self._spec)
+            with report_refusals("image of the containers"):
+                self._image = await image_of(self._docker, self._spec)
             await self._find_gpus()
         except BaseException:
             await self.__aexit__()
@@ -108,12 +120,16 @@ class ContainerLauncher:
         config = {"Name": f"rolecall-{self._id}", "Driver": "bridge", "Labels": self._labels}
         network = await self._asked("network of the containers", lambda: self._docker.networks.create(config))
         shown = await self._asked("network of the containers", network.show)
-        self.host = str(shown["IPAM"]["Config"][0]["Gateway"])
-        if f"br-{shown['Id'][:12]}" not in {name for _, name in socket.if_nameindex()}:
-            # The gateway is another machine, that of Docker Desktop, or in the network namespace of a rootless engine.
-            engine = urlsplit(self._docker.docker_host).hostname or LOOPBACK
-            found = await anyio.to_thread.run_sync(address_toward, engine)
-            self.host = found or self.host
+        subnets = (shown.get("IPAM") or {}).get("Config") or ()
+        gateway = next((str(subnet["Gateway"]) for subnet in subnets if subnet.get("Gateway")), None)
+        if gateway and f"br-{shown['Id'][:12]}" in {name for _, name in socket.if_nameindex()}:
+            self.host = gateway
+            return
+        # The gateway is another machine, that of Docker Desktop, or in the network namespace of a rootless engine.
+        found = await anyio.to_thread.run_sync(address_toward, get_engine_host(self._docker) or LOOPBACK)
+        if found is None:  # such as for an alias in ~/.ssh/config
+            found = await anyio.to_thread.run_sync(address_toward, LOOPBACK)
+        self.host = found or gateway or LOOPBACK
 
     async def _find_gpus(self) -> None:
         """List the GPUs of the engine's machine, by a container that gets all of them: engines do not tell."""
@@ -182,7 +198,9 @@ class ContainerLauncher:
         """Return the configuration of a worker with all files that it needs, and its name for people and for Docker."""
         given = await anyio.to_thread.run_sync(self._files, Path(config.certs or ""), worker.nodes)
         config = msgspec.structs.replace(config, listen="0.0.0.0", certs=_CERTS, files=given, links=self._links)
-        name = f"rolecall-{self._id}-{worker.name.replace(' ', '-')}-{secrets.token_hex(2)}"  # it may come again
+        # A swarm takes names of 63 characters at most, without dots.
+        short = re.sub(r"[^A-Za-z0-9_]+", "-", worker.name)[:36]
+        name = f"rolecall-{self._id}-{short}-{secrets.token_hex(2)}"  # it may come again
         return msgspec.msgpack.encode(config), f"{self.kind} of {worker.name}", name
 
     def _relative_mounts(self) -> dict[str, str]:
@@ -190,7 +208,7 @@ class ContainerLauncher:
         places = {Path(mount["Source"]): mount["Target"] for mount in map(mounted, self._spec.mounts)}
         here = Path.cwd()
         below = {path for path in places if path.is_relative_to(here)}
-        return {str(path.relative_to(here)): places[path] for path in below if below.isdisjoint(path.parents)}
+        return {path.relative_to(here).as_posix(): places[path] for path in below if below.isdisjoint(path.parents)}
 
     def _environment(self) -> dict[str, str]:
         """Return the environment variables of a container; its user has no name in the image."""
@@ -277,7 +295,7 @@ def own_modules(application: dict[str, Any], mounts: Collection[str]) -> dict[st
     there = {file.name: file for root in roots for file in root.glob("*.py")}
     for root, top in {found for name in list(sys.modules) if (found := _place(name)) is not None and found[0] in roots}:
         files = (path for path in (root / top).rglob("*") if path.is_file() and "__pycache__" not in path.parts)
-        there |= {str(path.relative_to(root)): path for path in files}
+        there |= {path.relative_to(root).as_posix(): path for path in files}
     linked = [mount for mount in mounts if mount != "."]
     there = {name: file for name, file in there.items() if not any(map(Path(name).is_relative_to, linked))}
     if sum(file.stat().st_size for file in there.values()) > _MODULES_MAX_BYTES:

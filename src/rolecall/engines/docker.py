@@ -5,23 +5,24 @@ from __future__ import annotations
 import json
 import os
 import platform
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import datetime
 from typing import Final, Literal
+from urllib.parse import urlsplit
 
 import anyio
 import anyio.to_thread
 import msgspec
 
-from rolecall.core.errors import ConfigError, MissingDependency
+from rolecall.core.errors import ConfigError, summary_of
+from rolecall.core.imports import require_package
 from rolecall.wire.transport.identity import NAMESPACE, birth, is_alive
 
-try:
+with require_package("aiodocker", needed_for="the engine `containers`", extra="containers"):
     import aiodocker
     import aiohttp
-except ImportError:
-    raise MissingDependency("aiodocker", needed_for="the engine `containers`", extra="containers") from None
+    from aiodocker import DockerError as DockerError
 
 _RUN: Final = "rolecall.run"
 _APPLICATION: Final = "rolecall.application"
@@ -29,8 +30,8 @@ _OWNER: Final = "rolecall.owner"
 DOCKER_ERRORS: Final = (aiodocker.DockerError, aiohttp.ClientError, OSError, TimeoutError)
 _ANSWER_S: Final = 60.0
 """How long the engine may take for an answer; pulling, building and waiting have no limit."""
-_NO_MANAGER: Final = 503
-"""The status with which an engine that manages no swarm answers questions about one."""
+_NO_SWARM: Final = (404, 501, 503)
+"""The statuses with which an engine answers that it manages no swarm, or knows of none, as Podman."""
 REASON_CHARACTERS: Final = 1_000
 
 
@@ -45,9 +46,9 @@ async def docker_engine(address: str | None) -> AsyncIterator[aiodocker.Docker]:
     where = f"Docker Engine {address or 'of this machine'}"
     try:
         docker = aiodocker.Docker(url=address, timeout=aiohttp.ClientTimeout(total=_ANSWER_S))
-    except (AssertionError, ValueError, ImportError, aiodocker.DockerError) as error:
+    except Exception as error:  # of the address, a context, config.json or the certificates
         hint = "Start it (systemctl start docker), or name another: DOCKER_HOST, or `containers: {engine: ...}`"
-        raise ConfigError(where, str(error) or "there is none", hint=hint) from None
+        raise ConfigError(where, _describe_setup_error(error), hint=hint) from None
     docker.connector._limit = 0  # each container that is followed keeps a connection
     async with docker:
         try:
@@ -59,7 +60,33 @@ async def docker_engine(address: str | None) -> AsyncIterator[aiodocker.Docker]:
                 raise ConfigError(where, "this user may not use its socket", hint=hint) from None
             reason = getattr(cause, "strerror", None) or reason_of(error)
             raise ConfigError(where, f"it does not answer ({reason})", hint="Is it running?") from None
-        yield docker
+        except Exception as error:  # of ssh, or of reading the answer of another kind of server
+            problem = f"no Docker Engine answers there ({summary_of(error)})"
+            raise ConfigError(where, problem, hint="Check the address; `docker version` must work with it") from error
+        with report_refusals(where):
+            yield docker
+
+
+def _describe_setup_error(error: Exception) -> str:
+    if isinstance(error, AssertionError) and not str(error):  # aiodocker found no socket
+        return "there is none"
+    return f"its settings cannot be used ({reason_of(error)})"
+
+
+@contextmanager
+def report_refusals(what: str) -> Iterator[None]:
+    """Raise `ConfigError` for a request in the body that the engine refuses or does not answer."""
+    try:
+        yield
+    except* (aiodocker.DockerError, aiohttp.ClientError, TimeoutError) as errors:
+        reason = reason_of(errors.exceptions[0])
+        raise ConfigError(what, f"a request to the engine failed: {reason}", hint="See `docker info`") from errors
+
+
+def get_engine_host(docker: aiodocker.Docker) -> str | None:
+    """Return the host that an engine is reached at, None for a socket or pipe of this machine."""
+    address = urlsplit(docker._connection_info)  # `docker_host` says localhost for ssh://
+    return None if address.scheme in ("unix", "npipe") else address.hostname
 
 
 def reason_of(error: BaseException) -> str:
@@ -107,7 +134,7 @@ async def runs_on(docker: aiodocker.Docker, run: str | None = None) -> list[Engi
         for secret in await docker.secrets.list(filters={"label": [label]}):
             _run_of(secret["Spec"]["Labels"], _seconds(secret["CreatedAt"]), found).secrets.append(secret["ID"])
     except aiodocker.DockerError as error:
-        if error.status != _NO_MANAGER:
+        if error.status not in _NO_SWARM:
             raise
     return sorted(found.values(), key=lambda run: run.began_s)
 

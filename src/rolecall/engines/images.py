@@ -15,16 +15,18 @@ from collections.abc import Iterator
 from importlib.metadata import PackageNotFoundError, metadata, requires, version
 from importlib.resources import files
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-import aiodocker
 import anyio.to_thread
 import msgspec
 from packaging.requirements import InvalidRequirement, Requirement
 
 from rolecall.app.spec import Containers
 from rolecall.core.errors import ConfigError, nearest
-from rolecall.engines.docker import DOCKER_ERRORS, REASON_CHARACTERS, reason_of
+from rolecall.engines.docker import DOCKER_ERRORS, REASON_CHARACTERS, DockerError, reason_of
+
+if TYPE_CHECKING:
+    import aiodocker
 
 _DOCKER_HUB: Final = "docker.io"
 _HUB_LOGIN: Final = "https://index.docker.io/v1/"
@@ -71,7 +73,7 @@ async def _provide(docker: aiodocker.Docker, image: str, hint: str) -> None:
 async def _is_there(docker: aiodocker.Docker, image: str) -> bool:
     try:
         await docker.images.inspect(image)
-    except aiodocker.DockerError as error:
+    except DockerError as error:
         if error.status != 404:
             raise ConfigError(f"image {image}", reason_of(error)) from None
         return False
@@ -170,7 +172,7 @@ def _add(tar: tarfile.TarFile, name: str, content: bytes) -> None:
 def _tree(directory: Path, prefix: str) -> Iterator[tuple[str, bytes]]:
     for path in sorted(directory.rglob("*")):
         if path.is_file() and "__pycache__" not in path.parts:
-            yield f"{prefix}/{path.relative_to(directory)}", path.read_bytes()
+            yield f"{prefix}/{path.relative_to(directory).as_posix()}", path.read_bytes()
 
 
 # --------------------------------------------------------------------------------------------------------- credentials
@@ -233,7 +235,7 @@ def login_for(image: str) -> Login:
 
 
 def _settings() -> _Settings:
-    directory = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
+    directory = Path(os.environ.get("DOCKER_CONFIG") or os.path.expanduser("~/.docker"))
     try:
         return msgspec.json.decode((directory / "config.json").read_bytes(), type=_Settings)
     except FileNotFoundError:

@@ -36,8 +36,9 @@ class MixedEngine(WorkerEngine):
 
     def _launchers(self) -> dict[str, Launcher]:
         engines = set(self._places.values())
-        processes: Launcher = ProcessLauncher(self._run)
-        launchers = {"local": processes, "processes": processes}
+        launchers: dict[str, Launcher] = {}
+        if engines & {"local", "processes"}:  # which not every system can start
+            launchers["local"] = launchers["processes"] = ProcessLauncher(self._run)
         if "containers" in engines:
             from rolecall.engines.containers import ContainerLauncher  # which needs an extra
 

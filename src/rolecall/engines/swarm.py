@@ -10,11 +10,10 @@ from typing import Any, Final
 
 import anyio
 import anyio.to_thread
-from aiodocker import DockerError
 
 from rolecall.core.errors import ConfigError
 from rolecall.engines.containers import KILL_S, SHARED_BYTES, ContainerLauncher, mounted
-from rolecall.engines.docker import DOCKER_ERRORS, reason_of
+from rolecall.engines.docker import DOCKER_ERRORS, DockerError, reason_of
 from rolecall.engines.images import login_for
 from rolecall.engines.node.process import WorkerConfig
 from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
@@ -42,8 +41,8 @@ class SwarmLauncher(ContainerLauncher):
 
     async def _make_network(self) -> None:
         """Take the address at which machines of the swarm reach this one, which may be none of them."""
-        swarm = (await self._asked("swarm", self._docker.system.info))["Swarm"]
-        if not swarm["ControlAvailable"]:
+        swarm = (await self._asked("swarm", self._docker.system.info)).get("Swarm") or {}
+        if not swarm.get("ControlAvailable"):
             raise ConfigError("swarm", "the Docker Engine manages none", hint="`docker swarm init` makes one")
         manager = str(swarm["NodeAddr"])
         if manager == LOOPBACK:

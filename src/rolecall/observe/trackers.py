@@ -1,4 +1,4 @@
-"""Metrics of a run for TensorBoard, MLflow, and Weights & Biases, each through its own library.
+"""Send the metrics of a run to trackers, without letting a slow or dead one hold up the run.
 
 A metric has the name of its role before its own, such as `server/coordinator/accuracy`, and is numbered by its round.
 """
@@ -6,108 +6,31 @@ A metric has the name of its role before its own, such as `server/coordinator/ac
 from __future__ import annotations
 
 import logging
+import queue
 import re
 import secrets
+import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import anyio
 import anyio.to_thread
 
 from rolecall.app.spec import App
-from rolecall.core.errors import ConfigError, MissingDependency, RolecallError, summary_of
+from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.records import Metric, Observer, Record
-from rolecall.observe.curve import CLOCKS, clock_of
-from rolecall.observe.events import WriterThread
+from rolecall.observe.curve import clock_of
+from rolecall.observe.tracker_clients import TRACKERS, TrackedValues, Tracker
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-_PATIENCE_S = 300.0
-"""How long a tracker may take nothing before it gets no more."""
-_REFUSED = re.compile(r"[^\w. :/-]|/(?=/|$)")
-"""What MLflow refuses in the name of a metric, and all others of the round with it."""
-_NAME_LENGTH = 250
-
-
-class Tracker(Protocol):
-    """A run in a tracker; its methods may block."""
-
-    def log(self, values: Mapping[str, float], step: int) -> None:
-        """Log metrics of one role in one round."""
-
-    def close(self, ok: bool) -> None:
-        """End the run."""
-
-
-class _TensorBoard:
-    def __init__(self, where: str, name: str, app: App) -> None:
-        try:
-            from tensorboard.compat.proto import event_pb2, summary_pb2
-            from tensorboard.summary.writer.event_file_writer import EventFileWriter
-        except ImportError:
-            raise MissingDependency("tensorboard", needed_for=f"tensorboard={where}", extra="tensorboard") from None
-        self._event, self._summary = event_pb2.Event, summary_pb2.Summary
-        self._writer = EventFileWriter(str(Path(where, name)))
-
-    def log(self, values: Mapping[str, float], step: int) -> None:
-        found = [self._summary.Value(tag=key, simple_value=value) for key, value in values.items()]
-        self._writer.add_event(self._event(wall_time=time.time(), step=step, summary=self._summary(value=found)))
-
-    def close(self, ok: bool) -> None:
-        self._writer.close()
-
-
-class _MLflow:
-    def __init__(self, where: str, name: str, app: App) -> None:
-        try:
-            from mlflow import MlflowClient
-            from mlflow.entities import Metric, Param
-        except ImportError:
-            raise MissingDependency("mlflow", needed_for=f"mlflow={where}", extra="mlflow") from None
-        self._client, self._metric = MlflowClient(tracking_uri=where), Metric
-        known = self._client.get_experiment_by_name(app.name)
-        experiment = self._client.create_experiment(app.name) if known is None else known.experiment_id
-        self._run = self._client.create_run(experiment, run_name=name).info.run_id
-        self._client.log_batch(self._run, params=[Param(key, str(value)) for key, value in _facts(app).items()])
-
-    def log(self, values: Mapping[str, float], step: int) -> None:
-        now_ms = int(time.time() * 1000)
-        named = {_REFUSED.sub("_", key)[:_NAME_LENGTH]: value for key, value in values.items()}
-        self._client.log_batch(self._run, [self._metric(key, value, now_ms, step) for key, value in named.items()])
-
-    def close(self, ok: bool) -> None:
-        self._client.set_terminated(self._run, "FINISHED" if ok else "FAILED")
-
-
-class _WandB:
-    def __init__(self, where: str, name: str, app: App) -> None:
-        try:
-            import wandb
-        except ImportError:
-            raise MissingDependency("wandb", needed_for=f"wandb={where}", extra="wandb") from None
-        self._run = wandb.init(project=where, name=name, config=_facts(app), reinit="create_new")
-        self._run.define_metric("*", step_metric="step")  # roles do not log in the order of their rounds
-
-    def log(self, values: Mapping[str, float], step: int) -> None:
-        self._run.log({**values, "step": step})
-
-    def close(self, ok: bool) -> None:
-        self._run.finish(exit_code=0 if ok else 1)
-
-
-_TRACKERS: dict[str, Callable[[str, str, App], Tracker]] = {
-    "tensorboard": _TensorBoard,
-    "mlflow": _MLflow,
-    "wandb": _WandB,
-}
-
-
-def _facts(app: App) -> dict[str, Any]:
-    return {**app.parameters, "seed": app.seed}
+_METRICS_WAITING = 1_000_000
+"""How many metrics may wait for a tracker; more are dropped."""
+_POLL_S = 0.1
 
 
 async def tracked(
@@ -116,84 +39,154 @@ async def tracked(
     """Await a run whose metrics go to the trackers that have a place, such as `{"wandb": "my-project"}`.
 
     Raises:
-        MissingDependency: the library of a tracker is not installed.
+        MissingDependency: the library of a tracker is not installed, or does not load.
         ConfigError: a tracker refuses the run.
     """
     wanted = {kind: str(place) for kind, place in places.items() if place is not None}
     if not wanted:
         return await run([])
-    begun: dict[str, Tracker] = {}
+    name = f"{datetime.now():%Y%m%d-%H%M%S}-{app.name}-{secrets.token_hex(3)}"  # many may begin at once
+    feeds: list[_Feed] = []
     ok = False
     try:
-        await anyio.to_thread.run_sync(_begin, app, wanted, begun)
-        writer = WriterThread(*(_sink(*one) for one in begun.items()), on_error=_refused)
-        writer.__enter__()
-        try:
-            result = await run([writer])
-        finally:
-            with anyio.CancelScope(shield=True):
-                await anyio.to_thread.run_sync(writer.__exit__, None, None, None)
+        for kind, place in wanted.items():
+            feeds.append(_Feed(kind, place, await anyio.to_thread.run_sync(TRACKERS[kind], place)))
+            await anyio.to_thread.run_sync(feeds[-1].begin, name, app)
+        result = await run([*feeds])
         ok = True
         return result
     finally:
         with anyio.CancelScope(shield=True):
-            await anyio.to_thread.run_sync(_close, begun, ok)
+            for feed in feeds:
+                await anyio.to_thread.run_sync(feed.close, ok)
 
 
-def _begin(app: App, places: Mapping[str, str], begun: dict[str, Tracker]) -> None:
-    name = f"{datetime.now():%Y%m%d-%H%M%S}-{app.name}-{secrets.token_hex(3)}"  # many may begin at once
-    for kind, place in places.items():
-        try:
-            begun[kind] = _TRACKERS[kind](place, name, app)
-        except RolecallError:
-            raise
-        except Exception as error:  # each library has its own
-            raise ConfigError(f"{kind}={place}", f"it takes no run: {summary_of(error)}") from error
+class _Feed:
+    """An observer that feeds one tracker from a thread of its own, which is abandoned if the tracker hangs."""
 
+    def __init__(self, kind: str, place: str, tracker: Tracker) -> None:
+        self._kind = kind
+        self._label = f"{kind}={re.sub(r'(?<=://)[^/]*@', '', place)}"  # without a user and a password
+        self._tracker = tracker
+        self._steps = _Steps()
+        self._waiting: queue.SimpleQueue[tuple[Metric, float] | None] = queue.SimpleQueue()
+        self._begun = threading.Event()
+        self._ended = threading.Event()
+        self._refusal: Exception | None = None
+        self._busy_since_s: float | None = None
+        """Since when the tracker has had work to do and has finished none."""
+        self._is_failing = False
+        self._is_abandoned = False
+        self._dropped = 0
+        self._ok = False
 
-def _sink(kind: str, tracker: Tracker) -> Observer:
-    """Return what gives metrics to a tracker, and goes on after an error, unless nothing but errors comes for long."""
-    failing_since_s: float | None = None
+    def begin(self, name: str, app: App) -> None:
+        """Create the run in the tracker; raise `ConfigError` if it refuses, and warn if it does not answer."""
+        self._busy_since_s = time.monotonic()
+        threading.Thread(target=self._work, args=(name, app), name=f"rolecall-{self._kind}", daemon=True).start()
+        if not self._wait_for(self._begun):
+            logger.warning("%s does not answer; the run starts, and its metrics are sent when it does", self._label)
+        elif (refusal := self._refusal) is not None:
+            self._refusal = None
+            raise ConfigError(self._label, f"it takes no run: {summary_of(refusal)}") from refusal
 
-    def observe(record: Record) -> None:
-        nonlocal failing_since_s
-        if not isinstance(record, Metric):
+    def __call__(self, record: Record) -> None:
+        """Queue a metric; never blocks."""
+        if not isinstance(record, Metric) or self._ended.is_set():
             return
+        if self._waiting.qsize() < _METRICS_WAITING:
+            self._waiting.put((record, time.time()))
+        else:
+            self._dropped += 1
+
+    def close(self, ok: bool) -> None:
+        """Wait until the tracker has all metrics, as long as it makes progress; log what it misses."""
+        self._ok = ok
+        self._waiting.put(None)
+        if not self._wait_for(self._ended):
+            self._is_abandoned = True
+            logger.error("%s does not answer, and has not got all metrics. Is the server running?", self._label)
+        elif self._refusal is not None:
+            logger.error("%s has got no metrics: %s", self._label, summary_of(self._refusal))
+        if self._dropped:
+            logger.error("%s was too slow, and misses %d metrics", self._label, self._dropped)
+
+    def _wait_for(self, event: threading.Event) -> bool:
+        """Return whether the event was set before the tracker had been stuck for too long."""
+        patience_s = self._tracker.patience_s
+        while not event.wait(_POLL_S):
+            since_s = self._busy_since_s
+            if patience_s is not None and since_s is not None and time.monotonic() - since_s > patience_s:
+                return False
+        return True
+
+    def _work(self, name: str, app: App) -> None:
         try:
-            if _log(tracker, record):
-                failing_since_s = None
-        except Exception as error:  # each library has its own
-            now_s = time.monotonic()
-            if failing_since_s is None:
-                failing_since_s = now_s
-                logger.warning("%s misses metrics of %s: %s", kind, record.role, summary_of(error))
-            elif now_s - failing_since_s > _PATIENCE_S:
-                raise RolecallError(f"{kind} gets no more metrics: {summary_of(error)}") from error
-
-    return observe
-
-
-def _log(tracker: Tracker, metric: Metric) -> bool:
-    """Log the numbers of a metric; return whether it has any."""
-    clock = clock_of(metric.values)
-    at = metric.time_s if clock == "time_s" else metric.values[clock]
-    values = {
-        f"{metric.role}/{name}": float(value)
-        for name, value in metric.values.items()
-        if name not in CLOCKS and not isinstance(value, str)
-    }
-    if values:
-        tracker.log(values, int(at))
-    return bool(values)
-
-
-def _refused(error: Exception) -> None:
-    logger.error("%s", error)
-
-
-def _close(begun: Mapping[str, Tracker], ok: bool) -> None:
-    for kind, tracker in begun.items():
-        try:
-            tracker.close(ok)
+            try:
+                self._tracker.begin(name, app)
+            except Exception as error:  # each library has its own
+                self._refusal = error
+                return
+            finally:
+                self._busy_since_s = None
+                self._begun.set()
+            while not self._is_abandoned and (item := self._waiting.get()) is not None:
+                self._send(*item)
+            self._busy_since_s = time.monotonic()
+            self._tracker.close(self._ok)
         except Exception as error:  # the run is over, and its result counts more
-            logger.error("%s has not got all metrics: %s", kind, summary_of(error))
+            logger.error("%s has not got all metrics: %s", self._label, summary_of(error))
+        finally:
+            self._ended.set()
+
+    def _send(self, metric: Metric, wall_time_s: float) -> None:
+        """Give a metric to the tracker; of several errors in a row, the first is logged."""
+        values = self._steps.convert(metric, wall_time_s)
+        if not values.numbers and not values.texts:
+            return
+        self._busy_since_s = self._busy_since_s or time.monotonic()
+        try:
+            self._tracker.log(values)
+        except Exception as error:  # each library has its own
+            if not self._is_failing:
+                logger.warning("%s misses metrics of %s: %s", self._kind, metric.role, summary_of(error))
+            self._is_failing = True
+        else:
+            self._is_failing = False
+        if not self._is_failing or self._waiting.empty():
+            self._busy_since_s = None
+
+
+class _Steps:
+    """Numbers metrics for the trackers whose steps are whole numbers.
+
+    A whole round or step is taken as it is. From the first fractional one on, a role's steps are counted, and the exact
+    value is logged as a metric of its own. Metrics without a round are numbered by the milliseconds of the run.
+    """
+
+    def __init__(self) -> None:
+        self._last: dict[tuple[str, str], tuple[float, int]] = {}
+        self._counted: set[tuple[str, str]] = set()
+
+    def convert(self, metric: Metric, wall_time_s: float) -> TrackedValues:
+        """Return a metric under the names and at the step that it has in trackers."""
+        clock = clock_of(metric.values)
+        axis = (str(metric.role), clock)
+        position: Any = metric.time_s if clock == "time_s" else metric.values[clock]
+        last_position, last_step = self._last.get(axis, (None, -1))
+        if clock == "time_s":
+            step = max(round(position * 1000), last_step + 1)
+        elif axis not in self._counted and position == int(position) and abs(position) < 2**63:
+            step = int(position)
+        else:
+            self._counted.add(axis)
+            step = last_step if position == last_position else last_step + 1
+        self._last[axis] = (position, step)
+        named = {
+            f"{metric.role}/{name}": value
+            for name, value in metric.values.items()
+            if name != clock or clock == "time_s" or axis in self._counted
+        }
+        numbers = {name: float(value) for name, value in named.items() if not isinstance(value, str)}
+        texts = {name: value for name, value in named.items() if isinstance(value, str)}
+        return TrackedValues(numbers, texts, position, step, wall_time_s)

@@ -111,6 +111,7 @@ def _texts(value: Any) -> Iterator[str]:
 # ------------------------------------------------------------------------------------------------------------- forking
 
 _END_S: Final = 5.0
+_NO_FORK: Final = "Use the engine `local` or `sim`; on Windows, the others run in WSL"
 _START = "import sys; sys.path[:] = {path!r}; from rolecall.engines.fork.server import serve; serve({descriptor})"
 
 OnExit: TypeAlias = Callable[[int], None]
@@ -123,7 +124,7 @@ class ForkServer:
 
     def __init__(self) -> None:
         if not hasattr(os, "fork"):
-            raise ConfigError("engine processes", "this system cannot fork processes", hint="Use the engine `local`")
+            raise ConfigError("engine processes", "this system cannot fork processes", hint=_NO_FORK)
         self._on_exit: dict[int, OnExit] = {}
         self._received = bytearray()
         self._asked: tuple[asyncio.Future[int], OnExit] | None = None

@@ -26,7 +26,7 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -250,16 +250,14 @@ class _Server:
 
     def _reap(self) -> None:
         """Tell of those that have ended, and end what they have left behind."""
-        for pid in list(self._ended()):
-            _signal_group(pid, signal.SIGKILL)  # before it is reaped: until then nobody else gets its number
-            _, status = os.waitpid(pid, 0)
-            self._pids.discard(pid)
-            self._tell(Exited(pid, os.waitstatus_to_exitcode(status)))
-
-    def _ended(self) -> Iterator[int]:
         for pid in sorted(self._pids):
-            if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG) is not None:
-                yield pid
+            ended, status = os.waitpid(pid, os.WNOHANG)
+            if ended:
+                # No other process gets the number of a group while that has members.
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    os.killpg(pid, signal.SIGKILL)
+                self._pids.discard(pid)
+                self._tell(Exited(pid, os.waitstatus_to_exitcode(status)))
 
     def _end_all(self) -> None:
         signal.set_wakeup_fd(-1)
@@ -273,8 +271,9 @@ def _signal_group(pid: int, number: int) -> None:
     """Send a signal to a node, and to all in its process group."""
     try:
         os.killpg(pid, number)
-    except ProcessLookupError:  # the group is there a moment after the process
-        with contextlib.suppress(ProcessLookupError):
+    except (ProcessLookupError, PermissionError):
+        # The group is there a moment after the process, and macOS refuses signals to a group of zombies.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
 
 

@@ -34,7 +34,7 @@ class Audit:
         self.path, self._node = path, node
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         except OSError as error:
             raise ConfigError(str(path), f"the audit log cannot be written ({error.strerror})") from None
         self._lines: queue.Queue[str | None] = queue.Queue(WAITING_LINES)

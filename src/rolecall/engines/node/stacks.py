@@ -7,19 +7,19 @@ It writes the stacks to a `memfd`, which a process of the same user and machine 
 from __future__ import annotations
 
 import faulthandler
-import fcntl
 import os
 import re
 import signal
-import sys
 import time
 from functools import cache
 from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from rolecall.wire.transport.memory_files import create_memory_file
+
 _NAME: Final = "rolecall-stacks"
-_SIGNAL: Final = signal.SIGRTMIN + 9 if sys.platform == "linux" else None  # programs use SIGUSR1 and SIGUSR2 themselves
+_SIGNAL: Final = signal.SIGRTMIN + 9 if hasattr(signal, "SIGRTMIN") else None  # programs use SIGUSR1 and SIGUSR2
 _WRITTEN_S: Final = 0.5
 _DUMP_BYTES: Final = 1 << 20
 _THREAD: Final = re.compile(r"^(?:Current thread|Thread) ", re.MULTILINE)
@@ -32,10 +32,16 @@ Frame: TypeAlias = tuple[str, str, str]
 @cache
 def offer_stacks() -> None:
     """Let others find out where this process is; for its main thread, which runs the event loop."""
-    if _SIGNAL is not None:
-        descriptor = os.memfd_create(_NAME)
-        fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_APPEND)
-        faulthandler.register(_SIGNAL, descriptor, all_threads=True)
+    if _SIGNAL is None:
+        return
+    try:
+        import fcntl
+
+        descriptor = create_memory_file(_NAME)
+    except (ImportError, OSError):  # the node runs all the same, and is reported as silent without the place
+        return
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_APPEND)
+    faulthandler.register(_SIGNAL, descriptor, all_threads=True)
 
 
 def blocked_at(pid: int) -> str:

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.elements import ElementDeclaration, check_element
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
 from rolecall.core.randomness import PrivateRandom, is_packaged, seed_for
@@ -299,6 +300,6 @@ class _Builder:
 
 def _takes_seed(make: Callable[..., Any]) -> bool:
     try:
-        return "seed" in inspect.signature(make).parameters
+        return "seed" in signature_of(make).parameters
     except (TypeError, ValueError):  # some builtins have no signature to look at
         return False

@@ -19,7 +19,6 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from importlib.util import find_spec
 from types import FrameType, TracebackType
 from typing import Any, Final, Self, TypeVar, TypeVarTuple
 
@@ -87,7 +86,16 @@ def run_on_loop(function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
     """Run a coroutine function of the runtime on a new event loop, and return its result; see `anyio.run`."""
     open_standard_streams()
     with of_a_task():
-        return anyio.run(function, *args, backend_options={"use_uvloop": find_spec("uvloop") is not None})
+        return anyio.run(function, *args, backend_options={"use_uvloop": has_uvloop()})
+
+
+def has_uvloop() -> bool:
+    """Return whether uvloop is installed and loads."""
+    try:
+        import uvloop  # noqa: F401
+    except ImportError:
+        return False
+    return True
 
 
 def run_aside(

@@ -16,7 +16,7 @@ import anyio
 import msgspec
 import numpy as np
 
-from rolecall.core.annotations import function_hints, type_name
+from rolecall.core.annotations import function_hints, signature_of, type_name
 from rolecall.core.channels import MAILBOX_BYTES, MAILBOX_MESSAGES, Bound, ChannelOptions, Inbox
 from rolecall.core.declarations import declarations
 from rolecall.core.endpoints import EventOverflow, GroupCall, Subscription, TaskHandle
@@ -97,7 +97,7 @@ def snapshot_type(role_class: type[Role]) -> Any:
     return RoleSnapshot[None if state is None else state.type, _extra_type(role_class)]  # type: ignore[misc]
 
 
-_signature = lru_cache(maxsize=256)(inspect.signature)  # thousands of nodes may have the same role
+_signature = lru_cache(maxsize=256)(signature_of)  # thousands of nodes may have the same role
 
 
 def _extra_type(role_class: type[Role]) -> Any:

@@ -105,7 +105,7 @@ def _label(side: str) -> str:
 
 # ------------------------------------------------------------------------------------------------------- shared socket
 
-_ANCILLARY_BYTES: Final = socket.CMSG_SPACE(4 * array.array("i").itemsize)
+_ANCILLARY_BYTES: Final = socket.CMSG_SPACE(4 * array.array("i").itemsize) if hasattr(socket, "CMSG_SPACE") else 0
 _WAITING_MAX: Final = 10_000
 _TURN: Final = 64  # messages read before others have their turn
 

@@ -8,9 +8,9 @@ import contextvars
 import hashlib
 import hmac
 import os
-import select
 import socket
 import ssl
+import sys
 import urllib.parse
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -104,6 +104,9 @@ def _namespace() -> str:
 
 NAMESPACE: Final = _namespace()
 """Within it, a process id and a time of birth mean one process."""
+_STATE: Final = 0
+_THREADS: Final = 17
+_BIRTH: Final = 19
 
 
 def process_name() -> str:
@@ -120,29 +123,45 @@ def local_pid(name: str) -> int | None:
 
 def has_ended(pid: int) -> bool:
     """Return whether a process has ended, even if its parent has not asked for its exit code yet."""
+    if sys.platform == "win32":
+        return _has_ended_on_windows(pid)
     try:
-        if not hasattr(os, "pidfd_open"):
-            os.kill(pid, 0)
-            return False
-        descriptor = os.pidfd_open(pid)
+        os.kill(pid, 0)
     except ProcessLookupError:
         return True
-    except OSError:  # no descriptor is left, or the number is none
-        return False
+    except (OSError, OverflowError):  # it belongs to another user, or the number is none
+        pass
+    status = _status(pid)
+    return bool(status) and status[_STATE] in "ZX" and int(status[_THREADS]) <= 1  # threads may outlive the first
+
+
+if sys.platform == "win32":
+    import _winapi
+
+    def _has_ended_on_windows(pid: int) -> bool:
+        """Ask for the state of a process; `os.kill(pid, 0)` would send it Ctrl-C there."""
+        try:
+            handle = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)
+        except OSError as error:
+            return not isinstance(error, PermissionError)
+        try:
+            return _winapi.WaitForSingleObject(handle, 0) == _winapi.WAIT_OBJECT_0
+        finally:
+            _winapi.CloseHandle(handle)
+
+
+def _status(pid: int) -> list[str]:
+    """Return the fields of /proc/PID/stat after the name of the process, none where the system does not say."""
     try:
-        ended = select.poll()
-        ended.register(descriptor, select.POLLIN)
-        return bool(ended.poll(0))
-    finally:
-        os.close(descriptor)
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+    except OSError:
+        return []
 
 
 def birth(pid: int) -> str:
     """Return when a process began, "" where the system does not say."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[19]
-    except OSError:
-        return ""
+    status = _status(pid)
+    return status[_BIRTH] if status else ""
 
 
 def is_alive(pid: int, born: str) -> bool:
@@ -152,11 +171,7 @@ def is_alive(pid: int, born: str) -> bool:
 
 def is_stopped(pid: int) -> bool:
     """Return whether a process is stopped, as by Ctrl-Z or SIGSTOP."""
-    try:
-        status = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except OSError:
-        return False
-    return status.rpartition(")")[2].split()[:1] == ["T"]
+    return _status(pid)[:1] == ["T"]
 
 
 _LINGER_S: Final = 0.5  # with unread data, closing at once would take the alert back

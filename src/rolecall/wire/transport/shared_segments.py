@@ -8,7 +8,6 @@ from a segment.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import itertools
 import mmap
 import os
@@ -24,6 +23,8 @@ import numpy.typing as npt
 
 from rolecall.wire.serialization.extensions import Segment as Bytes
 from rolecall.wire.serialization.limits import Malformed
+from rolecall.wire.transport import memory_files
+from rolecall.wire.transport.memory_files import SEAL_FUTURE_WRITE, SEAL_SEAL, SEAL_SIZE
 
 
 class SharedMemoryLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,11 +52,7 @@ class SharedMemoryLimits(msgspec.Struct, frozen=True, kw_only=True):
 PREFIX: Final = "rolecall"
 """What the kernel shows of a segment in `/proc/PID/maps`, after `memfd:`."""
 GRAIN_BYTES: Final = 1 << 20
-SUPPORTED: Final = sys.platform == "linux" and hasattr(os, "memfd_create")
-
-if SUPPORTED:
-    _SIZE_SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW
-    _SEAL_FUTURE_WRITE: Final = getattr(fcntl, "F_SEAL_FUTURE_WRITE", 0x10)  # Linux 5.1, Python 3.14
+SUPPORTED: Final = not memory_files.why_unavailable()
 
 _UNTRACKED: dict[str, Any] = {"trackfd": False} if sys.version_info >= (3, 13) else {}  # one descriptor less
 
@@ -73,7 +70,7 @@ class Segment:
         self.number, self.size = number, size
         self.used_s = 0.0
         """When it was given back to its pool."""
-        self.fd = os.memfd_create(PREFIX, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.fd = memory_files.create_memory_file(PREFIX)
         try:
             os.ftruncate(self.fd, size)
             writable = mmap.mmap(self.fd, size, mmap.MAP_SHARED, mmap.PROT_READ | mmap.PROT_WRITE, **_UNTRACKED)
@@ -92,9 +89,9 @@ class Segment:
 
 def _seal(fd: int) -> None:
     try:
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SIZE_SEALS | _SEAL_FUTURE_WRITE | fcntl.F_SEAL_SEAL)
+        memory_files.add_seals(fd, SEAL_SIZE | SEAL_FUTURE_WRITE | SEAL_SEAL)
     except OSError:  # an older kernel
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SIZE_SEALS | fcntl.F_SEAL_SEAL)
+        memory_files.add_seals(fd, SEAL_SIZE | SEAL_SEAL)
 
 
 def map_readonly(fd: int, size: int) -> npt.NDArray[np.uint8]:
@@ -105,11 +102,7 @@ def map_readonly(fd: int, size: int) -> npt.NDArray[np.uint8]:
     found = os.fstat(fd)
     if not stat.S_ISREG(found.st_mode) or found.st_size != size or not size:
         raise Malformed(f"Shared memory of {size:,} bytes was announced, and {found.st_size:,} came.")
-    try:
-        seals = fcntl.fcntl(fd, fcntl.F_GET_SEALS)
-    except OSError:
-        seals = 0
-    if seals & _SIZE_SEALS != _SIZE_SEALS:
+    if memory_files.get_seals(fd) & SEAL_SIZE != SEAL_SIZE:
         raise Malformed("Shared memory came whose size can still change.")
     return np.frombuffer(mmap.mmap(fd, size, mmap.MAP_SHARED, mmap.PROT_READ, **_UNTRACKED), np.uint8)
 

@@ -11,8 +11,8 @@ import errno
 import ipaddress
 import os
 import socket
-import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final, Protocol
 from weakref import WeakSet
 
@@ -72,8 +72,12 @@ def address_toward(host: str) -> str | None:
 
 # --------------------------------------------------------------------------------------------------------- descriptors
 
-if sys.platform != "win32":
+try:
     import resource
+except ImportError:  # as on Windows, which has no such limit
+    _HAS_LIMITS = False
+else:
+    _HAS_LIMITS = True
 
 
 _WANTED: Final = 65_536
@@ -82,16 +86,17 @@ _WANTED: Final = 65_536
 
 def raise_limit() -> None:
     """Raise the soft limit of this process, which processes that it starts inherit, to 65,536 or the hard limit."""
-    if sys.platform != "win32":
+    if _HAS_LIMITS:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         wanted = _WANTED if hard == resource.RLIM_INFINITY else min(_WANTED, hard)
         if soft != resource.RLIM_INFINITY and soft < wanted:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            with suppress(ValueError, OSError):  # macOS may allow less than its hard limit says
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def check_descriptors(wanted: int, purpose: str) -> None:
     """Raise `ConfigError` if this process cannot open so many files more; looks into /proc."""
-    if sys.platform == "linux":
+    if _HAS_LIMITS and os.path.isdir("/proc/self/fd"):
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         needed = len(os.listdir("/proc/self/fd")) + wanted
         if soft != resource.RLIM_INFINITY and needed > soft:
@@ -106,7 +111,7 @@ def is_exhausted(error: BaseException) -> bool:
 
 def out_of_descriptors(purpose: str) -> ConfigError:
     """Return the error for it."""
-    limit = f" of {resource.getrlimit(resource.RLIMIT_NOFILE)[0]:,}" if sys.platform != "win32" else ""
+    limit = f" of {resource.getrlimit(resource.RLIMIT_NOFILE)[0]:,}" if _HAS_LIMITS else ""
     return ConfigError(
         purpose, f"this process has reached its limit{limit} open files and sockets", hint="Raise it: `ulimit -n`"
     )
