@@ -32,7 +32,7 @@ _PURPOSES: Final = {
     "wandb": "--wandb",
 }
 """Purposes of the extras for users; "" stands for the packages that are always needed."""
-_MODULES: Final = {"scikit-learn": "sklearn", "cryptography": "cryptography.x509"}
+_MODULES: Final = {"ruamel-yaml": "ruamel.yaml", "scikit-learn": "sklearn", "cryptography": "cryptography.x509"}
 """What to import to see that a package loads, where that is not its name."""
 
 
@@ -152,9 +152,11 @@ def _system() -> Iterator[Finding]:
 def _try_engine(engine: str) -> Finding:
     """Run an application of one idle role."""
     import rolecall as rc
+    from rolecall.app.spec import StopAfter
 
+    roles = {"node": {"idle": rc.RoleSpec(rc.Role)}}
     try:
-        app = rc.App(name="doctor", nodes={"node": rc.NodeSpec()}, roles={"node": {"idle": rc.RoleSpec(rc.Role)}})
+        app = rc.App(name="doctor", nodes={"node": rc.NodeSpec()}, roles=roles, until=StopAfter(seconds=0.01))
         rc.run_sync(app, engine=engine)
     except Exception as error:
         return Finding(f"engine {engine}", "problem", f"a trial run fails: {summary_of(error)}")

@@ -19,12 +19,10 @@ def require_package(package: str, *, needed_for: str, extra: str) -> Iterator[No
     try:
         yield
     except Exception as cause:  # a mismatch of versions may raise anything
-        error = MissingDependency(package, needed_for=needed_for, extra=extra)
         if importlib.util.find_spec(package) is None:
-            raise error from None
-        error.msg = (
+            raise MissingDependency(package, needed_for=needed_for, extra=extra) from None
+        message = (
             f"{needed_for} needs {package}, which is installed but does not load ({summary_of(cause)}). "
-            f"Reinstall or upgrade it; `pip check` lists versions that conflict."
+            "Reinstall or upgrade it; `pip check` lists versions that conflict."
         )
-        error.args = (error.msg,)
-        raise error from cause
+        raise MissingDependency.rebuilt(message, {"what": package, "extra": extra}) from cause
