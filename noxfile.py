@@ -1,15 +1,18 @@
-"""The project's sessions: `demo`, `tests`, `lint`, `types`, `soak`, `loops` and `bench`.
+"""The project's sessions; `nox --list` describes them.
 
-All but the last share one environment (`.nox/rolecall-3.11` under Python 3.11), since torch takes most of a
-minute to install. It is made for the Python that runs nox, brought up to date when `pyproject.toml` or
-`constraints.txt` changes, and can be deleted at any time.
+Most share one environment (`.nox/rolecall-3.11` under Python 3.11), since torch takes most of a minute to install. It
+is made for the Python that runs nox, brought up to date when `pyproject.toml` or `constraints.txt` changes, and can be
+deleted at any time. The sessions `bench`, `portability` and `smoke` have environments of their own.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
+import re
+import shutil
 import sys
+import tomllib
 from pathlib import Path
 
 import nox
@@ -29,25 +32,40 @@ BENCHMARKS = {
     "scale": "benchmarks/simulation_scale.py",
     "moving": "benchmarks/moving.py",
 }
+SMOKE_TESTS = (
+    "tests/test_platforms.py",
+    "tests/app/test_portable_objects.py",
+    "tests/cli/test_doctor.py",
+    "tests/core",
+    "tests/engines/test_sharing.py",
+    "tests/runtime/test_calls.py",
+    "tests/sim/test_world.py",
+    "tests/wire/test_shared_segments.py",
+    "tests/wire/test_tls.py",
+)
+"""The tests that depend most on the version and the build of Python."""
 
 
 class Environment:
-    """A virtual environment that several sessions share."""
+    """A virtual environment that several sessions share; of conda-forge's Python if `conda` names a version."""
 
-    def __init__(self, session: nox.Session, name: str) -> None:
+    def __init__(self, session: nox.Session, name: str, conda: str | None = None) -> None:
         self.session = session
-        self.path = Path(session.cache_dir).parent / "{}-{}.{}".format(name, *sys.version_info)
+        self.conda = conda
+        version = conda or "{}.{}".format(*sys.version_info)
+        self.path = Path(session.cache_dir).resolve().parent / f"{name}-{version}"
         self.bin = self.path / ("Scripts" if sys.platform == "win32" else "bin")
 
-    def install(self, *requirements: str, pins: str = "constraints.txt") -> Environment:
+    def install(self, *requirements: str, pins: str | Path | None = "constraints.txt") -> Environment:
         """Install what is asked for, unless it was installed from the same files before."""
-        of_files = digest(*((ROOT / name).read_bytes() for name in ("pyproject.toml", pins)))
+        of_files = digest(*((ROOT / name).read_bytes() for name in ("pyproject.toml", pins) if name))
         of_requirements = digest(repr(requirements).encode())
         stamp = self.path / f"installed-{of_files}-{of_requirements}"
         if not stamp.exists():
             self._create()
+            constraints = ("-c", str(pins)) if pins else ()
             # Python compiles what is imported; all that is installed would take it most of a minute.
-            self.run("python", "-m", "pip", "install", "-q", "--no-compile", "-c", pins, *requirements)
+            self.run("python", "-m", "pip", "install", "-q", "--no-compile", *constraints, *requirements)
             for older in set(self.path.glob("installed-*")) - set(self.path.glob(f"installed-{of_files}-*")):
                 older.unlink()
             stamp.touch()
@@ -62,7 +80,19 @@ class Environment:
 
     def _create(self) -> None:
         if not (self.path / "pyvenv.cfg").exists():
-            self.session.run(sys.executable, "-m", "venv", str(self.path), external=True)
+            python = self._install_conda_python() if self.conda else sys.executable
+            self.session.run(python, "-m", "venv", str(self.path), external=True)
+
+    def _install_conda_python(self) -> str:
+        prefix = self.path.with_name(f"conda-{self.conda}")
+        python = prefix / ("python.exe" if sys.platform == "win32" else "bin/python")
+        if not python.exists():
+            installer = next(filter(shutil.which, ("micromamba", "mamba", "conda")), None)
+            if installer is None:
+                self.session.error("This session gets its Python from conda-forge: install micromamba, mamba or conda.")
+            options = ("--quiet", "--yes", "--override-channels", "--channel=conda-forge", f"--prefix={prefix}")
+            self.session.run(installer, "create", *options, f"python={self.conda}", external=True)
+        return str(python)
 
 
 def digest(*contents: bytes) -> str:
@@ -95,6 +125,26 @@ def tests(session: nox.Session) -> None:
     environment.run(
         "python", "-m", "pytest", "--numprocesses=logical", "--dist=loadfile", "--durations=40", *session.posargs
     )
+
+
+@nox.session
+@nox.parametrize("target", ["3.12", "3.14", "lowest"], ids=["3.12", "3.14", "lowest"])
+def portability(session: nox.Session, target: str) -> None:
+    """Run the tests that need no torch: on a Python of conda-forge with the newest packages, or on the lowest ones."""
+    if target == "lowest":
+        pins = Path(session.cache_dir).resolve() / "lowest.txt"
+        pins.write_text("\n".join(list_lowest_versions()))
+        environment = Environment(session, "lowest", conda="3.11").install("--editable", ".[test]", pins=pins)
+    else:
+        environment = Environment(session, "newest", conda=target).install("--editable", ".[test]", pins=None)
+    environment.run("python", "-m", "pytest", "--numprocesses=logical", "--dist=loadfile", *session.posargs)
+
+
+@nox.session
+def smoke(session: nox.Session) -> None:
+    """Run a minute of the tests that need no torch on conda-forge's Python 3.14."""
+    environment = Environment(session, "smoke", conda="3.14").install("--editable", ".[test]")
+    environment.run("python", "-m", "pytest", "--numprocesses=logical", "--dist=loadfile", *SMOKE_TESTS)
 
 
 @nox.session
@@ -138,6 +188,18 @@ def bench(session: nox.Session) -> None:
     options = [argument for argument in session.posargs if argument not in BENCHMARKS]
     for name in wanted:
         environment.run("python", BENCHMARKS[name], *options)
+
+
+def list_lowest_versions() -> list[str]:
+    """Return pins at the lower bounds of all that users install."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    requirements = list(project["dependencies"])
+    for extra, more in project["optional-dependencies"].items():
+        if extra not in ("test", "dev"):
+            requirements += more
+    bounds = dict(match.groups() for text in requirements if (match := re.match(r"([\w.-]+)>=([\d.]+)", text)))
+    bounds["mlflow-skinny"] = bounds["mlflow"]
+    return [f"{name}=={version}" for name, version in bounds.items()]
 
 
 def check_style(environment: Environment) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
+import socket
 import sys
 import threading
 from pathlib import Path
 
 import anyio
 import anyio.to_thread
+import numpy as np
 import pytest
 
 import rolecall as rc
@@ -20,7 +23,7 @@ class Learner(rc.Role):
 
     async def main(self) -> None:
         for round in (1, 2):
-            self.log(**{"top@1": round}, round=round, accuracy=round / 4, note="text is left out")
+            self.log(**{"top@1": round}, round=round, accuracy=round / 4, note="some text")
 
 
 APP = rc.App(
@@ -113,3 +116,99 @@ def test_a_tracker_that_takes_no_run_is_named() -> None:
     pytest.importorskip("mlflow")
     with pytest.raises(rc.errors.ConfigError, match="mlflow=nonsense://: it takes no run"):
         rc.run_sync(APP, mlflow="nonsense://")
+
+
+@pytest.fixture(autouse=True)
+def _stay_on_this_machine(monkeypatch):
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+
+
+def logging_app(*rows, **parameters):
+    class Logger(rc.Role):
+        async def main(self) -> None:
+            for row in rows:
+                self.log(**row)
+                await anyio.sleep(0.25 if "took" in row else 0)
+
+    return rc.App(
+        name="rows", parameters=parameters, nodes={"n": rc.NodeSpec()}, roles={"n": {"r": rc.RoleSpec(Logger)}}
+    )
+
+
+def read_mlflow(place):
+    client = pytest.importorskip("mlflow").MlflowClient(str(place))
+    [run] = client.search_runs([client.get_experiment_by_name("rows").experiment_id])
+    points = {name: client.get_metric_history(run.info.run_id, name) for name in run.data.metrics}
+    return run.data, {name: [(point.step, point.value) for point in found] for name, found in points.items()}
+
+
+def test_every_name_gets_its_own_in_mlflow(tmp_path):
+    names = ["a<5", "a>5", "a_5", "./x", "../x", "x//y", "x/", ".", "loss", "loss/train", "val/loss", "val", "é" * 200]
+    names += ["long" * 80 + "1", "long" * 80 + "2"]
+    values = {name: float(number) for number, name in enumerate(names)}
+    rc.run_sync(logging_app({"round": 1, **values}, {"round": 2, **values}, long="x" * 7000), mlflow=tmp_path)
+    _, points = read_mlflow(tmp_path)
+    assert sorted(points.values()) == [[(1, value), (2, value)] for value in values.values()]
+    assert points["n/r/a_5"][0] == (1, 2.0), "a valid name stays"
+
+
+def test_every_kind_of_value_reaches_the_trackers(tmp_path, monkeypatch):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    monkeypatch.chdir(tmp_path)
+    numbers = {"nan": math.nan, "inf": -math.inf, "yes": True, "large": 2**62, "array": np.float32(0.5), "epoch": 3}
+    app = logging_app({"round": 1, "note": "größer", **numbers})
+    rc.run_sync(app, mlflow=(tmp_path / "store").as_uri(), tensorboard="board", wandb="team/project")
+    expected = pytest.approx({f"n/r/{name}": float(value) for name, value in numbers.items()}, nan_ok=True)
+    data, _ = read_mlflow(tmp_path / "store")
+    assert data.metrics == expected and data.tags["n/r/note"] == "größer"
+    events = EventAccumulator(str(next((tmp_path / "board").iterdir()))).Reload()
+    assert {tag: events.Scalars(tag)[0].value for tag in events.Tags()["scalars"]} == expected
+    assert events.Tensors("n/r/note/text_summary")[0].tensor_proto.string_val == ["größer".encode()]
+    [file] = tmp_path.glob("wandb/offline-run-*/*.wandb")
+    assert all(text in file.read_bytes() for text in (b"n/r/note", b"n/r/nan", b"\x04team", b"\x07project"))
+
+
+def test_tensorboard_takes_a_url(tmp_path, monkeypatch):
+    fsspec = pytest.importorskip("fsspec")
+    monkeypatch.chdir(tmp_path)
+    rc.run_sync(APP, tensorboard="memory://bucket/logs")
+    [file] = fsspec.filesystem("memory").find("/bucket/logs")
+    assert KEY.encode() in fsspec.filesystem("memory").cat(file) and not list(tmp_path.iterdir())
+
+
+def test_fractional_steps_stay_apart(tmp_path):
+    rows = [{"epoch": epoch, "loss": epoch + 1} for epoch in (0.0, 0.25, 0.5, 1.0)]
+    rc.run_sync(logging_app(*rows, {"took": 1}, {"took": 2}), mlflow=tmp_path, engine="sim")
+    _, points = read_mlflow(tmp_path)
+    assert points["n/r/loss"] == [(0, 1.0), (1, 1.25), (2, 1.5), (3, 2.0)]
+    assert points["n/r/epoch"] == [(1, 0.25), (2, 0.5), (3, 1.0)]
+    [(first_ms, _), (second_ms, _)] = points["n/r/took"]
+    assert second_ms - first_ms == 250
+
+
+@pytest.mark.parametrize("listens", [True, False], ids=["silent", "closed"])
+def test_a_dead_mlflow_server_does_not_stall_a_run(listens, monkeypatch, caplog):
+    monkeypatch.setattr("rolecall.observe.tracker_clients._SERVER_PATIENCE_S", 0.2)
+    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2")  # so that the abandoned thread ends soon
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        if listens:
+            server.listen()
+        history = rc.run_sync(APP, mlflow=f"http://me:secret@127.0.0.1:{server.getsockname()[1]}")
+    assert history.last("accuracy") == 0.5
+    said = [record.getMessage() for record in caplog.records if record.name == "rolecall.observe.trackers"]
+    assert "does not answer, and has not got all metrics" in said[-1] and "secret" not in str(said)
+
+
+@pytest.mark.parametrize("source", ["import something_it_needs", "raise TypeError('something_it_needs')"])
+def test_a_broken_library_is_not_called_missing(source, tmp_path, monkeypatch):
+    (tmp_path / "wandb.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "wandb", raising=False)
+    with pytest.raises(rc.errors.MissingDependency, match=r"is installed but does not load .*something_it_needs"):
+        rc.run_sync(APP, wandb="place")

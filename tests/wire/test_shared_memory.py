@@ -24,6 +24,7 @@ from rolecall.wire.link.chunk_header import SharedHeader, chunk_header, shared_h
 from rolecall.wire.link.frames import CallFrame, PutFrame, encode_frame
 from rolecall.wire.link.manager import LinkLimits
 from rolecall.wire.link.shared_socket import Announce, Greeting, Release, Retire, connected_to, encode_message
+from rolecall.wire.transport.memory_files import create_memory_file
 from rolecall.wire.transport.shared_segments import SharedMemoryLimits
 
 pytestmark = pytest.mark.every_loop
@@ -610,7 +611,7 @@ async def test_a_peer_that_lies_about_memory_is_disconnected(linked: Any, messag
 async def test_a_peer_that_announces_too_much_is_disconnected(linked: Any) -> None:
     async with linked() as net:
         a, b, _ = await pair(net)
-        fd = os.memfd_create("large", os.MFD_CLOEXEC)
+        fd = create_memory_file("large")
         a.link("b").lane._socket.pass_on(Announce(5, 1 << 40), fd)
         os.close(fd)
         await net.until(lambda: b.lost)

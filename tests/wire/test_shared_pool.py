@@ -202,6 +202,6 @@ async def test_a_system_without_memory_is_no_error(monkeypatch: pytest.MonkeyPat
         raise OSError(24, "Too many open files")
 
     pool = Pool()
-    monkeypatch.setattr(os, "memfd_create", refuse)
+    monkeypatch.setattr("rolecall.wire.transport.memory_files.create_memory_file", refuse)
     assert (await pool.full()).segment is None
     pool.close()

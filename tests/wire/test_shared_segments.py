@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 from pathlib import Path
@@ -9,9 +8,12 @@ import numpy as np
 import pytest
 
 from rolecall.wire.serialization.limits import Malformed
+from rolecall.wire.transport.memory_files import add_seals, create_memory_file
 from rolecall.wire.transport.shared_segments import Segment, map_readonly
 
 SIZE = 1 << 20
+F_SEAL_GROW = 4
+F_SEAL_WRITE = 8
 
 
 def descriptors() -> int:
@@ -41,7 +43,7 @@ def test_only_its_writer_writes_and_nobody_changes_its_size() -> None:
     with pytest.raises(OSError, match="not permitted"):
         os.pwrite(segment.fd, b"x", 0)
     with pytest.raises(OSError, match="not permitted"):
-        fcntl.fcntl(segment.fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE)
+        add_seals(segment.fd, F_SEAL_WRITE)
     segment.close()
 
 
@@ -65,14 +67,14 @@ def test_a_segment_that_cannot_be_had_leaves_nothing() -> None:
 
 
 def unsealed() -> int:
-    fd = os.memfd_create("other", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = create_memory_file("other")
     os.ftruncate(fd, SIZE)
     return fd
 
 
 def half_sealed() -> int:
     fd = unsealed()
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+    add_seals(fd, F_SEAL_GROW)
     return fd
 
 

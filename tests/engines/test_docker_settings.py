@@ -1,0 +1,154 @@
+"""Mistakes in Docker's settings, and engines that answer otherwise than Docker's; none is an internal error."""
+
+from __future__ import annotations
+
+import hashlib
+import http.server
+import json
+import re
+import sys
+import threading
+from types import SimpleNamespace
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+import rolecall as rc
+from rolecall.app.spec import Containers
+from rolecall.cli import main
+from rolecall.engines.docker import get_engine_host
+
+
+class Idle(rc.Role):
+    async def main(self) -> None: ...
+
+
+@pytest.fixture(autouse=True)
+def _own_docker_settings(tmp_path, monkeypatch):
+    for name in ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none")
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / ".docker"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+
+@pytest.fixture
+def engine(monkeypatch):
+    """Serve `answers`, a status and a body by the last part of a path, as the engine; all else is an empty list."""
+    found = SimpleNamespace(answers={"version": (200, {"ApiVersion": "1.41"})}, names=[])
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def answer(self):
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            url = urlsplit(self.path)
+            found.names += parse_qs(url.query).get("name", [])
+            status, body = next((a for end, a in found.answers.items() if url.path.endswith(end)), (200, []))
+            raw = (body if isinstance(body, str) else json.dumps(body)).encode()
+            self.send_response(status)
+            self.send_header("Content-Type", "text/plain" if isinstance(body, str) else "application/json")
+            self.send_header("Content-Length", str(len(raw)))
+            self.end_headers()
+            self.wfile.write(raw)
+
+        do_GET = do_POST = answer
+
+        def log_message(self, *arguments): ...
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{server.server_port}")
+        yield found
+        server.shutdown()
+
+
+def run_in(engine, node="a"):
+    roles = {node: {"idle": rc.RoleSpec(Idle)}}
+    app = rc.App(name="idle", nodes={node: rc.NodeSpec()}, roles=roles, containers=Containers(image="some"))
+    rc.run_sync(app, engine=engine, workers="each")
+
+
+@pytest.mark.parametrize("status", [404, 501, 503])
+def test_an_engine_without_services_is_cleaned(engine, capsys, status):
+    engine.answers["services"] = (status, "no such thing")
+    assert main(["clean"]) == 0
+    assert "left nothing" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "answers",
+    [
+        {"version": (200, "<html>another server</html>")},
+        {"version": (200, {})},
+        {"version": (200, [])},
+        {"containers/json": (403, {"message": "denied by a plugin"})},
+        {"networks": (500, "broken")},
+        {"services": (403, {"message": "denied by a plugin"})},
+    ],
+    ids=str,
+)
+def test_an_engine_that_refuses_or_is_none_is_named(engine, capsys, answers):
+    engine.answers.update(answers)
+    assert main(["clean"]) == 2
+    assert "Docker Engine tcp://127.0.0.1" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("address", ["no-scheme", "tcp://127.0.0.1:port", "tcp://[", "tcp://", "ssh://", "npipe://x"])
+def test_a_malformed_address_is_named(capsys, address):
+    assert main(["clean", "--docker-host", address]) == 2
+    assert f"Docker Engine {address}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("content", [None, "no certificate"])
+def test_certificates_that_cannot_be_used(engine, tmp_path, monkeypatch, capsys, content):
+    monkeypatch.setenv("DOCKER_TLS_VERIFY", "1")
+    monkeypatch.setenv("DOCKER_CERT_PATH", str(tmp_path))
+    for name in ("ca.pem", "cert.pem", "key.pem") if content else ():
+        (tmp_path / name).write_text(content)
+    assert main(["clean"]) == 2
+    assert "its settings cannot be used" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("content", [None, "{", "[]"])
+def test_a_context_that_cannot_be_used(tmp_path, monkeypatch, capsys, content):
+    monkeypatch.delenv("DOCKER_HOST")
+    monkeypatch.setenv("DOCKER_CONTEXT", "lab")
+    if content:
+        directory = tmp_path / ".docker" / "contexts" / "meta" / hashlib.sha256(b"lab").hexdigest()
+        directory.mkdir(parents=True)
+        (directory / "meta.json").write_text(content)
+    assert main(["clean"]) == 2
+    assert "its settings cannot be used" in capsys.readouterr().err
+
+
+def test_an_engine_that_knows_no_swarm(engine):
+    engine.answers["info"] = (200, {})
+    with pytest.raises(rc.errors.ConfigError, match="the Docker Engine manages none"):
+        run_in("swarm")
+
+
+def test_names_suit_a_swarm_and_a_network_needs_no_gateway(engine, monkeypatch):
+    monkeypatch.setattr("rolecall.engines.containers.address_toward", lambda host: "127.0.0.1")
+    engine.answers["networks/create"] = (201, {"Id": "net"})
+    engine.answers["networks/net"] = (200, {"Id": "net", "IPAM": {"Config": None}})
+    engine.answers["containers/create"] = (500, {"message": "far enough"})
+    with pytest.raises(rc.errors.RolecallError, match="far enough"):
+        run_in("containers", "clinic.example.org-" + "x" * 40)
+    [name] = engine.names
+    assert re.fullmatch(r"[A-Za-z0-9][\w-]{,61}[A-Za-z0-9]", name) and "clinic-example-org" in name
+
+
+@pytest.mark.parametrize(
+    ("address", "host"),
+    [("ssh://me@gpu1:2222", "gpu1"), ("tcp://gpu2:2376", "gpu2"), ("unix:///run/docker.sock", None)],
+)
+async def test_the_host_of_an_engine(address, host):
+    import aiodocker
+    import aiohttp
+
+    async with aiohttp.BaseConnector() as connector:  # which cannot connect
+        async with aiodocker.Docker(address, connector=connector) as docker:
+            assert get_engine_host(docker) == host
+
+
+def test_the_default_image_has_this_python():
+    assert Containers().base == "python:{}.{}-slim".format(*sys.version_info)
