@@ -117,7 +117,7 @@ def rolecall_on(tmp_path):
 
 def logged(events):
     [metric] = [event for event in events if event["event"] == "metric"]
-    return metric["values"]["total"], metric["values"]["shared"]
+    return metric["total"], metric["shared"]
 
 
 @pytest.mark.parametrize("engine", ["local", "sim"])

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import typer
 
+from rolecall.cli.options import command
 from rolecall.core.errors import ConfigError
 from rolecall.observe.events import Format
 
@@ -60,13 +61,14 @@ def detach(arguments: Sequence[str], format: Format) -> None:
     `output.txt` once it has a run directory.
     """
     if not hasattr(os, "setsid"):
-        problem = "this system cannot detach a process from its terminal"
-        raise ConfigError("--detach", problem, hint="Run the command without it, in a terminal of its own")
+        with command(format, debug=False):
+            problem = "this system cannot detach a process from its terminal"
+            raise ConfigError("--detach", problem, hint="Run the command without it, in a terminal of its own")
     sys.stdout.flush()
     sys.stderr.flush()
     reading, writing = os.pipe()
-    command, *rest = arguments
-    words = [sys.executable, "-m", "rolecall", command, "--starter", str(writing), *rest]
+    subcommand, *rest = arguments
+    words = [sys.executable, "-m", "rolecall", subcommand, "--starter", str(writing), *rest]
     known: dict[str, Any] = {}
     with _SignalForwarder() as signals:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, start_new_session=True, pass_fds=(writing,))

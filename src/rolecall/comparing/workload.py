@@ -11,9 +11,9 @@ import msgspec
 from msgspec import structs
 
 from rolecall.app import importing
-from rolecall.app.conversion import read
+from rolecall.app.conversion import app_of, read, tree_of
 from rolecall.app.spec import App, ElementSpec, RoleSpec
-from rolecall.app.values import overridden
+from rolecall.app.values import Substitution, overridden
 from rolecall.architectures import CATALOGUE
 from rolecall.architectures.base import Tester
 from rolecall.architectures.base.workloads import model_element
@@ -61,6 +61,7 @@ def packaged(name: str, *, nodes: int | None = None, where: str = "packaged", wh
     model = ElementSpec(MODELS["mlp"], options={"hidden": 64, "dataset": data["dataset"]})
     build = importing.find(f"rolecall.architectures.{demo.module}:app")
     app: App = build(model, data["dataset"], partition=data["partition"], **demo.parameters, **fixed)
+    app = app_of(Substitution(app.parameters, app.source).of(tree_of(app), ()), app.source)  # a demo has its own
     known = {key: (value, f"${{{key}}}") for key, value in demo.parameters.items()}
     known |= {key: (value, f"${{data.{key}}}") for key, value in data.items()}
 

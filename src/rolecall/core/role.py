@@ -31,7 +31,7 @@ class _Unhosted:
     """Stands for the runtime until a role has one, to say so when it is asked for anything."""
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
+        if name.startswith("_"):  # `inspect` and `asyncio` probe for private markers
             raise AttributeError(name)
         raise LifecycleError(
             "This role is not on a node yet: channels, relationships, `id`, `rng` and `log` work from `setup()` on, "

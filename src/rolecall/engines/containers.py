@@ -127,9 +127,12 @@ class ContainerLauncher:
             return
         # The gateway is another machine, that of Docker Desktop, or in the network namespace of a rootless engine.
         found = await anyio.to_thread.run_sync(address_toward, get_engine_host(self._docker) or LOOPBACK)
-        if found is None:  # such as for an alias in ~/.ssh/config
+        if found in (None, LOOPBACK):  # such as for an alias in ~/.ssh/config
             found = await anyio.to_thread.run_sync(address_toward, LOOPBACK)
-        self.host = found or gateway or LOOPBACK
+        if (host := found or gateway) is None:
+            problem = "this machine has no address at which containers reach it"
+            raise ConfigError("network of the containers", problem, hint="Connect it to a network")
+        self.host = host
 
     async def _find_gpus(self) -> None:
         """List the GPUs of the engine's machine, by a container that gets all of them: engines do not tell."""
