@@ -1,7 +1,8 @@
 """A pytest plugin that skips the tests that turn out to need PyTorch, where that is not installed.
 
 No test has to be marked: one whose failure names a missing package of the extras `torch` or `dev` counts as skipped.
-Where those packages are installed, as in `nox -s tests`, this changes nothing. The marker `without_torch` exempts a test.
+Where those packages are installed, as in `nox -s tests`, this changes nothing.
+The marker `without_torch` exempts a test.
 """
 
 from __future__ import annotations

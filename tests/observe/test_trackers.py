@@ -101,7 +101,8 @@ def test_wandb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     rc.run_sync(APP, wandb="tests")
     [file] = tmp_path.glob("wandb/offline-run-*/*.wandb")  # only its server reads them, and keys and values are text
-    assert re.findall(rb"n/learner/accuracy.{1,4}?(0\.\d+)", file.read_bytes(), re.DOTALL)[:2] == [b"0.25", b"0.5"]
+    found = re.findall(rb"n/learner/accuracy.{1,4}?(0\.\d+)", file.read_bytes(), re.DOTALL)
+    assert list(dict.fromkeys(found)) == [b"0.25", b"0.5"]
 
 
 @pytest.mark.parametrize("name", ["tensorboard", "mlflow", "wandb"])
@@ -124,6 +125,9 @@ def _stay_on_this_machine(monkeypatch):
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    yield
+    if teardown := getattr(sys.modules.get("wandb"), "teardown", None):
+        teardown()  # it remembers the directory of its first run
 
 
 def logging_app(*rows, **parameters):
@@ -133,9 +137,8 @@ def logging_app(*rows, **parameters):
                 self.log(**row)
                 await anyio.sleep(0.25 if "took" in row else 0)
 
-    return rc.App(
-        name="rows", parameters=parameters, nodes={"n": rc.NodeSpec()}, roles={"n": {"r": rc.RoleSpec(Logger)}}
-    )
+    roles = {"n": {"r": rc.RoleSpec(Logger)}}
+    return rc.App(name="rows", parameters=parameters, nodes={"n": rc.NodeSpec()}, roles=roles)
 
 
 def read_mlflow(place):

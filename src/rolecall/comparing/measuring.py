@@ -19,6 +19,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.randomness import seed_for
 from rolecall.core.records import Metric, Record
 from rolecall.core.tensors import Tensors
+from rolecall.engines.node.models import declared_params
 from rolecall.engines.run import History
 from rolecall.learn import ArrayDataset, Dataset, Scorable, Trainable, lr_at
 from rolecall.runtime.hosting.elements import ElementSource, built
@@ -77,12 +78,8 @@ def samples_trained(history: History) -> dict[RoleId, int]:
 
 
 def models_in(state: Any) -> Iterator[Tensors]:
-    """Yield the field `params` of a state; the states of a role and its extensions are fields of one struct."""
-    parts = [state, *(getattr(state, name) for name in getattr(state, "__struct_fields__", ()))]
-    for part in parts:
-        params = getattr(part, "params", None) if isinstance(part, msgspec.Struct) else None
-        if isinstance(params, Tensors):
-            yield params
+    """Return the field `params` of a state; the states of a role and its extensions are fields of one struct."""
+    return declared_params(state)
 
 
 def _first(hostings: dict[RoleId, ResolvedRole], slot: str, seed: int) -> Any:
