@@ -162,7 +162,8 @@ def test_a_role_that_fails(run: Run, tmp_path: Path) -> None:
     path = application(tmp_path, role={"options": {"fails_at": 3}})
     done = run(path)
     assert done.code == 1
-    assert done.err == "error: n/role failed in main: ValueError: round 3 went wrong\n"
+    assert done.err.splitlines()[1].startswith(f'  File "{HERE / "tiny_roles.py"}"')
+    assert done.err.endswith("\nerror: n/role failed in main: ValueError: round 3 went wrong\n")
     model = only_run(tmp_path) / "model.safetensors"
     assert done.out.splitlines()[-2] == f"the last parameters are in {model}"
     assert done.out.splitlines()[-1] == f"the traceback is in {only_run(tmp_path)}/log.txt"
@@ -181,6 +182,7 @@ def test_goes_on_from_the_last_checkpoint_of_a_run(run: Run, rolecall: Rolecall,
     path = application(tmp_path)
     done = run(path, "--resume", str(failed), "--set", "rounds=5", "--format", "jsonl")
     assert [metric["round"] for metric in done.of("metric")] == [3, 4, 5]
+    path.rename(tmp_path / "moved.yaml")
     assert "app.yaml --resume RUN --set" in rolecall(*again, "--set", "rounds=5").err
     assert "there is no directory" in run(path, "--resume", str(tmp_path / "nowhere" / "run")).err
     assert len(list((tmp_path / "runs").iterdir())) == 2, "a run directory without a run"
@@ -366,3 +368,24 @@ def test_who_was_left_out_is_on_the_screen_in_the_log_and_in_the_last_event(run:
     assert "warning  n/role: n/other failed in round 2: ValueError: no such column\n" in log
     last = json.loads(run(path, "--format", "jsonl").out.splitlines()[-1])
     assert last["left_out"] == {"n/other": {"rounds": 1, "last": 2, "why": "ValueError: no such column"}}
+
+
+def test_control_characters_reach_neither_the_terminal_nor_the_log(run: Run, tmp_path: Path) -> None:
+    done = run(application(tmp_path, "Escaping"))
+    shown = done.out + done.err + (only_run(tmp_path) / "log.txt").read_text()
+    assert "note \\x1b]0;title\\x07\\x0d\\x9b" in shown and not set(shown) & set("\x1b\x07\r\x9b")
+    assert json.loads((only_run(tmp_path) / "metrics.jsonl").read_text().splitlines()[0])["note"][0] == "\x1b"
+
+
+@pytest.mark.parametrize("engine", ["local", "processes"])
+def test_a_typo_is_shown_with_the_users_frames_only(run: Run, tmp_path: Path, engine: str) -> None:
+    done = run(application(tmp_path, "Mistyped"), "--engine", engine)
+    frames = [line.strip() for line in done.err.splitlines() if line.startswith("  File ")]
+    assert [frame.rpartition(" ")[2] for frame in frames] == ["main", "work", "<lambda>"]
+    assert all("tiny_roles.py" in frame for frame in frames)
+
+
+def test_a_typo_in_a_python_application_is_shown_at_its_line(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "mistyped_app.py").write_text("import rolecall as rc\napp = rc.Ap(name='x')\n")
+    done = run(tmp_path / "mistyped_app.py")
+    assert done.code == 2 and "app = rc.Ap(name='x')" in done.err and done.err.endswith("mistyped_app.py:2).\n")

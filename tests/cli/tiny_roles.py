@@ -130,3 +130,22 @@ def truncated() -> Mapping[str, Any]:
 
 def not_installed() -> Mapping[str, Any]:
     raise MissingDependency("scikit-learn", needed_for="the data set 'digits'", extra="data")
+
+
+class Escaping(rc.Role):
+    """Puts terminal commands wherever it can put text."""
+
+    async def main(self) -> None:
+        for round in 1, 2:
+            self.log(round=round, **{"a\x1b[2J": round, "note": "\x1b]0;title\x07\r\x9b"})
+        self.logger.warning("\x1b[2J")
+
+
+class Mistyped(rc.Role):
+    """Has a typo in a function that a library calls in a worker thread."""
+
+    async def main(self) -> None:
+        await self.compute(self.work)
+
+    def work(self) -> None:
+        sorted([1], key=lambda number: self.missing)  # type: ignore[attr-defined]

@@ -44,7 +44,7 @@ def test_its_name_says_when_and_what(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "in_path"),
-    [("../../etc/passwd", "etc-passwd"), ("größer & weiter", "gr-er-weiter"), ("..", "run"), ("x" * 99, "x" * 60)],
+    [("../../etc/passwd", "etc-passwd"), ("größer & weiter", "größer-weiter"), ("..", "run"), ("x" * 99, "x" * 60)],
 )
 def test_no_name_leads_out_of_the_runs_directory(tmp_path: Path, name: str, in_path: str) -> None:
     directory = create(tmp_path, name)

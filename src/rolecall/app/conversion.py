@@ -10,9 +10,12 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 import types
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
@@ -30,10 +33,14 @@ from rolecall.app.spec import App, KeyPath, SourceLocation, SourceMap, dotted, w
 from rolecall.core.errors import ConfigError, nearest
 
 BYTES_LIMIT = 64 * 2**20
+YAML_LIMIT = 2 * 2**20  # characters; the parser reads about 100,000 a second
+JSON_FROM = 2**18  # a longer text that is JSON goes to the JSON parser, which is fast but knows no line numbers
 DEPTH_LIMIT = 40
 ALIASED_LIMIT = 100_000  # values that aliases repeat: ten lines can stand for a billion
 
 _TAG = "tag:yaml.org,2002:"
+_EXPANDED = re.compile(r"^expanded: true\r?$", re.MULTILINE)
+_COMMENT = re.compile(r"(^|\s)#")
 _LINE_ENDS = re.compile("[\r\x85\u2028\u2029\ufeff]")
 
 
@@ -85,6 +92,11 @@ def read(text: str, source: str) -> Document:
     """
     if len(text) > BYTES_LIMIT:
         raise ConfigError(source, f"it has {len(text):,} characters, more than the {BYTES_LIMIT:,} allowed")
+    if len(text) > JSON_FROM and (tree := _read_json(text, source)) is not None:
+        return Document(tree, {})
+    if len(text) > YAML_LIMIT and not _EXPANDED.search(text):  # run directories of any size must open
+        problem = f"it has {len(text):,} characters, and reading more than {YAML_LIMIT:,} as YAML takes minutes"
+        raise ConfigError(source, problem, hint="Keep data in files of its own, or write the application as JSON")
     yaml = _Yaml()
     try:
         node = yaml.compose(text)
@@ -99,8 +111,48 @@ def read(text: str, source: str) -> Document:
         raise _unreadable(source, error) from None
 
 
+def read_value(text: str, source: str) -> Any:
+    """Return a value typed on the command line: YAML, except that `#` in unquoted text starts no comment."""
+    value = read(text, source).tree
+    is_cut = isinstance(value, str | None) and not is_quoted(text) and _COMMENT.search(text)
+    return text.strip() if is_cut else value
+
+
+def is_quoted(text: str) -> bool:
+    """Return whether a text is enclosed in quotation marks."""
+    text = text.strip()
+    return len(text) > 1 and text[0] == text[-1] and text[0] in "'\""
+
+
+def _read_json(text: str, source: str) -> Any:
+    """Return the content of a text, or None if it is not JSON; the limits are those of YAML."""
+
+    def mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        found = dict(pairs)
+        if len(found) < len(pairs):
+            [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
+            raise ConfigError(source, f"the key {key!r} is twice in one mapping")
+        return found
+
+    try:
+        tree = json.loads(text, object_pairs_hook=mapping)
+    except (ValueError, RecursionError):
+        return None
+    level = [tree]
+    for _ in range(DEPTH_LIMIT + 1):
+        inner = (one.values() if isinstance(one, dict) else one for one in level if isinstance(one, dict | list))
+        level = [item for items in inner for item in items]
+    if level:
+        raise ConfigError(source, f"it is nested more than {DEPTH_LIMIT} deep")
+    return tree
+
+
 def dump(tree: Any) -> str:
-    """Return a tree of dicts, lists and scalars as YAML, keys in their order."""
+    """Return a tree of dicts, lists and scalars as YAML, keys in their order; a large one as JSON, which is YAML."""
+    with suppress(TypeError, ValueError):
+        text = json.dumps(tree, allow_nan=False)
+        if len(text) > JSON_FROM and json.loads(text) == tree:  # JSON has only text as keys
+            return text + "\n"
     written = io.StringIO()
     _Yaml().dump(tree, written)
     return written.getvalue()
@@ -181,6 +233,7 @@ _STRUCTS = {
     spec.Limits: "the limits",
     spec.Containers: "the containers",
 }
+_DEPRECATED = ("host", "shape")
 _MARKERS = frozenset(("$import", "$object", "$live"))  # each stands for an object
 _SCALARS = {str: "text", int: "a whole number", float: "a number", bool: "true or false"}
 
@@ -330,7 +383,7 @@ def _struct(value: Any, type_: type[Struct], path: KeyPath, source: SourceMap) -
     found, fields = _mapping(value, path, source, what), {field.encode_name: field for field in _fields(type_)}
     for key in found:
         if key not in fields:
-            known = [*fields, "include"] if type_ is App else list(fields)
+            known = [name for name in fields if name not in _DEPRECATED] + (["include"] if type_ is App else [])
             hint = f"{nearest(key, known)} There are: {', '.join(known)}"
             raise source.error((*path, key), f"unknown key {key!r} in {what}", hint)
     for key, field in fields.items():

@@ -33,6 +33,7 @@ from rolecall.app.spec import (
 )
 from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved
 from rolecall.core.errors import nearest
+from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern
 from rolecall.runtime.messaging.directory import NATIVE
 
@@ -84,7 +85,7 @@ def _substituted(app: App, overrides: Iterable[str]) -> App:
 
 def _presets(app: App) -> dict[str, Any]:
     """Return the trees of the presets, by the names of their classes."""
-    return {str(_reference(key)): tree_of(preset) for key, preset in app.presets.items()}
+    return {public_path(str(_reference(key))): tree_of(preset) for key, preset in app.presets.items()}
 
 
 def with_presets(app: App) -> App:
@@ -95,7 +96,7 @@ def with_presets(app: App) -> App:
     origins: dict[KeyPath, KeyPath] = {}
     for key, roles in tree.get("roles", {}).items():
         for name, spec in roles.items():
-            class_ = str(_reference(spec["class"]))
+            class_ = public_path(str(_reference(spec["class"])))
             used.add(class_)
             if class_ not in presets:
                 continue

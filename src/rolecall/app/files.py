@@ -6,16 +6,29 @@ variable `app`; a directory stands for the `app.yaml` or `app.py` in it.
 
 from __future__ import annotations
 
+import codecs
 import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from rolecall.app import importing
-from rolecall.app.conversion import BYTES_LIMIT, Document, app_of, dump, is_form, is_packed, read, shown, tree_of
+from rolecall.app.conversion import (
+    BYTES_LIMIT,
+    Document,
+    app_of,
+    dump,
+    is_form,
+    is_numbers,
+    is_packed,
+    read,
+    shown,
+    tree_of,
+)
 from rolecall.app.spec import App, KeyPath, SourceMap, with_source
 from rolecall.app.values import plain
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.exports import public_path
 from rolecall.core.files import write_whole
 
 INCLUDES_LIMIT = 10  # how deep one file may include another
@@ -33,7 +46,7 @@ def load(path: str | os.PathLike[str]) -> App:
         ConfigError: it is not an application; the message names file, line and key.
     """
     found = _found(Path(path))
-    if found.suffix == ".py":
+    if found.suffix.lower() == ".py":
         return _from_python(found)
     document = _read(found, ())
     return app_of(document.tree, SourceMap(str(found), document.locations, str(found.resolve().parent)))
@@ -43,7 +56,8 @@ def _found(path: Path) -> Path:
     """Return the file that a path means: itself, or the application in a directory."""
     names = ("app.yaml", "app.yml", "app.py")
     if path.is_dir():
-        inside = [path / name for name in names if (path / name).is_file()]
+        files = sorted((file for file in path.iterdir() if file.name.lower() in names), reverse=True)
+        inside = [file for name in names for file in files if file.name.lower() == name and file.is_file()]
         if not inside:
             raise ConfigError(str(path), f"this directory has no application in it ({', '.join(names)})")
         return inside[0]
@@ -51,7 +65,7 @@ def _found(path: Path) -> Path:
         raise ConfigError(str(path), "this is no file", hint="Name an app.yaml, or a Python file that defines `app`")
     if not path.is_file():
         raise ConfigError(str(path), "there is no such file", hint=_nearest_file(path))
-    if path.suffix not in (".yaml", ".yml", ".json", ".py"):
+    if path.suffix.lower() not in (".yaml", ".yml", ".json", ".py"):
         raise ConfigError(str(path), f"found a {path.suffix or 'nameless'} file, expected .yaml or .py")
     return path
 
@@ -68,8 +82,8 @@ def _read(path: Path, including: tuple[Path, ...]) -> Document:
     try:
         if path.stat().st_size > BYTES_LIMIT:
             raise ConfigError(str(path), f"the file is larger than {BYTES_LIMIT:,} bytes")
-        text = path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        text = _decode(path.read_bytes(), path)
+    except OSError as error:
         raise ConfigError(str(path), f"the file cannot be read: {error}") from error
     tree, locations = read(text, str(path))
     if not isinstance(tree, dict):
@@ -84,6 +98,17 @@ def _read(path: Path, including: tuple[Path, ...]) -> Document:
         circle = (*including, path.resolve())
         below = _over(below, _read(_included(path.parent / name, key, source, circle), circle))
     return _over(below, Document(tree, locations))
+
+
+def _decode(content: bytes, path: Path) -> str:
+    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell writes it."""
+    encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    try:
+        return content.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        problem = f"the file cannot be read: line {line} is not valid {error.encoding.upper()}"
+        raise ConfigError(str(path), problem, hint="Save the file with the encoding UTF-8") from error
 
 
 def _included(target: Path, key: KeyPath, source: SourceMap, including: tuple[Path, ...]) -> Path:
@@ -151,9 +176,20 @@ def save(app: App, path: str | os.PathLike[str]) -> None:
     Live Python objects cannot be written; a marker such as `{$live: "list of ArrayDataset"}` takes their place, and a
     run from the file says that the object must be given from Python.
     """
-    text, path = dump(written(app)), Path(path)
+    text, path = dump(_with_public_paths(written(app))), Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_whole(path, [text.encode()])
+
+
+def _with_public_paths(tree: Any, path: KeyPath = ()) -> Any:
+    """Return an application's tree with rolecall's objects under their public paths, which later releases keep."""
+    if isinstance(tree, dict):
+        rename = public_path if path == ("presets",) else lambda key: key
+        return {rename(key): _with_public_paths(item, (*path, key)) for key, item in tree.items()}
+    if isinstance(tree, list):
+        return tree if is_numbers(tree) else [_with_public_paths(item, path) for item in tree]
+    is_reference = path[-1] in ("class", "factory", "initialize", "extensions") and _is_specification(path[:-1])
+    return public_path(tree) if isinstance(tree, str) and (is_reference or path[-1] == "$import") else tree
 
 
 def _live(value: Any) -> dict[str, Any]:

@@ -15,12 +15,13 @@ import pkgutil
 import sys
 import sysconfig
 import threading
+import traceback
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from functools import lru_cache
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,6 +32,7 @@ from rolecall.app.spec import KeyPath, SourceMap
 from rolecall.core.elements import factories
 from rolecall.core.errors import ConfigError, nearest, summary_of
 from rolecall.core.files import script_name
+from rolecall.core.tracebacks import is_runtime, is_users
 from rolecall.runtime.hosting.contents import SCRATCH
 
 _imported: ContextVar[str | None] = ContextVar("rolecall_imported", default=None)
@@ -235,7 +237,10 @@ class _Finder:
         self._name, self._file = name, file
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        return importlib.util.spec_from_file_location(name, self._file) if name == self._name else None
+        if name != self._name:
+            return None
+        loader = SourceFileLoader(name, str(self._file))  # Python would find none for APP.PY
+        return importlib.util.spec_from_file_location(name, self._file, loader=loader)
 
 
 def _module(name: str, search: Sequence[str] = ()) -> types.ModuleType:
@@ -253,11 +258,9 @@ def _module(name: str, search: Sequence[str] = ()) -> types.ModuleType:
             raise NotFound(f"there is no module {error.name}", _similar(error.name, search)) from None
         raise NotFound(f"the module {name} needs {error.name}, which is not installed", _packages_hint()) from error
     except (Exception, SystemExit) as error:
-        step, place = error.__traceback__, ""
-        while step is not None:  # the last line outside of the import system
-            file = step.tb_frame.f_code.co_filename
-            place = place if "importlib" in file or file == __file__ else f" ({file}:{step.tb_lineno})"
-            step = step.tb_next
+        lines = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+        own = [at for at in lines if is_users(at[0])] or [at for at in lines if not is_runtime(at[0])]
+        place = f" ({own[-1][0]}:{own[-1][1]})" if own else ""
         raise NotFound(f"importing the module {name} failed: {summary_of(error)}{place}") from error
     finally:
         _imported.reset(before)

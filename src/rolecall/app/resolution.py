@@ -15,7 +15,7 @@ from rolecall.app.expansion import expand
 from rolecall.app.portable import imported
 from rolecall.app.spec import App, ElementSpec, KeyPath, NodeSpec, RoleSpec, SourceMap, with_source
 from rolecall.app.structure import Relationships, few
-from rolecall.core.annotations import parameter_hints, type_name
+from rolecall.core.annotations import parameter_hints, signature_of, type_name
 from rolecall.core.declarations import Declarations, combined, declarations
 from rolecall.core.elements import ElementDeclaration
 from rolecall.core.errors import CallerError, ConfigError, nearest
@@ -282,7 +282,7 @@ class _Signature(msgspec.Struct, frozen=True):
     def of(cls, function: Callable[..., Any]) -> _Signature | None:
         """Return the signature; None for a callable without one, such as some builtins."""
         try:
-            parameters = inspect.signature(function).parameters
+            parameters = signature_of(function).parameters
         except (TypeError, ValueError):
             return None
         name = type_name(function) if isinstance(function, type) else getattr(function, "__qualname__", repr(function))

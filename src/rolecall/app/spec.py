@@ -8,12 +8,15 @@ parameters (`${rounds}`), and options may hold values that differ from node to n
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
+from rolecall.app.topologies import describe_graph
+from rolecall.core.deprecation import warn_deprecated
 from rolecall.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -44,6 +47,11 @@ class NodeSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     address: NodeText | None = None
     join: Literal["start", "later"] = "start"
     engine: NodeText | None = None
+    host: NodeText | None = None  # deprecated
+
+    def __post_init__(self) -> None:
+        if self.host is not None:
+            warn_deprecated("the `host` of a node", "it never had an effect; use `address`")
 
 
 class ElementSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -113,10 +121,16 @@ class Preset(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 
 
 class Topology(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The neighbours of a role in a graph over the roles that match `of`; see `rolecall.app.topologies`."""
+    """The neighbours of a role in a graph over the roles that match `of`; see `rolecall.app.topologies`.
+
+    `topology` may also be given as a path, a networkx graph or a list of pairs.
+    """
 
     topology: str
     of: str
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "topology", describe_graph(self.topology))
 
 
 class Alias(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -184,8 +198,9 @@ class Limits(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The containers of the engines `containers` and `swarm`.
 
-    - `image`: an image with rolecall in it. Without one, an image is built from `base`, which has Python and pip, with
-      the `extras` of rolecall and further `packages`, and kept; `wheels` is a directory for builds without internet.
+    - `image`: an image with rolecall in it. Without one, an image is built from `base`, by default the official image
+      of this Python's version, with the `extras` of rolecall and further `packages`, and kept; `wheels` is a directory
+      for builds without internet.
     - `env`: environment variables of the containers.
     - `mounts`: what containers see of the machine: `/data`, `/data:/there` or `/data:/there:rw`.
     - `memory_mb`, `cpus`, `gpus`: the limits of each container, and the number of its GPUs.
@@ -195,7 +210,7 @@ class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     """
 
     image: str | None = None
-    base: str = "python:3.11-slim"
+    base: str = f"python:{sys.version_info.major}.{sys.version_info.minor}-slim"  # packages are pinned for this Python
     extras: Sequence[str] = field(default_factory=lambda: ["torch", "data"])
     packages: Sequence[str] = field(default_factory=list)
     wheels: str | None = None
@@ -272,6 +287,13 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     emulate_network: bool = False
     import_from: Sequence[str] = field(default_factory=list)
     is_expanded: bool = field(default=False, name="expanded")
+    shape: bool = False  # deprecated
+
+    def __post_init__(self) -> None:
+        if self.shape is not False:
+            warn_deprecated("the `shape` of an application", "use `emulate_network`")
+            msgspec.structs.force_setattr(self, "emulate_network", self.emulate_network or self.shape)
+            msgspec.structs.force_setattr(self, "shape", False)
 
     @property
     def source(self) -> SourceMap:

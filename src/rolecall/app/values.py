@@ -26,18 +26,22 @@ from typing import Any
 import msgspec
 
 from rolecall.app import importing
-from rolecall.app.conversion import is_form, is_numbers, read, shown
+from rolecall.app.conversion import is_form, is_numbers, is_quoted, read_value, shown
 from rolecall.app.spec import KeyPath, SourceMap, dotted
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import seed_for
 
 # ---------------------------------------------------------------------------------------------------------- parameters
 
+VALUES_LIMIT = 1_000_000  # values that references repeat: ten lines can stand for a billion
+CHARACTERS_LIMIT = 64 * 2**20  # the same for the texts among them
+CHAIN_LIMIT = 100  # parameters that each refer to the next
+
 _REFERENCE = re.compile(r"\$\$|\$\{([^{}]*)\}")
 
 
 def overridden(parameters: Mapping[str, Any], overrides: Iterable[str]) -> dict[str, Any]:
-    """Return the parameters with overrides such as `data.dataset=digits`, whose values are YAML.
+    """Return the parameters with overrides such as `data.dataset=digits`, whose values are YAML, or plain text.
 
     Raises:
         ConfigError: an override is malformed, names no parameter, or is of another kind than the parameter.
@@ -47,8 +51,17 @@ def overridden(parameters: Mapping[str, Any], overrides: Iterable[str]) -> dict[
         name, equals, value = text.partition("=")
         if not equals or not name.strip():
             raise ConfigError(f"--set {text}", f"found {text!r}, expected NAME=VALUE", hint=_listed(tree))
-        _assign(tree, name.strip(), read(value, f"--set {text}").tree, value.strip(), f"--set {text}")
+        name, value, where = name.strip(), value.strip(), f"--set {text}"
+        is_verbatim = _is_text(tree, name) and not is_quoted(value) and not value.startswith(("{", "["))
+        _assign(tree, name, value if is_verbatim else read_value(value, where), value, where)
     return tree
+
+
+def _is_text(tree: Any, name: str) -> bool:
+    """Return whether the default of a parameter is text, and not a reference to another."""
+    for key in name.split("."):
+        tree = tree.get(key) if isinstance(tree, dict) else None
+    return isinstance(tree, str) and "${" not in tree
 
 
 def _copied(value: Any) -> Any:
@@ -119,6 +132,8 @@ class Substitution:
         self.origins: dict[KeyPath, KeyPath] = {}
         self._parameters, self._source = parameters, source
         self._open: list[str] = []  # parameters that are being replaced, each inside the one before
+        self._values = 0
+        self._characters = 0
 
     def of(self, value: Any, path: KeyPath) -> Any:
         """Return a value with the references in its keys and texts replaced.
@@ -128,6 +143,8 @@ class Substitution:
         """
         if path[-3::2] == ("elements", "value") and (path[0], len(path)) in (("roles", 6), ("presets", 5)):
             return value
+        if self._open:
+            self._count(value)
         if isinstance(value, str):
             return self._text(value, path)
         if isinstance(value, dict):
@@ -142,6 +159,15 @@ class Substitution:
             items = [self.of(item, (*path, index)) for index, item in enumerate(value)]
             return value if all(new is old for new, old in zip(items, value, strict=True)) else items
         return value
+
+    def _count(self, value: Any) -> None:
+        """Count a value that a reference repeats; raise `ConfigError` beyond the limits."""
+        self._values += 1 + (len(value) // 10 if isinstance(value, list) else 0)  # lists of numbers are not walked
+        self._characters += len(value) if isinstance(value, str) else 0
+        if self._values > VALUES_LIMIT or self._characters > CHARACTERS_LIMIT:
+            what = f"{VALUES_LIMIT:,} values" if self._values > VALUES_LIMIT else f"{CHARACTERS_LIMIT:,} characters"
+            path = ("parameters", *self._open[0].split("."))
+            raise self._source.error(path, f"references to parameters repeat more than {what}", "Nest fewer of them")
 
     def _key(self, key: Any, path: KeyPath) -> Any:
         if not isinstance(key, str) or "${" not in key:
@@ -170,6 +196,8 @@ class Substitution:
         if name in self._open:
             chain = " -> ".join((*self._open[self._open.index(name) :], name))
             raise self._source.error(path, f"the parameters refer to each other in a circle: {chain}")
+        if len(self._open) >= CHAIN_LIMIT:
+            raise self._source.error(path, f"the parameters refer to each other more than {CHAIN_LIMIT} deep")
         value: Any = self._parameters
         for key in name.split("."):
             if not isinstance(value, dict) or key not in value:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, TextIO, TypeAlias
 import typer
 
 from rolecall.core.errors import ConfigError
-from rolecall.observe.events import EventStream, Failure, Format, Printer
+from rolecall.observe.events import EventStream, Failure, Format, Printer, printable
 from rolecall.observe.failures import ExitCode, failure_of
 
 FormatOption: TypeAlias = Annotated[
@@ -107,9 +107,9 @@ def json_object(text: str, others: Sequence[str] | None) -> dict[str, Any]:
 
 def yaml_values(texts: Sequence[str], where: str) -> dict[str, Any]:
     """Return `name=value` texts as a mapping, with values read as YAML."""
-    from rolecall.app.conversion import read
+    from rolecall.app.conversion import read_value
 
-    return {name: read(value, f"{where} {name}").tree for name, value in text_values(texts, where).items()}
+    return {name: read_value(value, f"{where} {name}") for name, value in text_values(texts, where).items()}
 
 
 def text_values(texts: Sequence[str], where: str) -> dict[str, str]:
@@ -161,15 +161,14 @@ def report_errors(debug: bool, *on_failure: Callable[[Failure], None]) -> Iterat
 
 
 def report_failure(failure: Failure, *, debug: bool) -> None:
-    """Write a failure to stderr, with its traceback if `debug` is set."""
-    if debug and failure.traceback:
-        sys.stderr.write(failure.traceback)
+    """Write a failure to stderr, after the frames of the user's code; `debug` shows all frames."""
+    sys.stderr.write(printable(failure.traceback if debug else failure.user_traceback))
     notify(f"{'' if failure.status == 'aborted' else 'error: '}{failure.error}")
 
 
 def notify(text: str) -> None:
     """Write a line to stderr."""
-    sys.stderr.write(f"{text}\n")
+    sys.stderr.write(f"{printable(text)}\n")
     sys.stderr.flush()
 
 

@@ -15,10 +15,11 @@ import typer
 from rolecall.architectures import CATALOGUE
 from rolecall.cli import options as shared
 from rolecall.core.errors import ConfigError
-from rolecall.observe.events import Format
+from rolecall.observe.events import EventStream, Format
 
 if TYPE_CHECKING:
     from rolecall.app.spec import App
+    from rolecall.observe.run_directory import RunOptions
 
 Application: TypeAlias = Annotated[
     Path | None, typer.Argument(metavar="APP", help="An application: app.yaml, or a Python file that defines `app`.")
@@ -50,7 +51,7 @@ Overrides: TypeAlias = Annotated[
 Check: TypeAlias = Annotated[
     bool,
     typer.Option(
-        "--check",
+        "--check/--no-check",
         show_default=False,
         help="Encode and decode every message, and find values changed after they were sent. Slower.",
     ),
@@ -71,8 +72,7 @@ CheckpointEvery: TypeAlias = Annotated[
         "--checkpoint-every",
         metavar="N",
         min=1,
-        help="Save what the run can go on from after all N rounds; by default about once a minute, "
-        "and never with the engine sim.",
+        help="Save a checkpoint every N rounds; by default about once a minute, and never with the engine sim.",
     ),
 ]
 Resume: TypeAlias = Annotated[
@@ -80,7 +80,8 @@ Resume: TypeAlias = Annotated[
     typer.Option(
         "--resume",
         metavar="RUN",
-        help="Go on from the last checkpoint of a run: its directory, or runs for the newest. APP may be left out.",
+        help="Resume from the last checkpoint of a run: its directory, or runs for the newest. APP and the options of "
+        "that run are kept unless given again.",
     ),
 ]
 TensorBoard: TypeAlias = Annotated[
@@ -127,40 +128,70 @@ def run(
     """Run an application, and show its progress and its curve.
 
     A new directory under --runs-dir gets the expanded application, its
-    metrics, its log, the final model and the curve, and while it runs, what
-    another run can go on from: --resume.
+    metrics, its log, the final and the best model, the curve, and checkpoints
+    for --resume.
 
     Ctrl-C stops the run in good order; a second one aborts it. Until it ends,
     rolecall ps lists it, and status, logs, call, assign and stop work on it.
 
     Example:  rolecall run examples/fedavg/app.yaml --set rounds=5 --seed 7
     """
+    from rolecall.cli import resuming
     from rolecall.cli.session import RunSettings, run_application
+    from rolecall.observe.run_directory import RunOptions
 
     if application is None and resume is None:
         context.fail("Missing argument 'APP'.")
+    if detached:
+        from rolecall.cli.detached import detach
+
+        detach(_without_detach(context), format)
+        return
+    options = RunOptions(
+        application=_text(application),
+        engine=engine,
+        overrides=list(overrides or ()),
+        runs_dir=str(runs_dir),
+        data_dir=_text(data_dir),
+        certs=_text(certs),
+        secret_file=_text(secret_file),
+        listen=listen,
+        heartbeat_timeout_s=heartbeat_timeout_s,
+        workers=workers,
+        checkpoint_every=checkpoint_every,
+        tensorboard=tensorboard,
+        mlflow=mlflow,
+        wandb=wandb,
+        check=check,
+    )
+    file = application or Path()
+    if resume is not None:
+        with shared.report_errors(debug, *([EventStream(sys.stdout).failed] if format is Format.JSONL else [])):
+            file, options = _resumed(resume, options, _given(context))
 
     def loaded() -> App:
         from rolecall.app.files import load
 
-        shared.use_access(certs, secret_file, listen)
-        return load(application or _application_of(resume or Path(), overrides))
+        shared.use_access(_path(options.certs), _path(options.secret_file), options.listen)
+        return load(file)
 
     settings = RunSettings(
-        engine=engine,
-        overrides=tuple(overrides or ()),
+        engine=options.engine,
+        overrides=tuple(options.overrides),
+        earlier_overrides=len(options.overrides) - len(overrides or ()),
         seed=seed,
         format=format,
-        runs_dir=runs_dir,
-        data_dir=data_dir,
-        check=check,
-        heartbeat_timeout_s=heartbeat_timeout_s,
-        workers=int(workers) if workers is not None and workers.isdecimal() else workers,
-        checkpoint_every=checkpoint_every,
+        runs_dir=Path(options.runs_dir),
+        data_dir=_path(options.data_dir),
+        check=options.check,
+        heartbeat_timeout_s=options.heartbeat_timeout_s,
+        workers=int(options.workers) if options.workers and options.workers.isdecimal() else options.workers,
+        checkpoint_every=options.checkpoint_every,
         resume=resume,
-        tensorboard=tensorboard,
-        mlflow=mlflow,
-        wandb=wandb,
+        recorded=resuming.for_storage(options),
+        tensorboard=options.tensorboard or None,
+        mlflow=options.mlflow or None,
+        wandb=options.wandb or None,
         debug=debug,
         verbose=verbose,
     )
@@ -169,36 +200,58 @@ def run(
 
         reporting = Starter(starter)
         settings = replace(settings, live=False, on_directory=reporting.on_directory, on_entry=reporting.on_entry)
-    if detached:
-        from rolecall.cli.detached import detach
-
-        detach(_without_detach(context), format)
-        return
-    own, sys.argv = sys.argv, [str(application or "rolecall")]  # an application file may parse its arguments
+    own, sys.argv = sys.argv, [options.application or "rolecall"]  # an application file may parse its arguments
     try:
         run_application(loaded, settings)
     finally:
         sys.argv = own
 
 
-def _application_of(resumed: Path, overrides: list[str] | None) -> Path:
-    """Return the file of the application of a run that is to go on."""
-    from rolecall.engines.checkpoints import find_checkpoint
+def _text(path: Path | None) -> str | None:
+    return None if path is None else str(path)
 
-    if overrides:
+
+def _path(text: str | None) -> Path | None:
+    return None if text is None else Path(text)
+
+
+def _given(context: typer.Context) -> set[str]:
+    """Return the names of the parameters that the command line or the environment has set."""
+    sources = {name: context.get_parameter_source(name) for name in context.params}
+    return {name for name, source in sources.items() if source is not None and source.name != "DEFAULT"}
+
+
+def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, RunOptions]:
+    """Return the application file and the options of a resumed run."""
+    from rolecall.cli.resuming import carry_over
+    from rolecall.engines.checkpoints import find_checkpoint
+    from rolecall.observe.run_directory import read_options
+
+    directory = find_checkpoint(resume).parent
+    earlier = read_options(directory)
+    merged = options if earlier is None else carry_over(earlier, options, given)
+    if options.application is not None:
+        return Path(options.application), merged
+    if not options.overrides:
+        return directory / "app.yaml", merged
+    if merged.application is None or not Path(merged.application).exists():
         raise ConfigError(
-            f"--set {overrides[0]}", "the application of a run has its parameters already",
+            f"--set {options.overrides[0]}",
+            "the application of a run has its parameters already",
             hint="Name the file that it came from too, as in: rolecall run app.yaml --resume RUN --set rounds=50",
-        )  # fmt: skip
-    return find_checkpoint(resumed).parent / "app.yaml"
+        )
+    return Path(merged.application), merged
 
 
 def _without_detach(context: typer.Context) -> list[str]:
     """Return the command line of the same run without `--detach`."""
-    options, arguments = ["run"], ["--"]
+    options, arguments, given = ["run"], ["--"], _given(context)
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
-        if parameter.name in ("detached", "starter", "help", None) or value is None or value is False:
+        if parameter.name in ("detached", "starter") or parameter.name not in given:
+            continue
+        if value is False:
+            options += parameter.secondary_opts
             continue
         for one in value if isinstance(value, list | tuple) else [value]:
             if parameter.param_type_name == "argument":
@@ -289,8 +342,9 @@ def replay(
         engine="sim",
         format=format,
         runs_dir=runs_dir,
-        data_dir=data_dir,
+        data_dir=data_dir or _path(before.options.data_dir),
         checkpoint_every=before.summary.get("checkpoint_every"),
+        resume=before.resumed,
         debug=debug,
         on_directory=made.append,
     )
@@ -313,7 +367,11 @@ class _RunFiles:
     """The results in a run directory."""
 
     def __init__(self, path: Path) -> None:
+        from rolecall.observe.run_directory import RESUMED, RunOptions, read_options
+
         self._path = path
+        self.options = read_options(path) or RunOptions()
+        self.resumed = path / RESUMED if (path / RESUMED).exists() else None
         try:
             self.summary: dict[str, Any] = msgspec.json.decode((path / "summary.json").read_bytes())
             self._metrics = [msgspec.json.decode(line) for line in (path / "metrics.jsonl").read_bytes().splitlines()]

@@ -28,11 +28,12 @@ if TYPE_CHECKING:
     from rolecall.app.spec import App
     from rolecall.control.server import OnEntry
     from rolecall.core.records import LogLine, Observer, Record
+    from rolecall.engines.checkpoint_file import Checkpoint
     from rolecall.engines.handle import ControlHandle, OnControl
     from rolecall.engines.run import History
     from rolecall.observe.curve import Series
     from rolecall.observe.events import Reporter
-    from rolecall.observe.run_directory import RunDirectory
+    from rolecall.observe.run_directory import RunDirectory, RunOptions
 
 _PACKAGED = re.compile(r"rolecall\.architectures\.(?!base\b)(\w+)")  # roles that architectures share name none
 
@@ -47,6 +48,7 @@ class RunSettings:
 
     engine: str = "local"
     overrides: tuple[str, ...] = ()
+    earlier_overrides: int = 0  # how many of them, from the first, are kept from the run that is resumed
     seed: int | None = None
     format: Format = Format.TEXT
     runs_dir: Path = Path("runs")
@@ -56,6 +58,7 @@ class RunSettings:
     workers: int | str | None = None
     checkpoint_every: int | None = None
     resume: Path | None = None
+    recorded: RunOptions | None = None  # for `run.json`
     tensorboard: str | None = None
     mlflow: str | None = None
     wandb: str | None = None
@@ -100,21 +103,28 @@ class _Session:
 
     def run(self, load: Callable[[], App]) -> ExitCode:
         """Validate and run the application; write and show its summary."""
-        from rolecall.engines.checkpoints import seed_of
+        from rolecall.cli.resuming import still_applicable
         from rolecall.engines.run import prepare, require_engine
-        from rolecall.observe.run_directory import RunDirectory
+        from rolecall.observe.run_directory import RunDirectory, RunOptions
 
         use_data_dir(self._settings.data_dir)
         settings = self._settings
         require_engine(settings.engine)  # before there is a run directory
-        seed = settings.seed
-        if settings.resume is not None:
-            found = seed_of(settings.resume)
-            seed = found if seed is None else seed
-        deployed = prepare(load(), settings.overrides, seed, settings.heartbeat_timeout_s)
+        resumed = None if settings.resume is None else _checkpoint(settings.resume)
+        seed = resumed.seed if resumed is not None and settings.seed is None else settings.seed
+        loaded = load()
+        earlier, new = (
+            settings.overrides[: settings.earlier_overrides],
+            settings.overrides[settings.earlier_overrides :],
+        )
+        deployed = prepare(loaded, [*still_applicable(loaded, earlier), *new], seed, settings.heartbeat_timeout_s)
         app = deployed.app
         directory = self._directory = RunDirectory.create(self._settings.runs_dir, app.name, now=datetime.now())
+        directory.save_options(settings.recorded or RunOptions(engine=settings.engine))
         directory.save_app(app)
+        if resumed is not None:
+            self._keep_earlier(directory, resumed)
+        del resumed  # the run reads it again, and it may be large
         directory.checkpoint_every = settings.checkpoint_every
         self._settings.on_directory(directory.path)
         info = self._info = _run_info(app, self._settings.engine, directory.path)
@@ -134,15 +144,30 @@ class _Session:
         if self._settings.evaluate:
             summary = _evaluated(summary, history)
         self._draw(directory, info)
+        self._save_best(directory, history)
         directory.finish(summary, history.final)
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
+
+    def _keep_earlier(self, directory: RunDirectory, resumed: Checkpoint) -> None:
+        from rolecall.engines.checkpoint_file import write_checkpoint
+
+        metrics = resumed.metrics()
+        directory.save_earlier(metrics, lambda path: write_checkpoint(path, resumed))
+        for metric in metrics:
+            self._series.add(metric)
+
+    def _save_best(self, directory: RunDirectory, history: History) -> None:
+        """Write the best model of a run without checkpoints."""
+        if history.best is not None and "best-model.safetensors" not in directory.files():
+            directory.save_best_model(history.best)
 
     def _save_failed(self, directory: RunDirectory, history: History | None) -> None:
         """Write the parameters of a failed run; those of its last checkpoint are there already."""
         try:
             if history is not None and history.final is not None and self._write_error is None:
                 directory.save_model(history.final)
+                self._save_best(directory, history)
         except ConfigError as error:
             notify(f"warning: {error}")
         if (model := directory.path / "model.safetensors").exists():
@@ -244,6 +269,13 @@ class _Session:
         report_failure(failure, debug=False)
 
 
+def _checkpoint(resume: Path) -> Checkpoint:
+    from rolecall.engines.checkpoint_file import read_checkpoint
+    from rolecall.engines.checkpoints import find_checkpoint
+
+    return read_checkpoint(find_checkpoint(resume))
+
+
 def _at_first(act: Callable[[], None]) -> Observer:
     """Return an observer that calls `act` at the first record."""
     pending = [act]
@@ -325,7 +357,9 @@ def _evaluated(summary: Summary, history: History) -> Summary:
 
     found = outcome(history)
     accuracy = summary.accuracy if found.accuracy is None else found.accuracy
-    return structs.replace(summary, accuracy=accuracy, consensus=found.consensus, local_only=found.local_only)
+    return structs.replace(
+        summary, accuracy=accuracy, consensus=found.consensus, local_only=found.local_only, solo=found.local_only
+    )
 
 
 def _summary(history: History, info: RunInfo, series: Series) -> Summary:
@@ -347,4 +381,5 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
         run_dir=info.run_dir,
         returned={name: as_json(result) for name, result in history.returned.items()},
         left_out=absences(history.metrics),
+        best_round=history.best_round,
     )

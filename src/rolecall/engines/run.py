@@ -23,9 +23,10 @@ from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
-from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, nearest, telling_frames
+from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, RolecallError, nearest
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Observer, Record
+from rolecall.core.tracebacks import shorten_traceback
 from rolecall.engines.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
@@ -180,7 +181,7 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         if result is not None:
             failure.history = history(result)
         for cause in causes(failure) if state.is_script else ():
-            cause.__traceback__ = telling_frames(cause)
+            cause.__traceback__ = shorten_traceback(cause, is_expected=isinstance(cause, RolecallError))
         raise
     except OSError as error:
         if is_exhausted(error):

@@ -26,6 +26,7 @@ from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
+from rolecall.observe.events import printable
 from rolecall.runtime.hosting.context import facts_of
 from rolecall.runtime.hosting.role_host import ResolvedRole
 from rolecall.runtime.messaging.directory import NATIVE
@@ -112,7 +113,7 @@ class RunState:
         """Pass a line of the log to the observers."""
         self.observe(LogLine(self.elapsed_s, level, source, text))
         if self.is_script and level in ("warning", "error"):
-            logger.log(logging.getLevelNamesMapping()[level.upper()], "%s: %s", source, text)
+            logger.log(logging.getLevelNamesMapping()[level.upper()], "%s: %s", source, printable(text))
 
     def warn_once(self, source: str, text: str) -> None:
         """Log a warning, unless it has been logged before."""

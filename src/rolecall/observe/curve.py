@@ -8,8 +8,8 @@ fewest members; if several roles of that kind log it for the same round (the pee
 
 from __future__ import annotations
 
-import importlib.util
 import math
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -17,9 +17,10 @@ from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeGuard
 
-from rolecall.core.errors import MissingDependency
 from rolecall.core.ids import RoleId
+from rolecall.core.imports import require_package
 from rolecall.core.records import Metric, Record
+from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -344,15 +345,13 @@ def save_curves(path: Path, series: Series, *, title: str) -> bool:
     """Write the primary metric of `series`, and the loss or next metric beneath it, to the PNG file `path`.
 
     Return False, and write nothing, when there is no point to draw. Raise `MissingDependency` without
-    matplotlib, and `OSError` when the file cannot be written. Safe in any thread: nothing of matplotlib's
-    global state is used.
+    matplotlib, and `OSError` when the file cannot be written. Nothing of matplotlib's global state is used.
     """
     curves = {name: points for name in _panels(series) if (points := drawable(series.points(name)))}
     if not curves:
         return False
-    if importlib.util.find_spec("matplotlib") is None:
-        raise MissingDependency("matplotlib", needed_for=f"the plot {path.name}", extra="plots")
-    from matplotlib.figure import Figure
+    with require_package("matplotlib", needed_for=f"the plot {path.name}", extra="plots"):
+        from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7.0, 2.0 + 2.2 * len(curves)), dpi=120, layout="constrained")
     panels: list[Axes] = list(figure.subplots(len(curves), 1, sharex=True, squeeze=False)[:, 0])
@@ -360,7 +359,9 @@ def save_curves(path: Path, series: Series, *, title: str) -> bool:
         _draw(axes, points, name, colour)
     panels[-1].set_xlabel("seconds" if series.clock == "time_s" else series.clock)
     panels[0].set_title(title, loc="left", parse_math=False)
-    figure.savefig(path, format="png")
+    with warnings.catch_warnings():  # a name in a script that the font lacks is drawn as boxes, which says it all
+        warnings.filterwarnings("ignore", "Glyph .* missing from")
+        figure.savefig(path, format="png")
     return True
 
 
@@ -375,6 +376,6 @@ def _draw(axes: Axes, points: Sequence[tuple[float, float]], name: str, colour: 
     marker = "o" if len(points) <= 40 else ""
     axes.plot([x for x, _ in points], [y for _, y in points], color=colour, marker=marker, markersize=3, linewidth=1.5)
     axes.annotate(f" {points[-1][1]:.3g}", points[-1], va="center", annotation_clip=False)
-    axes.set_ylabel(name, parse_math=False)
+    axes.set_ylabel(printable(name), parse_math=False)
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)

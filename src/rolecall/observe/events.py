@@ -22,6 +22,7 @@ from __future__ import annotations
 import json
 import math
 import queue
+import re
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import StrEnum
@@ -34,7 +35,13 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, Metric, Observer, Record
 
 _RESERVED = ("event", "role", "time_s", "terminal")
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _TIMES = ("time_s", "wall_s")
+
+
+def printable(text: str) -> str:
+    """Return a text with its control characters written out, so that a terminal shows them and does not obey them."""
+    return _CONTROL.sub(lambda found: f"\\x{ord(found[0]):02x}", text)
 
 
 def event_of(record: Record) -> dict[str, Any]:
@@ -100,7 +107,7 @@ class EventStream:
     def failed(self, failure: Failure) -> None:
         """Write the terminal event of a run without a result."""
         facts = msgspec.structs.asdict(failure)
-        facts.pop("traceback")
+        del facts["traceback"], facts["user_traceback"]
         self._write({"event": "failed", "terminal": True, **facts}, last=True)
 
     def _write(self, event: Mapping[str, Any], *, last: bool = False) -> None:
@@ -153,7 +160,7 @@ class Printer:
         self._write(text)
 
     def _write(self, text: str) -> None:
-        self._out.write(text)
+        self._out.write(printable(text))
         self._out.flush()
 
 
@@ -166,7 +173,7 @@ def _cell(value: object) -> str:
         case int():
             return f"{value:,}"
         case _:
-            return str(value)
+            return printable(str(value))
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> str:
@@ -285,7 +292,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
     `returned` has the result of each start call as JSON, by its name (`server/coordinator.run`). After a
     run without a server, `consensus`, `local_only` and `accuracy` are those of `rolecall.comparing.measuring.outcome`.
-    `left_out` has the roles that were absent from rounds.
+    `left_out` has the roles that were absent from rounds; `best_round` is that of `best-model.safetensors`.
     """
 
     status: Status
@@ -297,18 +304,21 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     loss: float | None = None
     consensus: float | None = None
     local_only: float | None = None
+    solo: float | None = None  # the deprecated name of `local_only`
     name: str = ""
     engine: str = "local"
     seed: int | None = None
     run_dir: str | None = None
     returned: dict[str, Any] = {}
     left_out: dict[str, Absence] = {}
+    best_round: int | None = None
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
     """A run that has ended with an error.
 
-    `exit_code` is that of the process; `model` is the file with the last parameters, if any.
+    `exit_code` is that of the process; `model` is the file with the last parameters, if any. `traceback` has
+    all frames, `user_traceback` those from the user's code on.
     """
 
     status: Status
@@ -319,6 +329,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     run_dir: str | None = None
     model: str | None = None
     traceback: str = ""
+    user_traceback: str = ""
 
 
 # ------------------------------------------------------------------------------------------------------------ reporter

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 
 from rolecall.core import errors
+from rolecall.core.tracebacks import first_user_traceback, format_short_traceback
 from rolecall.observe.events import Failure
 
 _CAUSES_FOLLOWED = 50
@@ -71,6 +72,8 @@ def exit_code_of(error: BaseException) -> ExitCode:
         return ExitCode.USAGE
     if isinstance(error, OSError) and error.filename is not None:
         return ExitCode.USAGE
+    if isinstance(error, ImportError):
+        return ExitCode.MISSING
     return ExitCode.FAILED if any(isinstance(cause, errors.RolecallError) for cause in chain) else ExitCode.INTERNAL
 
 
@@ -101,7 +104,21 @@ def failure_of(error: BaseException) -> Failure:
         error_type=type(error).__name__,
         exit_code=int(exit_code_of(error)),
         traceback=errors.traceback_of(error, whole=True),
+        user_traceback=_user_traceback(error),
     )
+
+
+def _user_traceback(error: BaseException) -> str:
+    """Return where the user's code has failed, on this node or another; "" if the message says it all."""
+    chain = list(causes(error))
+    if exit_code_of(error) not in (ExitCode.FAILED, ExitCode.USAGE) or isinstance(chain[-1], errors.ConfigError):
+        return ""
+    remote = [cause.traceback for cause in chain if isinstance(cause, errors.RemoteError)]
+    try:
+        text = format_short_traceback(error, errors.RolecallError)
+    except Exception:  # of an attribute of the user's error
+        text = ""
+    return first_user_traceback("\n".join([*remote, text]), only_users=exit_code_of(error) is ExitCode.USAGE)
 
 
 def _first(error: BaseException) -> BaseException:
@@ -117,4 +134,6 @@ def _message(error: BaseException) -> str:
         return errors.message_of(error)
     if isinstance(error, OSError) and error.filename is not None:
         return f"{error.filename}: {error.strerror}."
+    if isinstance(error, ImportError):
+        return f"{errors.summary_of(error)}. Install the package, or repair its installation."
     return f"{errors.summary_of(error)}. rolecall did not expect this; --debug prints the traceback."

@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any
 from rolecall.core.ids import RoleId, natural_key
 from rolecall.core.records import DEPLOYMENT, SIMULATION, DeadLetter, LogLine, Metric, Record
 from rolecall.observe.curve import PREFERRED, Series, draw
-from rolecall.observe.events import Failure, RunInfo, Summary
+from rolecall.observe.events import Failure, RunInfo, Summary, printable
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -143,7 +143,7 @@ class PlainProgress:
         return draw(
             self.series.points(),
             x_label="seconds" if self.series.clock == "time_s" else self.series.clock,
-            y_label=self.series.primary or "",
+            y_label=printable(self.series.primary or ""),
             width=width,
             height=height,
             unicode=unicode,
@@ -152,7 +152,7 @@ class PlainProgress:
 
     def log(self, text: str) -> None:
         """Write a permanent line."""
-        self._out.write(text + "\n")
+        self._out.write(printable(text) + "\n")
         self._out.flush()
 
     def values_at(self, x: float) -> str:
@@ -160,7 +160,8 @@ class PlainProgress:
         values = self.series.at(x)
         shown = [name for name in PREFERRED if name in values] or list(values)[:_VALUES_SHOWN]
         failures = [f"failures {values['failures']:.0f}"] if values.get("failures") else []
-        return "  ".join([*(f"{name} {_short(values[name])}" for name in shown if name != "failures"), *failures])
+        words = [f"{printable(name)} {_short(values[name])}" for name in shown if name != "failures"]
+        return "  ".join([*words, *failures])
 
     def _flush(self) -> None:
         x, clock = self._current, self.series.clock
@@ -235,7 +236,7 @@ class LiveProgress(PlainProgress):
         """Write a permanent line above the display."""
         from rich.text import Text
 
-        styled = Text(text)
+        styled = Text(printable(text))
         styled.highlight_regex("[\u2801-\u28ff*]+", "bold cyan")
         styled.highlight_regex(r"^warning:|^error:", "bold yellow")
         self._console.print(styled, soft_wrap=True)

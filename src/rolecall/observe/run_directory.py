@@ -2,12 +2,16 @@
 
 | file                | content                                                                            |
 |---------------------|------------------------------------------------------------------------------------|
+| `run.json`          | the format version of the directory, and the options of the command                |
 | `app.yaml`          | the expanded application; `rolecall run app.yaml` repeats the run, result included |
-| `metrics.jsonl`     | every metric, one JSON object a line, as in the event stream                       |
+| `metrics.jsonl`     | every metric since the first round, one JSON object a line, as in the event stream |
 | `log.txt`           | statuses, dead letters, what is logged and printed, the traceback of what failed   |
 | `model.safetensors` | the last parameters, when the application has any, also of a run that has failed   |
 | `curve.png`         | the curves of accuracy and loss, when matplotlib is installed                      |
-| `summary.json`      | how the run ended; written last, so that the other files are complete when it exists         |
+| `summary.json`      | how the run ended; written last, so that the other files are complete by then      |
+
+It also has the files of `rolecall.engines.checkpoints`, and a resumed run keeps the checkpoint that it started from
+for `rolecall replay`. A directory without `run.json` has format 1.
 """
 
 from __future__ import annotations
@@ -16,7 +20,8 @@ import json
 import platform
 import re
 import sys
-from collections.abc import Callable, Iterator
+import unicodedata
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -31,10 +36,56 @@ from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import into_place, new_directory
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, Record, StatusChange
-from rolecall.observe.events import Failure, Summary, event_of, line_of, metric_of
+from rolecall.observe.events import Failure, Summary, event_of, line_of, metric_of, printable
 from rolecall.runtime.hosting.context import audit_line
 
+FORMAT = 2
+RESUMED = "resumed-checkpoint.safetensors"
 _NAME_LENGTH = 60
+
+
+class RunOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The options of `rolecall run` that a resumed run keeps; the seed is in the checkpoint."""
+
+    application: str | None = None
+    engine: str = "local"
+    overrides: list[str] = []
+    runs_dir: str = "runs"
+    data_dir: str | None = None
+    certs: str | None = None
+    secret_file: str | None = None
+    listen: str | None = None
+    heartbeat_timeout_s: float | None = None
+    workers: str | None = None
+    checkpoint_every: int | None = None
+    tensorboard: str | None = None
+    mlflow: str | None = None
+    wandb: str | None = None
+    check: bool = False
+
+
+class _Manifest(msgspec.Struct):
+    format: int
+    options: msgspec.Raw = msgspec.Raw(b"{}")
+
+
+def read_options(directory: Path) -> RunOptions | None:
+    """Return the options of the run in a directory; None if it has format 1, or holds only checkpoints.
+
+    Raises:
+        DataError: `run.json` is damaged, or of a newer format.
+    """
+    file = directory / "run.json"
+    if not file.is_file():
+        return None
+    try:
+        manifest = msgspec.json.decode(file.read_bytes(), type=_Manifest)
+        if manifest.format > FORMAT:
+            problem = f"this run has format {manifest.format}, and this version of rolecall reads up to {FORMAT}"
+            raise DataError(file, problem, "Upgrade rolecall")
+        return msgspec.json.decode(manifest.options, type=RunOptions)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise DataError(file, f"the file is damaged: {error}", "Delete it, and give the options again") from error
 
 
 class Saveable(Protocol):
@@ -62,6 +113,7 @@ class RunDirectory:
         self._metrics: TextIO = (path / "metrics.jsonl").open("w", encoding="utf-8")
         self._log: TextIO = (path / "log.txt").open("w", encoding="utf-8", errors="backslashreplace")
         self._audit: TextIO | None = None
+        self._earlier_s = 0.0
 
     @classmethod
     def create(cls, runs_dir: Path, name: str, *, now: datetime) -> RunDirectory:
@@ -69,7 +121,7 @@ class RunDirectory:
 
         Runs of one name begun in the same second are numbered: `...-fedavg`, `...-fedavg-2`.
         """
-        safe_name = re.sub(r"[^A-Za-z0-9_.-]+", "-", name).strip("-.")[:_NAME_LENGTH] or "run"
+        safe_name = re.sub(r"[^\w.-]+", "-", unicodedata.normalize("NFC", name)).strip("-.")[:_NAME_LENGTH] or "run"
         stem = f"{now:%Y%m%d-%H%M%S}-{safe_name}"
         try:
             runs_dir.mkdir(parents=True, exist_ok=True)
@@ -85,6 +137,21 @@ class RunDirectory:
         """Write the expanded application."""
         self._keep("app.yaml", partial(save, app))
 
+    def save_options(self, options: RunOptions) -> None:
+        """Write the format version and the options of the command."""
+        content = json.dumps({"format": FORMAT, "options": msgspec.to_builtins(options)}, indent=2) + "\n"
+        self._keep("run.json", lambda path: path.write_text(content, encoding="utf-8"))
+
+    def save_earlier(self, metrics: Sequence[Metric], write_checkpoint: Callable[[Path], object]) -> None:
+        """Write the metrics and the checkpoint that the run resumes from; the time of later metrics continues."""
+        self._keep(RESUMED, write_checkpoint)
+        self._write(self._metrics, "".join(line_of(event_of(metric)) for metric in metrics))
+        self._earlier_s = metrics[-1].time_s if metrics else 0.0
+
+    def save_best_model(self, params: Saveable) -> None:
+        """Write the parameters of the best round."""
+        self._keep("best-model.safetensors", params.save)
+
     def save_model(self, params: Saveable) -> Path:
         """Write the last parameters, and return their file."""
         self._keep("model.safetensors", params.save)
@@ -97,7 +164,7 @@ class RunDirectory:
     def record(self, record: Record) -> None:
         """Write one record to `metrics.jsonl`, `log.txt` or `audit.jsonl`, without buffering."""
         if isinstance(record, Metric):
-            self._write(self._metrics, line_of(event_of(record)))
+            self._write(self._metrics, line_of({**event_of(record), "time_s": self._earlier_s + record.time_s}))
         elif isinstance(record, Audited):
             self._write(self._audit_log(), audit_line(record.node, record.what, record.facts))
         else:
@@ -105,7 +172,7 @@ class RunDirectory:
 
     def log(self, record: StatusChange | DeadLetter | LogLine) -> None:
         """Write one record to `log.txt`."""
-        self._write(self._log, f"{record.time_s:12.6f}  {_log_text(record)}\n")
+        self._write(self._log, f"{record.time_s:12.6f}  {printable(_log_text(record))}\n")
 
     def _audit_log(self) -> TextIO:
         """Open the audit log at the first audit record."""
@@ -145,7 +212,7 @@ class RunDirectory:
 
     def fail(self, failure: Failure) -> None:
         """Write how the run failed, with the traceback."""
-        self._write(self._log, f"{failure.status}: {failure.error}\n{failure.traceback}")
+        self._write(self._log, printable(f"{failure.status}: {failure.error}\n{failure.traceback}"))
         self._summarise(failure)
 
     def close(self) -> None:
@@ -160,7 +227,7 @@ class RunDirectory:
         return sorted(path.name for path in self.path.iterdir())
 
     def _summarise(self, outcome: Summary | Failure) -> None:
-        facts = {key: value for key, value in msgspec.structs.asdict(outcome).items() if key != "traceback"}
+        facts = {key: value for key, value in msgspec.structs.asdict(outcome).items() if not key.endswith("traceback")}
         if self.checkpoint_every is not None:
             facts["checkpoint_every"] = self.checkpoint_every
         content = msgspec.json.format(msgspec.json.encode({**facts, "versions": versions()}), indent=2)

@@ -1,0 +1,70 @@
+"""Carries the options of `rolecall run` over to the command that resumes the run."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from msgspec import structs
+
+from rolecall.app.values import overridden
+from rolecall.cli.options import notify
+from rolecall.core.errors import ConfigError
+from rolecall.observe.run_directory import RunOptions
+
+if TYPE_CHECKING:
+    from rolecall.app.spec import App
+
+_PATHS = ("application", "runs_dir", "data_dir", "certs", "secret_file", "tensorboard")
+_PASSWORD = re.compile(r"(?<=://)([^/:@]*):[^/]*@")
+
+
+def for_storage(options: RunOptions) -> RunOptions:
+    """Return options that mean the same from any working directory, without the password of a tracker."""
+    paths = {name: path for name in _PATHS if (path := getattr(options, name)) and "://" not in path}
+    changes: dict[str, Any] = {name: str(Path(path).absolute()) for name, path in paths.items()}
+    if options.mlflow:
+        database = options.mlflow.removeprefix("sqlite:///")
+        is_file = database != options.mlflow
+        changes["mlflow"] = f"sqlite:///{Path(database).absolute()}" if is_file else _PASSWORD.sub(r"\1@", database)
+    return structs.replace(options, **changes)
+
+
+def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> RunOptions:
+    """Return the options of a resumed run: the earlier ones, except for those `given` again. Print what is kept."""
+    names = {_name(override) for override in now.overrides}
+    overrides = [override for override in earlier.overrides if _name(override) not in names]
+    kept = {name: getattr(earlier, name) for name in earlier.__struct_fields__ if name not in given}
+    kept.pop("overrides", None)
+    if "engine" in given and now.engine in ("local", "sim", "nodes"):  # these would refuse it
+        kept.pop("workers", None)
+    words = [word for override in overrides for word in ("--set", override)]
+    for name, value in kept.items():
+        if name not in ("application", "runs_dir") and value != getattr(now, name):
+            flag = "--" + name.replace("_", "-")
+            words += [flag] if value is True else [flag, str(value)]
+    if words:
+        notify(f"resume: keeping {shlex.join(words)}")
+    return structs.replace(now, **kept, overrides=[*overrides, *now.overrides])
+
+
+def still_applicable(app: App, earlier: Collection[str]) -> list[str]:
+    """Return the earlier overrides to apply; one whose parameter has been removed is dropped with a warning."""
+    if app.is_expanded:  # as in a run directory: they have been applied
+        return []
+    applicable = []
+    for override in earlier:
+        try:
+            overridden(app.parameters, [override])
+        except ConfigError as error:
+            notify(f"warning: resume: an earlier option no longer applies: {error}")
+        else:
+            applicable.append(override)
+    return applicable
+
+
+def _name(override: str) -> str:
+    return override.partition("=")[0].strip()

@@ -1,0 +1,135 @@
+"""`rolecall run --resume`: options, metrics and files of the earlier run."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+import rolecall as rc
+
+APP = """
+name: tiny
+parameters: {rounds: 2, label: "", fails_at: 0}
+nodes: {one: {}}
+import_from: ["HERE"]
+roles:
+  one:
+    counter: {class: "tiny_roles:Counter", options: {rounds: "${rounds}", prints: "${label}", fails_at: "${fails_at}"}}
+"""
+
+
+@pytest.fixture(autouse=True)
+def app(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "app.yaml").write_text(APP.replace("HERE", str(Path(__file__).parent)))
+    return tmp_path / "app.yaml"
+
+
+@pytest.fixture
+def run(rolecall):
+    """Run, and return the new directory and what was written to stderr."""
+
+    def call(*arguments):
+        done = rolecall("run", *arguments, "--format", "jsonl")
+        assert done.code == 0, done.err
+        return Path(done.last["run_dir"]).absolute(), done.err
+
+    return call
+
+
+def options(directory):
+    return json.loads((directory / "run.json").read_text())["options"]
+
+
+def metrics(directory):
+    return [json.loads(line) for line in (directory / "metrics.jsonl").read_text().splitlines()]
+
+
+def test_options_carry_over_several_times_and_from_another_directory(run, tmp_path, monkeypatch):
+    given = ["--set", "label=run #2", "--engine", "sim", "--checkpoint-every", "1", "--check", "--runs-dir", "mine"]
+    first, _ = run("app.yaml", *given, "--heartbeat-timeout-s", "7", "--data-dir", ".", "--seed", "5")
+    (tmp_path / "elsewhere").mkdir()
+    monkeypatch.chdir(tmp_path / "elsewhere")
+    second, said = run("--resume", first)
+    assert "resume: keeping --set 'label=run #2' --engine sim" in said
+    third, _ = run("--resume", second, "--set", "rounds=4")
+    assert third.parent == tmp_path / "mine"
+    assert options(third) == {**options(first), "overrides": ["label=run #2", "rounds=4"]}
+    app = rc.load(third / "app.yaml")
+    assert (app.parameters["label"], app.parameters["rounds"], app.heartbeat_timeout_s, app.seed) == ("run #2", 4, 7, 5)
+    assert json.loads((third / "summary.json").read_text())["engine"] == "sim"
+    assert [metric["round"] for metric in metrics(third)] == [1, 2, 3, 4]
+    assert metrics(third)[:2] == metrics(first)
+
+
+def test_an_option_that_is_given_again_wins_even_with_its_default_value(run):
+    first, _ = run("app.yaml", "--engine", "sim", "--checkpoint-every", "1", "--check", "--set", "label=a")
+    second, _ = run("app.yaml", "--resume", first, "--engine", "local", "--no-check", "--set", "label=b")
+    assert options(second).keys() == {"application", "overrides", "runs_dir", "checkpoint_every"}
+    assert options(second)["overrides"] == ["label=b"]
+    assert "label was 'a' and is now 'b'" in (second / "log.txt").read_text()
+
+
+def test_an_override_whose_parameter_was_removed_is_named(run, app):
+    first, _ = run("app.yaml", "--set", "label=a")
+    app.write_text(app.read_text().replace('label: "", ', "").replace('prints: "${label}", ', ""))
+    _, said = run("app.yaml", "--resume", first, "--set", "rounds=3")
+    assert "no longer applies: --set label=a: there is no parameter 'label'" in said
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_a_resumed_run_replays_without_the_earlier_directory(run, rolecall, engine, tmp_path):
+    first, _ = run("app.yaml", "--engine", engine, "--checkpoint-every", "1")
+    second, _ = run("app.yaml", "--resume", first, "--set", "rounds=4")
+    first.rename(tmp_path / "gone")
+    done = rolecall("replay", second)
+    assert done.code == 0 and "ok, 4 metrics" in done.err, done.err
+
+
+def test_rounds_after_the_checkpoint_are_not_logged_twice(run, rolecall):
+    failed = rolecall("run", "app.yaml", "--set", "rounds=6", "--set", "fails_at=6", "--checkpoint-every", "3")
+    assert failed.code == 1
+    second, _ = run("--resume", "runs", "--set", "fails_at=0")
+    assert [metric["round"] for metric in metrics(second)] == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_simulated_run_without_checkpoints_has_its_best_model(run):
+    directory, _ = run("app.yaml", "--engine", "sim")
+    assert json.loads((directory / "summary.json").read_text())["best_round"] == 2
+    assert rc.Tensors.load(directory / "best-model.safetensors") == rc.Tensors.load(directory / "model.safetensors")
+
+
+@pytest.mark.parametrize("command", [["run", "--resume"], ["replay"]])
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [('{"format": 3, "options": 1}', "has format 3"), ('{"format": 2, "opt', "damaged"), ("[]", "damaged")],
+)
+def test_a_newer_or_damaged_directory_is_refused_by_name(run, rolecall, command, content, message):
+    first, _ = run("app.yaml")
+    (first / "run.json").write_text(content)
+    done = rolecall(*command, first)
+    assert done.code == 3 and "run.json: " in done.err and message in done.err
+
+
+def test_a_directory_of_format_1_resumes_with_its_metrics_and_its_best_model(run):
+    from rolecall.wire import load_value, save_value
+
+    first, _ = run("app.yaml", "--set", "label=a")
+    (first / "run.json").unlink()
+    for file in first.glob("*-checkpoint.safetensors"):
+        content = load_value(file)
+        save_value(file, {key: content[key] for key in ("application", "seed", "round", "roles", "score", "best")})
+    second, _ = run("app.yaml", "--resume", first)
+    assert metrics(second) == metrics(first)
+    assert json.loads((second / "summary.json").read_text())["best_round"] == 2
+    assert "label was 'a' and is now ''" in (second / "log.txt").read_text()
+
+
+def test_the_password_of_a_tracker_is_not_stored():
+    from rolecall.cli.resuming import for_storage
+    from rolecall.observe.run_directory import RunOptions
+
+    assert for_storage(RunOptions(mlflow="postgresql://me:s3cr@t@db/ml")).mlflow == "postgresql://me@db/ml"
+    assert for_storage(RunOptions(mlflow="http://127.0.0.1:5000")).mlflow == "http://127.0.0.1:5000"
