@@ -11,6 +11,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from rolecall import errors
+from rolecall.compat.importer import install as _install_deprecated_names
 from rolecall.core.channels import Inbox, service, stream, task
 from rolecall.core.context import Flops, caller, deadline, progress
 from rolecall.core.elements import Fresh, Lazy, element, factory
@@ -69,3 +70,5 @@ __all__ = (
     "progress", "replace", "run", "run_sync", "save", "service", "simulate", "simulation", "stream", "task", "types",
     "validate",
 )  # fmt: skip
+
+_install_deprecated_names()

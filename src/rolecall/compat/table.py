@@ -1,0 +1,291 @@
+"""The deprecated names of earlier releases, and what each stands for today."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from rolecall.compat.members import (
+    Attribute,
+    ChangedHook,
+    Keyword,
+    Member,
+    Method,
+    OptionalElement,
+    RenamedHook,
+    RenamedService,
+    Wrapped,
+)
+
+Names = dict[str, tuple[str, str]]
+"""By old name: the path of the object, and the replacement that the warning names."""
+
+
+def moved(module: str, names: str = "", **renamed: str) -> Names:
+    """Return entries for `names` that are now in `rolecall.<module>`, and for those that were `renamed` on the way."""
+    prefix = f"rolecall.{module}".rstrip(".")
+    now = {name: name for name in names.split()} | renamed
+    return {old: (f"{prefix}:{new}", f"{prefix}:{new}") for old, new in now.items()}
+
+
+def adapted(old: str, adapter: str, replacement: str) -> Names:
+    """Return the entry for a name whose replacement behaves differently, so that an adapter stands in for it."""
+    return {old: (f"rolecall.compat.{adapter}", replacement)}
+
+
+def only(entries: Names, names: str) -> Names:
+    """Return some entries of a package, for the module that defined them."""
+    return {name: entries[name] for name in names.split()}
+
+
+_BASE: Final = "architectures.base"
+_ROLES: Final = (
+    moved(
+        _BASE,
+        "Attacker ClientConfigurator ClientSelector CollectiveAggregator ContinuousTrainer Coordinator "
+        "CumulativeAggregator CyclicSelector DataReport EpochsByData FastestSelector FederationState "
+        "GradientAggregator GradientTrainer LayeredCollectiveAggregator Learner LossSelector Monitor Organizer "
+        "RandomSelector RoundCoordinator Stalled Tester Trainer TrainingReport TrainingTimeProber Worker",
+        Configuring="PerClientSettings",
+        Loader="DataReporter",
+        Merging="UpdateAggregator",
+        Pulse="WorkerStatus",
+        Rounds="RoundHooks",
+    )
+    | adapted("ClientTester", "roles:LegacyClientTester", f"rolecall.{_BASE}:ClientTester with held-out data")
+    | adapted("PlannedTrainer", "roles:LegacyPlannedTrainer", f"rolecall.{_BASE}:PlannedTrainer")
+    | adapted("LayeredPlannedTrainer", "roles:LegacyLayeredPlannedTrainer", f"rolecall.{_BASE}:LayeredPlannedTrainer")
+)
+_APP: Final = moved("", Node="NodeSpec") | moved(
+    "config", "Alias Later Limits Preset", After="StopAfter", Between="LinkSpec"
+)
+_SCREENING: Final = moved("learn", BadUpdate="InvalidUpdate") | adapted(
+    "screened", "roles:screened", "rolecall.learn:validate_updates or split_updates"
+)
+
+REMOVED_PACKAGES: Final = ("rolecall.architectures.roles", "rolecall.fleet")
+
+NAMES: Final[dict[str, Names]] = {
+    "rolecall": (
+        _APP
+        | moved(
+            "errors",
+            "ApplicationFailed CallCycle CallerError ConfigError DataError DeadlineExceeded DeclarationError "
+            "ElementError LifecycleError MissingDependency NodeLost NotAChannel NotAllowed NotEncodable Overloaded "
+            "QuorumMissed RelationshipError RemoteError RolecallError RoleLost Superseded UnknownRole ValueChanged "
+            "WrongArgument WrongType",
+        )
+        | moved(
+            "types",
+            "Bound Endpoint GroupCall InboxEnd ItemStream NodeStatus Outcome RoleStatus Status StreamEndpoint "
+            "Subscription TaskEndpoint TaskHandle TopicEnd",
+            Management="ControlHandle",
+            Native="ManagementRole",
+        )
+        | moved("testing", "Simulation")
+    ),
+    # Architectures
+    "rolecall.architectures.allreduce": (
+        moved(_BASE, "AllReduceAggregator", Part="PartialSum")
+        | adapted("allreduce_app", "builders:allreduce_app", "rolecall.architectures.allreduce:app(aggregator=...)")
+    ),
+    **{
+        f"rolecall.architectures.{kind}_allreduce": (
+            moved("architectures.allreduce", f"{kind.title()}AllReduce")
+            | adapted("app", f"builders:{kind}_app", f"rolecall.architectures.allreduce:app(kind={kind!r})")
+        )
+        for kind in ("butterfly", "ring", "tree")
+    },
+    "rolecall.architectures.dpsgd": moved("architectures.dpsgd", Shared="SharedModel"),
+    "rolecall.architectures.fedavg": moved(_BASE, Rounds="RoundHooks"),
+    "rolecall.architectures.fedsgd": moved("architectures.fedsgd", Coordinator="GradientCoordinator"),
+    "rolecall.architectures.gossip": moved("architectures.gossip", Aged="AgedModel"),
+    "rolecall.architectures.peer": (
+        moved(_BASE, "PeerState")
+        | moved(f"{_BASE}.peers", "Common neighbours peers_app require_finite")
+        | adapted("Peer", "roles:LegacyPeer", f"rolecall.{_BASE}:Peer")
+        | adapted("Replica", "roles:LegacyReplica", f"rolecall.{_BASE}:Replica")
+        | adapted("alike", "roles:alike", "rolecall.learn:validate_updates")
+    ),
+    "rolecall.architectures.roles": _ROLES,
+    "rolecall.architectures.roles.aggregators": (
+        only(_ROLES, "CollectiveAggregator CumulativeAggregator GradientAggregator LayeredCollectiveAggregator Merging")
+        | moved(f"{_BASE}.aggregators", "CumulativeState MergingState Versioned")
+    ),
+    "rolecall.architectures.roles.attacking": only(_ROLES, "Attacker"),
+    "rolecall.architectures.roles.configuring": only(_ROLES, "ClientConfigurator Configuring EpochsByData"),
+    "rolecall.architectures.roles.gradients": only(_ROLES, "ContinuousTrainer GradientTrainer"),
+    "rolecall.architectures.roles.hooks": only(_ROLES, "Rounds"),
+    "rolecall.architectures.roles.learners": only(_ROLES, "Learner Pulse Trainer TrainingReport Worker"),
+    "rolecall.architectures.roles.monitoring": only(_ROLES, "Monitor Stalled"),
+    "rolecall.architectures.roles.organizing": moved(_BASE, "Organizer balanced"),
+    "rolecall.architectures.roles.planned": only(_ROLES, "LayeredPlannedTrainer PlannedTrainer"),
+    "rolecall.architectures.roles.rounds": only(_ROLES, "Coordinator FederationState RoundCoordinator"),
+    "rolecall.architectures.roles.selecting": only(
+        _ROLES, "ClientSelector CyclicSelector FastestSelector LossSelector RandomSelector TrainingTimeProber"
+    ),
+    "rolecall.architectures.roles.testing": only(_ROLES, "ClientTester DataReport Loader Tester"),
+    "rolecall.architectures.settings": moved(f"{_BASE}.workloads", "at_least_one"),
+    "rolecall.architectures.wagma": adapted("GroupSum", "roles:GroupSum", "rolecall.architectures.wagma:GroupMean"),
+    "rolecall.architectures.workloads": (
+        moved(_BASE, "made_model")
+        | moved(f"{_BASE}.workloads", "AnyModel model_element test_element")
+        | moved("architectures.hfl", "divided")
+        | adapted("client_data", "builders:client_data", "rolecall:ElementSpec(factory=rolecall.learn.shard)")
+        | adapted("federation", "builders:federation", "rolecall:App")
+    ),
+    # Models and data
+    "rolecall.learn": _SCREENING | moved(_BASE, "invert"),
+    "rolecall.learn.averaging": moved("learn", "mean_gradient weighted_mean weighted_metrics"),
+    "rolecall.learn.data": moved("learn", "DatasetInfo datasets load register shard test_set"),
+    "rolecall.learn.dataset": moved("learn", "ArrayDataset Dataset as_float"),
+    "rolecall.learn.inversion": moved(_BASE, "invert") | moved(f"{_BASE}.testers", "Inverted"),
+    "rolecall.learn.partition": moved("learn", "partition"),
+    "rolecall.learn.rules": moved("learn", "Krum Median Rule TrimmedMean WeightedMean"),
+    "rolecall.learn.screening": _SCREENING,
+    "rolecall.learn.server_optimizers": moved(
+        "learn", "FedAdagrad FedAdam FedAvgM FedYogi OptimizerState ServerOptimizer"
+    ),
+    "rolecall.learn.staleness": moved("learn", "discount"),
+    "rolecall.learn.torch_model": moved("learn", "TorchModel"),
+    "rolecall.learn.views": moved("learn", "batches label_histogram mapped sample"),
+    # Applications and nodes
+    "rolecall.fleet.access": moved("control", Access="Credentials"),
+    "rolecall.fleet.app": _APP | moved("", "App Call ElementSpec RoleSpec Topology"),
+    "rolecall.fleet.audit": moved("control", "Audit"),
+    "rolecall.fleet.client": (
+        adapted("Client", "client:LegacyClient", "rolecall.control:Client")
+        | adapted("manage", "client:manage", "rolecall.control:connect_to_node")
+        | adapted("manage_by", "client:manage_by", "rolecall.control:connect_to_node")
+    ),
+    "rolecall.fleet.node_role": moved("", "NodeRole") | moved("types", "NodeStatus RoleStatus"),
+    "rolecall.fleet.portable": moved("control", "ImportPolicy"),
+    "rolecall.fleet.run": moved("", "History run run_sync"),
+    "rolecall.observe.outcome": moved("comparing", "outcome", Outcome="ModelQuality"),
+    "rolecall.wire": moved("wire", Limits="WireLimits") | moved("wire.serialization.limits", "DEFAULT_LIMITS"),
+    "rolecall.wire.certificates": moved("wire", "create_authority issue read_certificate"),
+    "rolecall.wire.exchange": adapted("ExchangeLimits", "links:ExchangeLimits", "rolecall.wire:LinkLimits"),
+    "rolecall.wire.limits": moved("wire", "LimitExceeded LinkOverflow Malformed", Limits="WireLimits"),
+    # Simulation
+    "rolecall.sim.checks": moved("testing", Violated="InvariantViolated"),
+    "rolecall.sim.devices": moved("sim", "DeviceProfile OutOfMemory Throttle"),
+    "rolecall.sim.errors": moved("sim", "Endless NotSimulated Stuck") | moved("testing", "Diverged"),
+    "rolecall.sim.faults": moved("sim", "Crash Cut DiskFull Heal Isolate Partition Pause Restart Skew Slow"),
+    "rolecall.sim.network": moved("sim", Access="AccessLine", Network="NetworkModel", Path="LinkModel"),
+    "rolecall.sim.profiles": moved("sim", "device_for network_for"),
+    "rolecall.sim.schedule": moved("sim", "At Schedule Timed"),
+    "rolecall.sim.simulate": moved("", "simulate"),
+    "rolecall.sim.swarm": moved("sim", "Churn churn draw", Swarm="RandomFaults"),
+}
+"""Names by the module that they were in, which may no longer exist."""
+
+_BAD: Final = "invalid updates are left out of a round; set `quorum=1.0` on the role that collects them to fail instead"
+_RUN_KEYWORDS: Final = {"sets": "overrides", "checked": "verify_messages", "on_management": "on_control"}
+
+MEMBERS: Final[dict[str, list[Member]]] = {
+    "rolecall.app.node_role": [
+        Attribute("NodeRole", "met", "contact_added"),
+        RenamedService("NodeRole", "meet", "add_contacts"),
+        Keyword("NodeRole.__init__", "on_failed", apply="applications:set_on_failed", advice="pass an observer to run"),
+        Wrapped("NodeRole", "_routine_ended", marker="_on_failed", call="applications:report_failure"),
+    ],
+    "rolecall.app.spec": [
+        # `App.shape` and `NodeSpec.host` are fields there, because the constructor of a struct cannot be wrapped.
+        Method("App", "load", "applications:load_app", "use rolecall.load(path)", classmethod),
+        Method("App", "save", "applications:save_app", "use rolecall.save(app, path)"),
+        Method("App", "check", "applications:check_app", "use rolecall.validate(app)"),
+        Method("App", "expanded", "applications:expand_app", "use rolecall.expand(app)"),
+        Attribute("App", "marks", "source"),
+    ],
+    "rolecall.architectures.adpsgd": [
+        Keyword("ExchangeAggregator.__init__", "patience_s", "deadline_s", overrides_new=True),
+        Attribute("ExchangeAggregator", "patience_s", "deadline_s"),
+        ChangedHook("ExchangeAggregator", "merge", ("other", "theirs"), "roles:merge_pair", "it is now `async`"),
+        ChangedHook(
+            "ExchangeAggregator",
+            "add",
+            ("change",),
+            call="roles:add_change",
+            advice="it now takes `before` and `after`",
+            bridge="roles:call_with_change",
+        ),
+    ],
+    "rolecall.architectures.base.aggregators": [
+        Keyword("CollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
+        Keyword("LayeredCollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
+        Keyword("GradientAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
+        Wrapped("UpdateAggregator", "merged", marker="bad", call="roles:call_screened"),
+        Wrapped("LayeredCollectiveAggregator", "leave_out", marker="bad", call="roles:fail_on_invalid"),
+        OptionalElement("GradientStepper", "model"),
+        Wrapped("GradientStepper", "stepped", marker="bad", call="roles:call_screened"),
+        ChangedHook(
+            "GradientStepper", "stepped", ("gradients", "params"), "roles:step", "it is now `async` and takes `round`"
+        ),
+        ChangedHook("GradientAggregator", "apply", ("gradients", "params"), "roles:apply", "it now takes `round`"),
+    ],
+    "rolecall.architectures.base": [
+        RenamedHook("Replica", "tell", "report_round", 2),
+        RenamedHook("Replica", "descend", "run_local_steps", 2, call="roles:descend"),
+        RenamedHook("Replica", "steps", "run_local_steps", 2, call="roles:steps", bridge="roles:descend"),
+        RenamedHook("Replica", "batch", "gradient", 2, call="roles:batch", bridge="roles:batch_gradient"),
+        RenamedHook("Replica", "batch", "run_local_steps", 2, call="roles:batch", bridge="roles:descend"),
+        RenamedHook("Worker", "at_work", "busy", 0),
+        ChangedHook(
+            "LocalTester", "evaluate", ("params",), "roles:evaluate", "it now takes `round` and tests on held-out data"
+        ),
+        Keyword("Monitor.__init__", "answer_s", "timeout_s"),
+        Attribute("Monitor", "answer_s", "timeout_s"),
+    ],
+    "rolecall.architectures.dpsgd": [
+        ChangedHook("DPSGDNode", "received", ("round",), "roles:received", "it now takes the node's model as `like`")
+    ],
+    "rolecall.architectures.etree": [
+        Keyword("ETreeCoordinator.__init__", "steps", apply="roles:set_steps", advice="use `cluster={'steps': ...}`"),
+        Attribute("ETreeCoordinator", "steps", "cluster", key="steps"),
+    ],
+    "rolecall.architectures.gossip": [
+        Keyword("PushAggregator.__init__", "patience_s", "deadline_s", overrides_new=True),
+        Attribute("PushAggregator", "patience_s", "deadline_s"),
+        ChangedHook("GossipNode", "merge", ("params", "received"), "roles:merge_aged", "it is now `async`"),
+    ],
+    "rolecall.architectures.hfl": [
+        Keyword("Cell.__init__", "bad", apply="roles:set_bad", advice=_BAD),
+        Wrapped("Cell", "leave_out", marker="bad", call="roles:fail_on_invalid"),
+    ],
+    "rolecall.architectures.wagma": [
+        RenamedHook("GroupAggregator", "summed", "averaged", 1, call="roles:sum_group", bridge="roles:average_group"),
+        ChangedHook(
+            "WAGMAWorker",
+            "merge",
+            ("trained", "total", "round"),
+            call="roles:merge_sum",
+            advice="it is now `async` and takes the group's `mean`",
+            bridge="roles:call_with_sum",
+        ),
+    ],
+    "rolecall.comparing.measuring": [Attribute("ModelQuality", "solo", "local_only")],
+    "rolecall.engines.handle": [
+        Keyword("ControlHandle.__init__", "deploy", apply="applications:set_deploy", advice="use NodeRole.assign"),
+        Method("ControlHandle", "deploy", "applications:deploy", "use NodeRole.assign, or run with engine='nodes'"),
+    ],
+    "rolecall.engines.run": [
+        Keyword(function, old, new) for function in ("run", "run_sync") for old, new in _RUN_KEYWORDS.items()
+    ],
+    "rolecall.learn": [Keyword("TorchModel.__init__", "draws", "uses_rng")],
+    "rolecall.sim.faults.schedule": [
+        Keyword("draw", "swarm", "faults"),
+        Method("Schedule", "load", "applications:load_schedule", "use `from_json`", classmethod),
+        Method("Schedule", "save", "applications:save_schedule", "use `to_json`"),
+    ],
+    "rolecall.sim.models.network": [
+        Method("NetworkModel", "set_path", "applications:set_path", "pass a function as `default`"),
+        Attribute("NetworkModel", "severed", "blocked"),
+    ],
+    "rolecall.testing.harness": [
+        Keyword("Simulation.__init__", "sets", "overrides"),
+        Keyword("Simulation.__init__", "checked", "verify_messages"),
+        Keyword("Simulation.__init__", "seam", "transport", values={"fast": "frames", "grpc": "bytes"}),
+        Keyword("Simulation.__init__", "swarm_s", "faults_s"),
+        Keyword("Simulation.__init__", "swarm", apply="applications:add_random_faults", advice="use `faults`"),
+    ],
+}
+"""Arguments, attributes and methods by a module that has their class or function today."""

@@ -1,0 +1,36 @@
+name: dpsgd
+parameters: {rounds: 2}
+nodes:
+  node[1-2]: {}
+roles:
+  node1:
+    worker:
+      class: rolecall.architectures.dpsgd:DPSGDNode
+      options: {rounds: 2, lr: 0.3}
+      elements:
+        model: {class: 'rolecall.learn.models:LogisticRegression'}
+        test_data:
+          factory: rolecall.learn.data:test_set
+          options: {dataset: digits}
+        data:
+          factory: rolecall.learn.data:shard
+          options: {dataset: digits, partition: iid, of: 2, index: 0}
+      extensions: ['rolecall.architectures.roles.testing:Tester']
+  node2:
+    worker:
+      class: rolecall.architectures.dpsgd:DPSGDNode
+      options: {rounds: 2, lr: 0.3}
+      elements:
+        model: {class: 'rolecall.learn.models:LogisticRegression'}
+        test_data:
+          factory: rolecall.learn.data:test_set
+          options: {dataset: digits}
+        data:
+          factory: rolecall.learn.data:shard
+          options: {dataset: digits, partition: iid, of: 2, index: 1}
+      extensions: ['rolecall.architectures.roles.testing:Tester']
+  node*: {}
+relationships:
+  node*/worker:
+    neighbours: {topology: complete, of: node*/worker}
+seed: 3

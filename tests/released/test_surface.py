@@ -1,0 +1,61 @@
+"""Every name, parameter and flag of each release still exists. `record.py` writes the lists."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import json
+from pathlib import Path
+
+import pytest
+import typer
+
+from rolecall.cli import app
+
+HERE = Path(__file__).parent
+RELEASES = sorted(path.parent.name for path in HERE.glob("*/surface.txt"))
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")
+
+
+def find(path):
+    module, _, name = path.partition(":")
+    package = importlib.import_module(module)
+    if "." not in name and not hasattr(package, name):
+        return importlib.import_module(f"{module}.{name}")
+    return functools.reduce(getattr, name.split("."), package)
+
+
+def missing_parameters(value, wanted):
+    value = getattr(getattr(value, "channel", None), "handler", value)
+    parameters = inspect.signature(value).parameters
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return []
+    return [name for name in wanted if name not in parameters]
+
+
+def test_both_first_releases_are_recorded():
+    assert {"c2b6e31", "ccf39ca"} <= set(RELEASES)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_names_and_parameters_exist(release):
+    missing = []
+    for line in (HERE / release / "surface.txt").read_text().splitlines():
+        path, *parameters = line.split()
+        try:
+            value = find(path)
+        except (ImportError, AttributeError):
+            missing.append(path)
+            continue
+        missing += [f"{path}({name}=)" for name in parameters and missing_parameters(value, parameters)]
+    assert missing == []
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_commands_and_flags_exist(release):
+    root = typer.main.get_command(app)
+    for words, flags in json.loads((HERE / release / "flags.json").read_text()).items():
+        command = functools.reduce(lambda group, word: group.commands[word], words.split(), root)
+        assert set(flags.split()) <= {flag for parameter in command.params for flag in parameter.opts}, words
