@@ -99,3 +99,20 @@ def test_a_directory_that_is_not_there(rolecall: Rolecall) -> None:
     done = rolecall("data", "list", "--data-dir", "/no/such/place", "--format", "jsonl")
     assert done.code == done.last["exit_code"] == 3
     assert done.last["error"] == "/no/such/place: there is no such directory. Check what --data-dir names."
+
+
+def test_files_are_shown_by_site_and_class(rolecall: Rolecall, tmp_path: Path) -> None:
+    pytest.importorskip("pyarrow")
+    file = tmp_path / "all.csv"
+    file.write_text("id;site;x;y\na;north;0,5;cat\nb;south;1;dog\nc;south;2;dog\n")
+    asked = ("data", "show", file, "--label", "y", "--set", "client=site", "--set", "ignore=[id]")
+    assert [line.split() for line in rolecall(*asked, "--plot", tmp_path / "sites.svg").out.splitlines()] == [
+        ["client", "site", "samples", "cat", "dog"],
+        ["client1", "north", "1", "1", "-"],
+        ["client2", "south", "2", "-", "2"],
+    ]
+    split = rolecall(*asked, "--clients", "3", "--format", "jsonl").of("share")
+    assert sorted(event["labels"] for event in split) == [[0, 1], [0, 1], [1, 0]]
+    targets = rolecall("data", "show", file, "--label", "x", "--set", "features=[y]", "--set", "missing=0")
+    assert "line 2, column 'y': 'cat' is not a number" in targets.err
+    assert "Add --label COLUMN" in rolecall("data", "show", file).err

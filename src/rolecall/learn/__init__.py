@@ -8,6 +8,7 @@ from rolecall.learn.data.dataset import ArrayDataset, Dataset, as_float
 from rolecall.learn.data.items import ItemDataset, dataset_of
 from rolecall.learn.data.loading import DatasetInfo, datasets, load, register, shard, test_set
 from rolecall.learn.data.partitioning import Partition, partition
+from rolecall.learn.data.tables import Tables, read_tables, table_shard, table_test_set
 from rolecall.learn.data.views import batches, hold_out, label_histogram, mapped, sample
 from rolecall.learn.merging import (
     FedAdagrad,
@@ -94,6 +95,7 @@ __all__ = (
     "Score",
     "ServerOptimizer",
     "StepResult",
+    "Tables",
     "TorchModel",
     "Trainable",
     "Trained",
@@ -119,6 +121,7 @@ __all__ = (
     "metrics_spread",
     "partition",
     "personal",
+    "read_tables",
     "register",
     "renumber_classes",
     "sample",
@@ -126,6 +129,8 @@ __all__ = (
     "shard",
     "split_updates",
     "stop_if_cancelled",
+    "table_shard",
+    "table_test_set",
     "test_set",
     "train",
     "validate_updates",

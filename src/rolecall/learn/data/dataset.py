@@ -174,7 +174,9 @@ def batches_of_epoch(
     `window` says how many in a row are shuffled among themselves, where not all are.
     """
     rng = np.random.default_rng([seed % 2**64, epoch])
-    if window is None or samples <= window:
+    if window == 1:
+        order = np.arange(samples)
+    elif window is None or samples <= window:
         order = rng.permutation(samples)
     else:
         order = np.concatenate(

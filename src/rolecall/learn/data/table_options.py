@@ -1,0 +1,53 @@
+"""The options of `read_tables`, checked."""
+
+from __future__ import annotations
+
+import codecs
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from rolecall.core.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class TableOptions:
+    """What `read_tables` was given beside its files; raises `ConfigError` for values that cannot be meant."""
+
+    label: str
+    client: str | None
+    features: tuple[str, ...] | None
+    ignore: tuple[str, ...]
+    classes: tuple[Any, ...] | None
+    missing: str | float
+    separator: str | None
+    decimal: str | None
+    encoding: str | None
+
+    def __post_init__(self) -> None:
+        is_number = isinstance(self.missing, int | float) and not isinstance(self.missing, bool)
+        is_fill = is_number and not math.isinf(float(self.missing))
+        self._require("missing", is_fill or self.missing in ("error", "drop"), "'error', 'drop' or a number")
+        self._require("decimal", self.decimal in (None, ".", ","), "'.' or ','")
+        separator = "," if self.separator is None else str(self.separator)
+        is_character = len(separator) == 1 and separator.isascii() and separator not in '"\r\n\0'
+        self._require("separator", is_character, "one character, such as ';'")
+        self._require("encoding", self.encoding is None or _is_encoding(self.encoding), "a name such as 'cp1252'")
+        self._require("client", self.client != self.label, "another column than the label")
+        for name in "features", "classes":
+            given = getattr(self, name)
+            self._require(name, given is None or 0 < len(given) == len(set(given)), "one or more, each once")
+        excluded = {self.label, *self.ignore}
+        self._require("features", excluded.isdisjoint(self.features or ()), "neither the label nor ignored columns")
+
+    def _require(self, name: str, holds: bool, expected: str) -> None:
+        if not holds:
+            raise ConfigError("read_tables", f"{name} is {getattr(self, name)!r}", hint=f"Give {expected}")
+
+
+def _is_encoding(name: str) -> bool:
+    try:
+        codecs.lookup(name)
+    except (LookupError, TypeError):
+        return False
+    return True

@@ -1,0 +1,219 @@
+"""Data sets from the tables of several sites, with one order of columns and one numbering of classes."""
+
+from __future__ import annotations
+
+import logging
+import os
+import unicodedata
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from rolecall.core.errors import DataError, nearest
+from rolecall.core.ids import natural_key
+from rolecall.learn.data.dataset import ArrayDataset
+from rolecall.learn.data.table_files import TableFile, find_name, fold_name, list_names, read_file
+from rolecall.learn.data.table_options import TableOptions
+from rolecall.learn.data.table_values import MISSING, find_decimal, parse_names, parse_numbers, require_numbers
+
+logger = logging.getLogger(__name__)
+
+_TOTALS: Final = frozenset({"total", "totals", "grand total", "sum", "mean", "average"})
+
+
+@dataclass
+class Sites:
+    """The data set of each site by its name, the test data, and what columns and labels stand for."""
+
+    data: dict[str, ArrayDataset]
+    test: ArrayDataset | None
+    features: tuple[str, ...]
+    classes: tuple[Any, ...] | None
+
+
+@dataclass
+class _Names:
+    """A column of names, such as classes or clients: row `i` has `names[codes[i]]`."""
+
+    table: TableFile
+    column: str
+    names: list[str]
+    codes: npt.NDArray[np.int64]
+
+    def error(self, name: str, problem: str, hint: str) -> DataError:
+        row = int((self.codes == self.names.index(name)).argmax())
+        return self.table.error(row, self.column, f"{name[:60]!r} {problem}", hint)
+
+
+class _Rows:
+    """The values of one file. `kept` says which rows remain once those with missing values are dropped."""
+
+    def __init__(self, path: Path, options: TableOptions, first: _Rows | None, *, is_test: bool = False) -> None:
+        self.table = table = read_file(path, options.label, options.separator, options.encoding)
+        self._options = options
+        label = table.require(options.label)
+        self.features = self._find_features(first)
+        decimal = options.decimal or find_decimal(table, [*self.features, label])
+        self.kept = np.ones(len(table.columns[label]), np.bool_)
+        self.x = np.empty((len(self.kept), len(self.features)), np.float32)
+        for at, name in enumerate(self.features):
+            hint = f"Correct it, encode the column as numbers, or leave the column out with ignore=[{name!r}]"
+            self.x[:, at] = self._fill(name, require_numbers(table, name, decimal, hint))
+        self.clients = self._read_names(options.client) if options.client and not is_test else None
+        self.labels = self._read_names(label, allowed=options.classes or ())
+        self.numbers, self.is_text = parse_numbers(table, label, decimal)
+        self.is_text |= ~(np.abs(self.numbers) <= np.finfo(np.float32).max)
+        if not self.kept.any():
+            raise DataError(path, "every row has a missing value", "Leave out empty columns with ignore=")
+        if not self.kept.all():
+            logger.warning("%s: dropped %d of %d rows for missing values.", path, (~self.kept).sum(), len(self.kept))
+
+    def _find_features(self, first: _Rows | None) -> list[str]:
+        table, options = self.table, self._options
+        if options.features is not None:
+            return [table.require(name) for name in options.features]
+        others = {table.find(name) for name in (options.label, options.client, *options.ignore) if name}
+        own = [name for name in table.columns if name not in others]
+        if not own:
+            raise DataError(table.path, "it has no column of features", "Check separator= and ignore=")
+        if first is None:
+            return own
+        ordered = [table.require(name) for name in first.features]
+        if extra := [name for name in own if name not in ordered]:
+            problem = f"its column {extra[0]!r} is not in {first.table.path}"
+            raise DataError(table.path, problem, f"Leave it out with ignore={extra!r}")
+        return ordered
+
+    def _fill(self, name: str, numbers: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+        if not isinstance(self._options.missing, str):
+            return np.where(np.isnan(numbers), self._options.missing, numbers)
+        self._drop(name, np.isnan(numbers), "Set missing='drop' to skip such rows, or missing= to a number to fill in")
+        return numbers
+
+    def _drop(self, name: str, is_missing: npt.NDArray[np.bool_], hint: str) -> None:
+        if is_missing.any() and self._options.missing != "drop":
+            problem = f"the value is missing ({is_missing.sum():,} of {len(is_missing):,} in this column are)"
+            raise self.table.error(int(is_missing.argmax()), name, problem, hint)
+        self.kept &= ~is_missing
+
+    def _read_names(self, column: str, allowed: Sequence[Any] | None = None) -> _Names:
+        """Return a column of names; those `allowed` do not count as missing, such as a class `None`."""
+        column = self.table.require(column)
+        found = _Names(self.table, column, *parse_names(self.table, column))
+        is_missing = np.array([bool(MISSING.match(name)) and name not in (allowed or ()) for name in found.names])
+        hint = "Fill it in, or set missing='drop' to skip such rows"
+        hint += "" if allowed is None else ". If it is the name of a class, list all classes in classes="
+        self._drop(column, is_missing[found.codes], hint)
+        last = found.names[found.codes[-1]]
+        if fold_name(last) in _TOTALS and last not in (allowed or ()) and (found.codes == found.codes[-1]).sum() == 1:
+            raise found.error(last, "looks like a row of totals", "Remove the row")
+        if broken := next((name for name in found.names if "\n" in name), None):
+            raise found.error(broken, "spans several lines", "Check the quotation marks")
+        return found
+
+    def names_in_use(self, column: _Names) -> list[str]:
+        """Return the names that the kept rows have."""
+        return [column.names[code] for code in np.unique(column.codes[self.kept])]
+
+
+def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) -> Sites:
+    """Read the files of all sites and the test file; raise `DataError` where they do not fit together."""
+    files: list[_Rows] = []
+    for path in paths:
+        files.append(_Rows(path, options, files[0] if files else None))
+    every = files if test is None else [*files, _Rows(test, options, files[0], is_test=True)]
+    for name in options.ignore:
+        if not any(rows.table.find(name) for rows in every):
+            files[0].table.require(name)  # a misspelt name would leave its column among the features
+    classes = options.classes or _find_classes(files)
+    labels = [_number_labels(rows, classes) for rows in every]
+    is_whole = all((y == y.round()).all() and np.abs(y).max() < 2**53 for y in labels)
+    labels = [y.astype(np.int64 if is_whole else np.float32) for y in labels]
+    count = len(classes) if classes else max(0, *(int(y.max()) + 1 for y in labels)) if is_whole else 0
+    names = _name_files(paths) + ([] if test is None else [test.stem])
+    data = [
+        ArrayDataset(rows.x[rows.kept], y, count, name=name) for rows, y, name in zip(every, labels, names, strict=True)
+    ]
+    tested = None if test is None else data.pop()
+    sites = _split_by_client(files, data) if options.client else {each.name: each for each in data}
+    return Sites(sites, tested, tuple(files[0].features), classes)
+
+
+def _find_classes(files: Sequence[_Rows]) -> tuple[str, ...] | None:
+    """Return the sorted names of the classes of all sites, or None where labels are numbers."""
+    texts = [rows for rows in files if (rows.is_text & rows.kept).any()]
+    if not texts:
+        return None
+    if any((~rows.is_text & rows.kept).any() for rows in files):
+        labels, row = texts[0].labels, int((texts[0].is_text & texts[0].kept).argmax())
+        hint = "Correct it, or list all classes in classes="
+        raise labels.error(labels.names[labels.codes[row]], "is not a number, but other labels are", hint)
+    return tuple(sorted(_collect_names((rows, rows.labels) for rows in files)))
+
+
+def _collect_names(columns: Iterable[tuple[_Rows, _Names]]) -> list[str]:
+    """Return the names in some columns; raise `DataError` where two of them might be spellings of one."""
+    found: dict[str, str] = {}
+    for rows, column in sorted(columns, key=lambda pair: pair[0].table.is_encoding_guessed):
+        for name in rows.names_in_use(column):
+            key = fold_name(unicodedata.normalize("NFKC", name)).rstrip(".,; ")
+            known = found.get(key)
+            if known is None and rows.table.is_encoding_guessed and not name.isascii():
+                hint = "If it is right, set encoding='cp1252'; else set the encoding of the file, or save it as UTF-8"
+                raise column.error(name, "was read as Windows-1252, since the file is not UTF-8", hint)
+            if known not in (None, name):
+                hint = "Use one spelling" + (", or list the classes in classes=" if column is rows.labels else "")
+                raise column.error(name, f"differs from {known!r} only in case, spacing or punctuation", hint)
+            found[key] = name
+    return list(found.values())
+
+
+def _number_labels(rows: _Rows, classes: tuple[Any, ...] | None) -> npt.NDArray[Any]:
+    """Return the label of each kept row: the position of its class, or without classes its own number."""
+    labels = rows.labels
+    if classes is None:
+        if (is_text := rows.is_text & rows.kept).any():
+            name = labels.names[labels.codes[is_text.argmax()]]
+            raise labels.error(name, "is not a number, but the labels of the clients are", "Correct it")
+        return rows.numbers[rows.kept]
+    positions = {name: at for at, name in enumerate(classes)}
+    texts = {str(name): at for name, at in positions.items()}
+    numbered = np.zeros(len(labels.names), np.int64)
+    codes, firsts = np.unique(labels.codes[rows.kept], return_index=True)
+    for code, number in zip(codes, rows.numbers[rows.kept][firsts], strict=True):
+        name = labels.names[code]
+        spelled = find_name(name, texts)
+        if spelled is None and number not in positions:
+            hint = f"{nearest(name, texts)} Correct it, or list all classes in classes="
+            raise labels.error(name, f"is not among the classes {list_names(classes)}", hint.strip())
+        numbered[code] = positions[number] if spelled is None else texts[spelled]
+    return numbered[labels.codes[rows.kept]]
+
+
+def _name_files(paths: Sequence[Path]) -> list[str]:
+    """Return a name for each file: its stem, or as much of its path as tells it from the others."""
+    stems = [Path(path.name.removesuffix(".gz")).stem for path in paths]
+    if len(set(stems)) == len(stems):
+        return stems
+    root = os.path.commonpath([path.absolute() for path in paths])
+    return [path.absolute().relative_to(root).as_posix() for path in paths]
+
+
+def _split_by_client(files: Sequence[_Rows], data: Sequence[ArrayDataset]) -> dict[str, ArrayDataset]:
+    columns = [(rows, rows.clients) for rows in files if rows.clients is not None]
+    names = sorted(_collect_names(columns), key=natural_key)
+    positions = {name: at for at, name in enumerate(names)}
+    owners = np.concatenate(
+        [
+            np.array([positions.get(name, -1) for name in column.names])[column.codes[rows.kept]]
+            for rows, column in columns
+        ]
+    )
+    x = np.concatenate([each.x for each in data])
+    y = np.concatenate([each.y for each in data])
+    parts = np.split(np.argsort(owners, kind="stable"), np.cumsum(np.bincount(owners))[:-1])
+    return {name: ArrayDataset(x[at], y[at], data[0].classes, name=name) for name, at in zip(names, parts, strict=True)}

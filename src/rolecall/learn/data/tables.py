@@ -1,0 +1,220 @@
+"""Data as sites have it: a CSV or Parquet file for each client, or one file with a column that names the client."""
+
+from __future__ import annotations
+
+import glob
+import os
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final, Literal, TypeAlias, overload
+
+import numpy as np
+
+from rolecall.core.errors import ConfigError, DataError
+from rolecall.core.ids import natural_key
+from rolecall.learn.data.dataset import ArrayDataset
+from rolecall.learn.data.loading import shard
+from rolecall.learn.data.partitioning import Partition
+from rolecall.learn.data.table_options import TableOptions
+
+__all__ = ("Tables", "read_tables", "table_shard", "table_test_set")
+
+File: TypeAlias = str | os.PathLike[str]
+Files: TypeAlias = File | Sequence[File]
+
+SUFFIXES: Final = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".parquet", ".pq")
+"""The files of a folder that are tables."""
+
+_reading = threading.Lock()
+
+
+class Tables(Sequence[ArrayDataset]):
+    """The data set of each client, as `read_tables` returns them; builders take it as `data`.
+
+    Attributes:
+        clients: the name of each client: that of its file, or its value in the client column.
+        features: the names of the columns of `x`.
+        classes: what each label stands for; None where labels are the numbers of the files.
+        held_out: the data of the test file, which builders test the global model on; or None.
+    """
+
+    def __init__(
+        self,
+        data: Mapping[str, ArrayDataset],
+        features: tuple[str, ...],
+        classes: tuple[Any, ...] | None,
+        held_out: ArrayDataset | None,
+    ) -> None:
+        self._data = tuple(data.values())
+        self.clients = tuple(data)
+        self.features = features
+        self.classes = classes
+        self.held_out = held_out
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+    @overload
+    def __getitem__(self, index: int) -> ArrayDataset: ...
+    @overload
+    def __getitem__(self, index: slice) -> Tables: ...
+    def __getitem__(self, index: int | slice) -> ArrayDataset | Tables:
+        if not isinstance(index, slice):
+            return self._data[index]
+        chosen = dict(zip(self.clients[index], self._data[index], strict=True))
+        return Tables(chosen, self.features, self.classes, self.held_out)
+
+    def pool(self) -> ArrayDataset:
+        """Return the rows of all clients as one data set, to partition it or to train on it centrally."""
+        x = np.concatenate([each.x for each in self])
+        y = np.concatenate([each.y for each in self])
+        users = np.repeat(np.arange(len(self)), [len(each) for each in self])
+        return ArrayDataset(x, y, self[0].classes, users=users, name="tables", held_out=self.held_out)
+
+    def __repr__(self) -> str:
+        return f"Tables({len(self):,} clients, {sum(map(len, self)):,} rows of {len(self.features):,} features)"
+
+
+def read_tables(
+    files: Files,
+    label: str,
+    *,
+    client: str | None = None,
+    test: File | None = None,
+    features: Sequence[str] | None = None,
+    ignore: Sequence[str] = (),
+    classes: Sequence[Any] | None = None,
+    missing: Literal["error", "drop"] | float = "error",
+    separator: str | None = None,
+    decimal: str | None = None,
+    encoding: str | None = None,
+) -> Tables:
+    """Read CSV or Parquet files into a data set for each client, with float32 features.
+
+    Columns are matched by name, and each class has one number at all clients and in the test file. The separator,
+    decimal mark and encoding are detected for each file. Title lines above the header and empty rows are skipped.
+
+    Args:
+        files: a file, a folder, a glob pattern, or a list of them. Each file is one client, unless `client` is given.
+        label: the column to predict. Numbers are kept as they are; text is numbered from 0 in sorted order.
+        client: the column that says which client a row belongs to.
+        test: the file to test the global model on. It is not a client, even if `files` matches it.
+        features: the columns of the samples, in order; by default all others, in the order of the first file.
+        ignore: columns that are not features, such as identifiers.
+        classes: all labels, in the order in which they are numbered.
+        missing: what a missing value does: raise an "error", "drop" its row, or a number to use for missing features.
+        separator: the character between values, if it is not a comma, semicolon, tab, bar or space.
+        decimal: "." or ",", for files in which a value such as 1,234 is ambiguous.
+        encoding: that of the files that are not UTF-8 or UTF-16; Windows-1252 by default.
+
+    Raises:
+        DataError: a file is missing or malformed, or a value is missing or not a number. It names the file and line.
+        ConfigError: an option is invalid.
+        MissingDependency: pyarrow is not installed.
+    """
+    options = TableOptions(
+        label=str(label),
+        client=None if client is None else str(client),
+        features=None if features is None else tuple(map(str, _as_tuple(features))),
+        ignore=tuple(map(str, _as_tuple(ignore))),
+        classes=None if classes is None else _as_tuple(classes),
+        missing=missing,
+        separator=separator,
+        decimal=decimal,
+        encoding=encoding,
+    )
+    from rolecall.learn.data.table_sites import read_sites  # which imports pyarrow
+
+    test_path = None if test is None else Path(test).expanduser()
+    sites = read_sites(_find_files(files, test_path), test_path, options)
+    return Tables(sites.data, sites.features, sites.classes, sites.test)
+
+
+def table_shard(
+    files: Files,
+    label: str,
+    index: int = 0,
+    of: int = 1,
+    *,
+    partition: Partition | None = None,
+    seed: int = 0,
+    **options: Any,
+) -> ArrayDataset:
+    """Return the data of client `index`, of `of` clients in all; the factory for application files.
+
+    `options` are those of `read_tables`. With `partition`, the rows of all files are pooled and split as `shard` does.
+    A site that reads only its own file must be given `features`, and `classes` if its labels are text.
+    """
+    tables = _read_once(files, label, options)
+    if partition is not None:
+        return shard(_pool_once(tables), partition, index, of, seed)
+    if len(tables) != of or not 0 <= index < of:
+        problem = f"index is {index} and of is {of}, but the data have {len(tables)} clients"
+        hint = "Run one node for each, with index: $ordinal and of: $count, or set client or partition"
+        raise ConfigError("table_shard", problem, hint=hint)
+    if of == 1 and (options.get("features") is None or (tables.classes and options.get("classes") is None)):
+        problem = "with one file alone, columns and classes may be numbered differently from those of other sites"
+        found = f"features: {list(tables.features)}" + (f", classes: {list(tables.classes)}" if tables.classes else "")
+        raise ConfigError("table_shard", problem, hint=f"Give all sites the same lists; this file has {found}")
+    return tables[index]
+
+
+def table_test_set(files: Files, label: str, test: File, **options: Any) -> ArrayDataset:
+    """Return the data of the file `test`, with the columns and class numbers that `table_shard` gives to `files`.
+
+    With `features` and `classes`, `files` may be the test file itself, so that no client's file is needed.
+    """
+    if isinstance(files, str | os.PathLike) and Path(files) == Path(test):
+        return table_shard(test, label, **{**options, "client": None})
+    held_out = _read_once(files, label, {**options, "test": test}).held_out
+    assert held_out is not None
+    return held_out
+
+
+def _as_tuple(values: Any) -> tuple[Any, ...]:
+    return tuple(values) if isinstance(values, Iterable) and not isinstance(values, str) else (values,)
+
+
+def _find_files(files: Files, test: Path | None) -> list[Path]:
+    """Return the files of the clients: those of a list in its order, those of a folder or pattern in natural order."""
+    paths: dict[Path, Path] = {}
+    tested = None if test is None else test.resolve()
+    for given in _as_tuple(files):
+        path = Path(given).expanduser()
+        if path.is_dir():
+            found = [each for each in path.iterdir() if each.name.lower().endswith(SUFFIXES)]
+        else:
+            found = [path] if path.exists() else [*map(Path, glob.glob(str(path), recursive=True))]
+        found = [each for each in found if each == path or not (each.is_dir() or each.name.startswith((".", "~$")))]
+        if not found:
+            problem = "it holds no CSV or Parquet file" if path.is_dir() else "there is no such file"
+            raise DataError(given, problem, f"Relative paths start from {Path.cwd()}")
+        for each in sorted(found, key=lambda each: natural_key(each.as_posix())):
+            if each.resolve() in paths:
+                raise DataError(each, "it is given twice", "Give each file once")
+            if each.resolve() != tested:
+                paths[each.resolve()] = each
+    if not paths:
+        raise ConfigError("read_tables", "there is no file of a client", hint="Give one or more beside the test file")
+    return list(paths.values())
+
+
+def _read_once(files: Files, label: str, options: Mapping[str, Any]) -> Tables:
+    """Return `read_tables`, which all roles of a process share for as long as the files are unchanged."""
+    test = None if options.get("test") is None else Path(options["test"]).expanduser()
+    paths = tuple(_find_files(files, test))
+    stats = [(path.resolve(), path.stat()) for path in (*paths, test) if path is not None and path.exists()]
+    versions = tuple((path, stat.st_mtime_ns, stat.st_size) for path, stat in stats)
+    given = {name: tuple(value) if isinstance(value, list) else value for name, value in sorted(options.items())}
+    with _reading:
+        return _read_cached(paths, label, versions, **given)
+
+
+@lru_cache(maxsize=2)  # with and without the test file
+def _read_cached(paths: tuple[Path, ...], label: str, versions: object, **options: Any) -> Tables:
+    return read_tables(paths, label, **options)
+
+
+_pool_once = lru_cache(maxsize=1)(Tables.pool)
