@@ -285,7 +285,7 @@ class Agent(SavingAgent):
                     tasks.start_soon(start, instance)
         await self._heard()
         await self._all_reported()
-        data = {str(each.id): getattr(each.role, "data", None) for each in roles if "data" in each.declared.elements}
+        data = {str(each.id): vars(each.role).get("data") for each in roles}
         return {role: found for role, of in data.items() if (found := getattr(of, "shared_classes", None))}
 
     @service(allow="manager")
