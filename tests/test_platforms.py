@@ -166,6 +166,11 @@ def test_a_missing_extra_is_told_from_a_broken_one(rolecall_on, system, engine, 
     assert code == 4 and problem in events[-1]["error"]
 
 
+def test_the_demo_names_the_missing_torch(rolecall_on):
+    code, events = rolecall_on("import sys; sys.modules['torch'] = None", "demo")
+    assert code == 4 and "pip install 'rolecall[torch]'" in events[-1]["error"]
+
+
 def test_a_process_has_ended_before_its_parent_waits_for_it():
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         assert not has_ended(child.pid)

@@ -6,7 +6,6 @@ import typing
 from typing import Annotated, Any, Literal, NamedTuple, Optional
 
 import numpy as np
-import numpy.typing as npt
 import pytest
 
 import rolecall as rc
@@ -197,7 +196,7 @@ class Pair(NamedTuple):
         (cabc.Callable[[int], str], "collections.abc.Callable[[int], str]"),
         (rc.Group[Holder], "Group[Holder]"),
         (rc.Lazy[Model], "Lazy[Model]"),
-        (npt.NDArray[np.float32], "ndarray[tuple[Any, ...], dtype[float32]]"),
+        (np.ndarray[Any, np.dtype[np.float32]], "ndarray[Any, dtype[float32]]"),
     ],
 )
 def test_types_are_written_as_a_person_would(hint: Any, name: str) -> None:
