@@ -96,7 +96,7 @@ def application(topology: str, workers: int, *, steps: int, lr: float, role_clas
 
 @pytest.mark.parametrize(("topology", "workers"), [("complete", 2), ("ring", 5), ("regular(3)", 8)])
 async def test_exchanges_keep_the_mean_and_end(topology: str, workers: int) -> None:
-    history = await rc.run(application(topology, workers, steps=60, lr=0.0), verify_messages=True)
+    history = await rc.run(application(topology, workers, steps=60, lr=0.0), engine="sim", verify_messages=True)
     states = list(history.states.values())
     models = np.array([state.x for state in states])
     np.testing.assert_allclose(models.mean(axis=0), (1 + workers) / 2, rtol=1e-12)
@@ -110,7 +110,7 @@ async def test_two_that_ask_each_other_at_once_both_refuse() -> None:
 
 
 async def test_with_gradients_the_mean_goes_to_the_optimum() -> None:
-    history = await rc.run(application("regular(3)", 8, steps=60, lr=0.1), verify_messages=True)
+    history = await rc.run(application("regular(3)", 8, steps=60, lr=0.1), engine="sim", verify_messages=True)
     models = np.array([state.x for state in history.states.values()])
     assert np.abs(models.mean(axis=0) - 4.5).max() < 0.5
     assert np.ptp(models, axis=0).max() < 3.5, "apart, without neighbours, the models would be 7 apart"

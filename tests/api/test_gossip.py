@@ -109,7 +109,7 @@ async def test_every_merge_is_the_one_a_serial_run_makes() -> None:
 
 
 async def test_models_stay_between_the_centers_and_come_together() -> None:
-    history = await rc.run(application(), verify_messages=True)
+    history = await rc.run(application(), engine="sim", verify_messages=True)
     models = np.array([state.mine.params["x"] for state in history.states.values()])
     assert models.min() >= 0 and models.max() <= NODES
     assert np.ptp(models, axis=0).max() < 0.5 * (NODES - 1), "the models are hardly nearer than the centers"

@@ -153,7 +153,7 @@ def managed(app: rc.App, who: str) -> rc.App:
 
 @pytest.mark.parametrize("slack", [0, 1, 3])
 async def test_nobody_runs_further_ahead_than_the_slack(slack: int) -> None:
-    history = await rc.run(application(slack, [0, 2, 7, 40]), verify_messages=True)
+    history = await rc.run(application(slack, [0, 2, 7, 40]), engine="sim", verify_messages=True)
     state = history.states[rc.RoleId("ps/server")]
     assert state.widest == slack, "the fast workers did not use the slack"
     assert state.pushes == 4 * STEPS

@@ -72,7 +72,7 @@ class Apart(Witness):
 
 def test_averaging_keeps_the_mean_of_all() -> None:
     app = adpsgd.app(MODEL, shares(6), topology="regular(3)", rounds=60, lr=0.0, seed=SEED)
-    history = rc.run_sync(with_class(app, Apart, role="aggregator"), verify_messages=True)
+    history = rc.run_sync(with_class(app, Apart, role="aggregator"), engine="sim", verify_messages=True)
     found = np.array(list(models(history, "aggregator").values()))
     offsets = [rng(number).normal() for number in range(1, 7)]
     np.testing.assert_allclose(found.mean(axis=0), start() + np.mean(offsets), rtol=1e-12)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,13 +9,12 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.app.conversion import app_of
-from rolecall.app.files import save, written
+from rolecall.app.files import save
 from rolecall.architectures import fedavg
-from rolecall.comparing.workload import packaged
 from rolecall.core.randomness import seed_for
 from rolecall.learn import MLP, ArrayDataset, Update, hold_out, load, shard, test_set, weighted_mean
 
+SOAK = "ROLECALL_SOAK" in os.environ
 EXAMPLE = Path(__file__).parents[2] / "examples" / "fedavg" / "app.yaml"
 
 
@@ -55,9 +55,16 @@ async def test_a_seed_gives_one_digest_and_another_seed_another() -> None:
     assert first.digest == again.digest != other.digest
 
 
-def test_the_example_is_the_file_of_what_the_builder_makes() -> None:
-    made = packaged("fedavg")
-    assert rc.load(EXAMPLE) == app_of(written(made), made.source), f"Write it anew: rc.save(packaged(...), {EXAMPLE})"
+def test_the_example_learns_the_digits() -> None:
+    assert min(accuracy for _, accuracy in rc.run_sync(EXAMPLE, seed=1).curve("accuracy")[-5:]) > 0.88
+
+
+@pytest.mark.skipif(not SOAK, reason="it takes a minute")
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_the_example_converges_on_fashion_mnist(seed: int) -> None:
+    history = rc.run_sync(EXAMPLE, seed=seed, overrides=["data.dataset=fashion-mnist", "rounds=20"])
+    assert min(accuracy for _, accuracy in history.curve("accuracy")[-10:]) > 0.80
 
 
 def test_the_example_learns_and_runs_again_from_its_expanded_form(tmp_path: Path) -> None:

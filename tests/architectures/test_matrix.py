@@ -219,7 +219,7 @@ def learned(architecture: str, name: str) -> float:
         TorchModel(brought.make, **brought.options), list(shares(brought)), test=TEST, lr=brought.lr, batch_size=BATCH,
         **({"test_every": 10} if is_peer else {}), **ROUNDS[architecture],
     )  # fmt: skip
-    return rc.run_sync(app, seed=1).last("accuracy") or 0.0
+    return rc.run_sync(app, engine="sim", seed=1).last("accuracy") or 0.0
 
 
 @pytest.mark.parametrize(("architecture", "name"), ALL if SOAK else USUAL)

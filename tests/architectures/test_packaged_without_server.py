@@ -44,6 +44,6 @@ def test_processes_give_the_digest_of_one_process(name: str) -> None:
 @pytest.mark.parametrize("seed", range(5) if SOAK else [0])
 @pytest.mark.parametrize("name", ALL if SOAK else ("ring-allreduce",))
 def test_nodes_with_unlike_data_learn_more_together_than_alone(name: str, seed: int) -> None:
-    judged = outcome(rc.run_sync(packaged(name), seed=seed))
+    judged = outcome(rc.run_sync(packaged(name), engine="sim", seed=seed))
     assert judged.accuracy is not None and judged.local_only is not None
     assert judged.accuracy >= max(0.75, judged.local_only + 0.25)

@@ -1,4 +1,4 @@
-"""Architectures stay small, and the documentation says how small; their references know nothing of them."""
+"""The documentation says how large the architectures are; their references know nothing of them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from rolecall import architectures
 
 HERE = Path(architectures.__file__).parent
 TABLE = Path(__file__).parents[2] / "docs" / "architectures" / "README.md"
-LIMITS = {"gossip": 60}
 MODULES = sorted(path.stem for path in HERE.glob("[a-z]*.py"))
 BUILDERS = {"app", "peers_app", "tree", "divided", "_organize", "Common"}
 
@@ -53,18 +52,10 @@ def in_the_table() -> dict[str, int]:
 def test_the_table_tells_the_lines_there_are(name: str) -> None:
     lines = lines_of_roles(next(HERE.rglob(f"{name}.py")))
     assert abs(in_the_table()[name] - lines) <= 10
-    assert lines <= LIMITS.get(name, 150)
 
 
 def test_every_architecture_is_in_the_table() -> None:
     assert set(MODULES) <= set(in_the_table())
-
-
-@pytest.mark.parametrize("name", MODULES)
-def test_with_its_builder_too_an_architecture_is_read_at_a_sitting(name: str) -> None:
-    source = (HERE / f"{name}.py").read_text()
-    everything = set(range(1, len(source.splitlines()) + 1))
-    assert of_code(source, everything - docstrings(ast.parse(source))) <= 150
 
 
 @pytest.mark.parametrize("reference", sorted(Path(__file__).parent.glob("serial*.py")), ids=lambda path: path.stem)

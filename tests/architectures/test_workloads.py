@@ -77,7 +77,7 @@ def test_data_sets_of_torch_are_trained_on_as_arrays_are(engine: str, partition:
     same = [ArrayDataset(X, Y), DataLoader(TORCH, batch_size=3, shuffle=True), TORCH, Subset(TORCH, range(8))]
     if engine == "processes":  # where each run starts some, and these import torch
         del same[2:]
-    options: Any = {"clients": 2, "rounds": 2, "partition": partition}
+    options: Any = {"clients": 2, "rounds": 2, "partition": partition, "batch_size": 32}
     digests = {rc.run_sync(fedavg.app(linear, data, **options), engine=engine, seed=SEED).digest for data in same}
     assert len(digests) == 1
 

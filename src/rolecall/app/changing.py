@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import inspect
+import re
 from typing import Any
 
 from rolecall.app import importing, structure
+from rolecall.app.conversion import leaves, tree_of
 from rolecall.app.expansion import expand, with_presets
 from rolecall.app.resolution import checked_alone, final_role
 from rolecall.app.spec import App, RoleSpec, with_fields
+from rolecall.core.annotations import signature_of
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.ids import RoleId
 from rolecall.core.role import Role
@@ -17,7 +19,8 @@ from rolecall.core.role import Role
 def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = None, /, **options: Any) -> App:
     """Return an application in which some roles are of another class, or have other options.
 
-    Relationships and extensions stay, and so do the options and elements that the class takes.
+    Relationships and extensions stay, and so do the options and elements that the class takes. A parameter that
+    nothing refers to any more is removed, so that overriding it is an error and not without effect.
 
     Args:
         roles: a role, `server/aggregator`, or a pattern of roles, `client*/trainer`.
@@ -44,7 +47,15 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
             checked_alone(whole, some[0], final, "replace")
             for place in [key] if some == all_of_key else [id.home for id in some]:
                 changed.setdefault(place, {})[name] = spec
-    return with_fields(app, roles=changed)
+    result = with_fields(app, roles=changed)
+    unused = set[str]() if app.is_expanded else _referenced(app) - _referenced(result)
+    return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
+
+
+def _referenced(app: App) -> set[str]:
+    """Return the parameters, or groups of them, that an application refers to."""
+    texts = (part for path, value in leaves(tree_of(app), ()) for part in (*path, value) if isinstance(part, str))
+    return {name for text in texts for name in re.findall(r"\$\{\s*([^{}.\s]+)", text)}
 
 
 def _changed(whole: App, id: RoleId, old: RoleSpec, role: Any, options: dict[str, Any]) -> RoleSpec:
@@ -55,7 +66,7 @@ def _changed(whole: App, id: RoleId, old: RoleSpec, role: Any, options: dict[str
     extensions = list(dict.fromkeys([*old.extensions, *new.extensions]))
     kept, elements, filled = old.options, old.elements, dict[str, Any]()
     if isinstance(found, type) and issubclass(found, Role):
-        parameters = inspect.signature(found).parameters
+        parameters = signature_of(found).parameters
         takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         kept = {key: value for key, value in kept.items() if takes_any or key in parameters}
         loaded = (importing.load(each, f"replace {id}", whole.import_from) for each in extensions)

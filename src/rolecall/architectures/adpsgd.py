@@ -14,6 +14,7 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Replica, carried, neighbours, peers_app
 from rolecall.architectures.base.tolerance import Tolerant, merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
@@ -44,6 +45,7 @@ class ExchangeAggregator(Tolerant):
     state = rc.State(ExchangeState)
 
     def __init__(self, mode: Mode = "both", tries: int = 4, deadline_s: float | None = 5.0) -> None:
+        check_ranges(self, tries=tries, deadline_s=deadline_s)
         self.mode, self.tries, self.deadline_s, self.averaging = mode, tries, deadline_s, False
 
     async def setup(self) -> None:
@@ -130,6 +132,11 @@ class ADPSGDWorker(Replica):
     aggregator: ExchangeAggregator = rc.one()
     latest: Tensors | None = None  # as the aggregator held it last
 
+    @property
+    def tested_params(self) -> Tensors | None:
+        """The model that the logged scores refer to; the aggregator's may have been averaged again since."""
+        return self.latest
+
     async def main(self) -> None:
         await self.aggregator.start(self.model.parameters())
         while self.state.round < self.rounds:
@@ -171,12 +178,15 @@ def app(
         common: see `base.peers.Common`. A round is as many steps of each node as `local_steps` says.
     """
     mode = {"mode": {"$cycle": ["active", "passive"]}} if bipartite else {}
+    parameters = BuilderParameters("adpsgd", rounds=200, lr=0.3)
+    exchanging = parameters.refer(tries=tries, deadline_s=deadline_s) | mode
     return peers_app(
         "adpsgd",
         ADPSGDWorker,
         model,
         data,
-        {"rounds": 200, "lr": 0.3, **common},
-        beside={"aggregator": rc.RoleSpec(ExchangeAggregator, {"tries": tries, "deadline_s": deadline_s, **mode})},
-        related={"aggregator": {"neighbours": neighbours(topology, "node*/aggregator")}},
+        common,
+        beside={"aggregator": rc.RoleSpec(ExchangeAggregator, exchanging)},
+        related={"aggregator": {"neighbours": neighbours(topology, "node*/aggregator", parameters)}},
+        parameters=parameters,
     )

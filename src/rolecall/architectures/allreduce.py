@@ -13,8 +13,9 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import AllReduceAggregator, Common, Replica, Vector, peers_app
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.learn import Gradient, apply_gradient, lr_at
 
 
@@ -116,6 +117,11 @@ class AllReduceWorker(Replica):
         self.state.memory = found.memory
         await self.finish_round(found.update.params)
 
+    @rc.service
+    async def last_round(self) -> int:
+        """Return the round after which the worker ends; early stopping lowers it."""
+        return self.rounds
+
 
 class CoordinatorState(msgspec.Struct):
     """The steps done."""
@@ -130,15 +136,27 @@ class StepCoordinator(rc.Role):
     state = rc.State(CoordinatorState)
 
     def __init__(self, rounds: int = 100) -> None:
+        check_ranges(self, rounds=rounds)
         self.rounds = rounds
 
     @rc.task(resumable=True)
     async def run(self) -> None:
         workers = self.workers
-        while self.state.round < self.rounds:
+        while self.state.round < await self.count_rounds():
             await self.safe_point()
             await workers.call(AllReduceWorker.step, self.state.round)
             self.state.round += 1
+
+    async def count_rounds(self) -> int:
+        """Return how many rounds the run has; asked before each."""
+        return self.rounds
+
+
+class StopsWithWorkers(StepCoordinator):
+    """Extends the coordinator: ends when the workers stop early, which they all do after the same step."""
+
+    async def count_rounds(self) -> int:
+        return min(self.rounds, await self.workers.at(0).last_round())
 
 
 def app(
@@ -150,23 +168,38 @@ def app(
         model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
         data: a data set for each node; or one, or the name of one.
         kind: the way in which the members sum.
-        common: see `base.peers.Common`. A round is one step; `local_steps` is not used.
+        common: see `base.peers.Common`. A round is one step; `local_steps` other than 1 is refused.
     """
     kinds = {"ring": RingAllReduce, "butterfly": ButterflyAllReduce, "tree": TreeAllReduce}
     if kind not in kinds:
         raise rc.errors.ConfigError("allreduce", f"there is no kind {kind!r}", hint=f"Give one of {', '.join(kinds)}")
+    if (
+        kind != "ring"
+        and (given := common.get("aggregator")) is not None
+        and not issubclass(role_class(given), kinds[kind])
+    ):
+        raise rc.errors.ConfigError("allreduce", f"aggregator= overrides kind={kind!r}", hint="Leave one of them out")
+    if (local_steps := common.get("local_steps", 1)) != 1:
+        problem = f"local_steps is {local_steps}, but the gradients are summed after every step"
+        raise rc.errors.ConfigError("allreduce", problem, hint="Leave it out, or use wagma or dpsgd for local steps")
+    parameters = BuilderParameters("allreduce", rounds=60, lr=0.5)
     app = peers_app(
         f"{kind}-allreduce",
         AllReduceWorker,
         model,
         data,
-        {"rounds": 60, "lr": 0.5, **common},
+        common,
         beside={"aggregator": rc.RoleSpec(kinds[kind])},
         related={"aggregator": {"members": "node*/aggregator"}},
+        parameters=parameters,
+        unused=["local_steps"],
     )
-    coordinator = rc.RoleSpec(StepCoordinator, {"rounds": "${rounds}"})
+    extensions = [] if common.get("early_stopping") is None else [StopsWithWorkers]
+    coordinator = rc.RoleSpec(StepCoordinator, parameters.refer_to(common, "rounds"), extensions=extensions)
+    rounds = common.get("rounds", 60)  # a worker of the user's may not refer to it
     return msgspec.structs.replace(
         app,
+        parameters={**app.parameters, "rounds": rounds},
         roles={**app.roles, "node1": {"coordinator": coordinator}},
         relationships={**app.relationships, "node1/coordinator": {"workers": "node*/worker"}},
         start="node1/coordinator.run",

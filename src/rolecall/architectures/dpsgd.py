@@ -15,9 +15,10 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, Peer, PeerState, carried, peers_app
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.core.tensors import Tensors
 
 
@@ -144,12 +145,17 @@ def app(
         deadline_s: how long a round waits for the models of neighbours, None for as long as they take.
         common: see `rolecall.architectures.base.peers.Common`.
     """
+    if adapt_first and not issubclass(role_class(common.get("trainer") or AdaptThenCombine), AdaptThenCombine):
+        hint = "Derive the trainer from AdaptThenCombine, or leave adapt_first out"
+        raise rc.errors.ConfigError("dpsgd", "trainer= overrides adapt_first=True", hint=hint)
+    parameters = BuilderParameters("dpsgd", rounds=100, lr=0.3)
     return peers_app(
         "dpsgd",
         AdaptThenCombine if adapt_first else DPSGDNode,
         model,
         data,
-        {"rounds": 100, "lr": 0.3, **common},
-        options={"deadline_s": deadline_s},
-        related={"worker": {"neighbours": rc.Topology(topology, of="node*/worker")}},
+        common,
+        options=parameters.refer(deadline_s=deadline_s),
+        related={"worker": {"neighbours": rc.Topology(**parameters.refer(topology=topology), of="node*/worker")}},
+        parameters=parameters,
     )

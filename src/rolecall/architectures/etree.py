@@ -17,6 +17,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base import (
     DataReporter,
+    EarlyStopper,
     LayeredCollectiveAggregator,
     LeafTester,
     Learner,
@@ -24,18 +25,25 @@ from rolecall.architectures.base import (
     RoundCoordinator,
     Trainer,
 )
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
     Federated,
     at_least_one,
+    clients_test,
     coordinator,
     federated_data,
     model_element,
+    refer_to_batch_size,
+    with_early_stopping,
     with_roles,
+    with_test_limits,
+    with_validation,
 )
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE
 
 
 class Adopted(msgspec.Struct):
@@ -150,7 +158,7 @@ def app(
     organize_every: int | None = None,
     relocate: bool = False,
     epochs: int = 1,
-    batch_size: int = 32,
+    batch_size: int = DEFAULT_BATCH_SIZE,
     nodes: int | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
@@ -170,19 +178,29 @@ def app(
         raise ConfigError("etree", f"steps={(*steps,)} of clusters={(*clusters,)}", hint="Give each layer its steps")
     if relocate and (not organized or top != 2):
         raise ConfigError("etree", "relocate=True", hint="It needs organize_every and a tree of two levels")
-    share, count, tested = federated_data(model, data, nodes, common)
-    rounds, quorum = common.get("rounds", 20), common.get("quorum", 0.5)
-    lowest = {"steps": (*steps, 1)[0], "quorum": quorum, "deadline_s": common.get("deadline_s")}
+    if relocate and common.get("aggregator") is not None:
+        problem = "relocate=True makes new clusters of the class Cluster, so aggregator= would lose its effect"
+        raise ConfigError("etree", problem, hint="Leave one of them out")
+    for count in steps:
+        check_ranges("etree", steps=count)
+    parameters = BuilderParameters("etree", rounds=20, lr=0.1, quorum=0.5, deadline_s=None)
+    share, count, tested = federated_data(model, data, nodes, common, parameters)
+    limits = parameters.refer_to(common, "quorum", "deadline_s")
+    lowest = {"steps": (*steps, 1)[0], **limits}
     extensions = [Relocated if relocate else Reorganized] if organized else []
-    own = {"rounds": "${rounds}", "cluster": lowest} | ({"organize_every": organize_every} if organized else {})
-    training = {"epochs": epochs, "batch_size": batch_size, "lr": common.get("lr", 0.1)}
+    own = parameters.refer_to(common, "rounds") | {"cluster": lowest}
+    own |= parameters.refer(organize_every=organize_every) if organized else {}
+    training = parameters.refer(epochs=epochs) | refer_to_batch_size(batch_size, share, parameters)
+    training |= parameters.refer_to(common, "lr")
     leaf = rc.RoleSpec(Trainer, training, {"model": model_element(model), "data": share}, [DataReporter])
     first = coordinator(ETreeCoordinator, own, model, tested, tester=LeafTester, extensions=extensions)
+    first = with_test_limits(with_validation(first, share, common, in_tree=True), limits)
+    first = with_early_stopping(first, EarlyStopper, common, parameters)
     roles = {f"node[1-{count}]": {"leaf": leaf}, "node1": {"coordinator": first}}
-    below = {"root": f"node1/cluster{top}"} | ({} if tested else {"leaves": "node*/leaf"})
+    below = {"root": f"node1/cluster{top}"} | ({"leaves": "node*/leaf"} if clients_test(first) else {})
     relationships: dict[str, dict[str, Any]] = {"node1/coordinator": below}
     for node, layer, children in tree(count, clusters):
-        higher = {"steps": (*steps, 1)[layer - 1], "layer": layer, "quorum": quorum}
+        higher = {"steps": (*steps, 1)[layer - 1], "layer": layer, "quorum": limits["quorum"]}
         roles.setdefault(node, {})[f"cluster{layer}"] = rc.RoleSpec(Cluster, lowest if layer == 1 else higher)
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
@@ -191,14 +209,16 @@ def app(
         _organize(relationships, relocate)
     app = rc.App(
         name="etree",
-        parameters={"rounds": rounds},
+        parameters=parameters.values,
         nodes={f"node[1-{count}]": rc.NodeSpec()},
         roles=roles,
         relationships=relationships,
         start="node1/coordinator.run",
+        model="node1/coordinator",
         seed=common.get("seed"),
     )
-    return with_roles(app, common, trainer="node*/leaf", aggregator="node*/cluster*", selector="node*/selector")
+    places = {"trainer": "node*/leaf", "aggregator": "node*/cluster*", "selector": "node*/selector"}
+    return with_roles(app, common, defaults=parameters.defaults, **places)
 
 
 def _organize(relationships: dict[str, dict[str, Any]], relocate: bool) -> None:

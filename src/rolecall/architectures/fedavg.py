@@ -8,7 +8,49 @@ roles are those of `rolecall.architectures.base`, and have their names here too.
 from __future__ import annotations
 
 import rolecall as rc
-from rolecall.architectures.base import *
+from rolecall.architectures.base import (
+    Attacker,
+    ClientConfigurator,
+    ClientCoordinator,
+    ClientSelector,
+    ClientTester,
+    CollectiveAggregator,
+    ContinuousTrainer,
+    Coordinator,
+    CumulativeAggregator,
+    CyclicSelector,
+    DataReport,
+    DataReporter,
+    EpochsByData,
+    FastestSelector,
+    FederationState,
+    GradientAggregator,
+    GradientTrainer,
+    LayeredCollectiveAggregator,
+    LayeredPlannedTrainer,
+    LeafTester,
+    Learner,
+    LocalTester,
+    LossSelector,
+    Monitor,
+    Organizer,
+    PerClientSettings,
+    PlannedTrainer,
+    RandomSelector,
+    RoundCoordinator,
+    RoundHooks,
+    Stalled,
+    Tester,
+    Tolerant,
+    Trainer,
+    TrainingReport,
+    TrainingTimeProber,
+    UpdateAggregator,
+    Worker,
+    WorkerStatus,
+    invert,
+)
+from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyDataset,
@@ -20,10 +62,56 @@ from rolecall.architectures.base.workloads import (
     federation,
     instance,
     model_element,
+    refer_to_batch_size,
     require_memory,
     server_optimizer,
 )
-from rolecall.learn import LearningRate, Partition, Rule, ServerOptimizer
+from rolecall.learn import DEFAULT_BATCH_SIZE, EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
+
+__all__ = (
+    "Aggregator",
+    "Attacker",
+    "ClientConfigurator",
+    "ClientCoordinator",
+    "ClientSelector",
+    "ClientTester",
+    "CollectiveAggregator",
+    "ContinuousTrainer",
+    "Coordinator",
+    "CumulativeAggregator",
+    "CyclicSelector",
+    "DataReport",
+    "DataReporter",
+    "EpochsByData",
+    "FastestSelector",
+    "FederationState",
+    "GradientAggregator",
+    "GradientTrainer",
+    "LayeredCollectiveAggregator",
+    "LayeredPlannedTrainer",
+    "LeafTester",
+    "Learner",
+    "LocalTester",
+    "LossSelector",
+    "Monitor",
+    "Organizer",
+    "PerClientSettings",
+    "PlannedTrainer",
+    "RandomSelector",
+    "RoundCoordinator",
+    "RoundHooks",
+    "Stalled",
+    "Tester",
+    "Tolerant",
+    "Trainer",
+    "TrainingReport",
+    "TrainingTimeProber",
+    "UpdateAggregator",
+    "Worker",
+    "WorkerStatus",
+    "app",
+    "invert",
+)
 
 Aggregator = CollectiveAggregator
 
@@ -35,7 +123,7 @@ def app(
     rounds: int = 30,
     fraction: float = 1.0,
     epochs: int = 1,
-    batch_size: int = 32,
+    batch_size: int = DEFAULT_BATCH_SIZE,
     lr: LearningRate = 0.1,
     keep_optimizer: bool = False,
     test: str | AnyDataset | None = None,
@@ -48,16 +136,20 @@ def app(
     trainer: AnyRole | None = None,
     aggregator: AnyRole | None = None,
     selector: AnyRole | None = None,
+    early_stopping: EarlyStopping | int | None = None,
     seed: int | None = None,
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data.
+
+    Plain options, such as `lr` and `fraction`, become parameters of the application, which `--set` overrides.
 
     Args:
         model: an `nn.Module` or its class, or anything that is a `rolecall.learn.Model`.
         data: a data set for each client; or one, or the name of one, which `partition` splits among `clients` (10).
         test: what the global model is tested on after each round; by default the test part of a named data set.
             Without either, every client holds out a fifth of its data, and the metrics `client_accuracy` and
-            `client_loss` are measured on that.
+            `client_loss` are measured on that. What clients hold out themselves is tested on in either case.
+        batch_size: by default that of the `DataLoader` that the data came in, or else 32.
         lr: the learning rate, or a function of the round: `lambda round: 0.1 * 0.99**round`.
         keep_optimizer: the optimizer of a client goes on from its state after its last round, and does not start anew.
         fraction: the share of clients that are chosen to train in a round.
@@ -66,22 +158,25 @@ def app(
         deadline_s: how long a round waits for those chosen, None for as long as they take.
         rule: what makes one model of many, such as `Median()`; the mean weighted by samples by default.
         optimizer: what the server makes of that, such as `FedAdam()`; by default it is the next model.
+        early_stopping: ends the run when its tests no longer improve: an `EarlyStopping`, or an int for its patience.
         trainer, aggregator, selector: roles in the place of `Trainer`, `Aggregator` and `RandomSelector`: a class, or
             a `RoleSpec` with its options and elements. They take the options above that are given, such as `lr`.
     """
     if keep_optimizer:
         require_memory(model)
-    share, count, tested = federated_data(model, data, clients, {"partition": partition, "test": test})
+    common: Settings = {"partition": partition, "test": test, "seed": seed, "early_stopping": early_stopping}
+    common |= {"trainer": trainer, "aggregator": aggregator, "selector": selector}
+    parameters = BuilderParameters("fedavg")
+    share, count, tested = federated_data(model, data, clients, common, parameters)
     given = {"rule": instance("rule", rule), "optimizer": server_optimizer(optimizer)}
-    elements = {name: rc.ElementSpec(value=value) for name, value in given.items() if value}
+    elements = {name: rc.ElementSpec(value=value) for name, value in given.items() if value is not None}
+    of_rounds = parameters.refer(rounds=rounds, quorum=quorum, deadline_s=deadline_s)
     server = {
-        "coordinator": coordinator(
-            Coordinator, {"rounds": "${rounds}", "quorum": quorum, "deadline_s": deadline_s}, model, tested
-        ),
-        "selector": rc.RoleSpec(RandomSelector, {"fraction": fraction}),
+        "coordinator": coordinator(Coordinator, of_rounds, model, tested),
+        "selector": rc.RoleSpec(RandomSelector, parameters.refer(fraction=fraction)),
         "aggregator": rc.RoleSpec(Aggregator, elements=elements),
     }
-    own = {"epochs": epochs, "batch_size": batch_size, "lr": lr, "keep_optimizer": keep_optimizer}
+    own = parameters.refer(epochs=epochs) | refer_to_batch_size(batch_size, share, parameters)
+    own |= parameters.refer(lr=lr, keep_optimizer=keep_optimizer)
     client = rc.RoleSpec(Trainer, own, {"model": model_element(model), "data": share})
-    common: Settings = {"trainer": trainer, "aggregator": aggregator, "selector": selector, "seed": seed}
-    return federation("fedavg", server, client, count, rounds, common)
+    return federation("fedavg", server, client, count, rounds, common, parameters)

@@ -13,9 +13,10 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base import Trainer
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyRole
 from rolecall.core.errors import ConfigError
-from rolecall.learn import LearningRate, ProximalModel
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, ProximalModel
 
 
 class ProximalTrainer(Trainer):
@@ -27,12 +28,11 @@ class ProximalTrainer(Trainer):
         self,
         mu: float = 0.1,
         epochs: int = 1,
-        batch_size: int = 32,
+        batch_size: int = DEFAULT_BATCH_SIZE,
         lr: LearningRate = 0.1,
         keep_optimizer: bool = False,
     ) -> None:
-        if not mu >= 0:
-            raise ConfigError("ProximalTrainer", f"mu is {mu}", hint="It must not be negative")
+        check_ranges(self, mu=mu)
         super().__init__(epochs, batch_size, lr, keep_optimizer)
         self.mu = mu
 
@@ -41,5 +41,12 @@ def app(
     model: AnyModel, data: AnyData, *, mu: float = 0.1, trainer: AnyRole = ProximalTrainer, **options: Any
 ) -> rc.App:
     """Build an application; `options` are those of `fedavg.app`, the model is a `ProximalModel` (torch modules are)."""
-    plain = fedavg.app(model, data, trainer=trainer, **options)
-    return structs.replace(rc.replace(plain, "client*/trainer", mu=mu), name="fedprox")
+    plain = structs.replace(fedavg.app(model, data, trainer=trainer, **options), name="fedprox")
+    if isinstance(trainer, rc.RoleSpec) and "mu" in trainer.options:
+        if mu not in (0.1, trainer.options["mu"]):
+            raise ConfigError("mu", "the RoleSpec of the trainer overrides it", hint="Give each setting in one place")
+        return plain
+    parameters = BuilderParameters("fedprox")
+    own = parameters.refer(mu=mu)
+    plain = structs.replace(plain, parameters={**plain.parameters, **parameters.values})
+    return rc.replace(plain, "client*/trainer", **own)

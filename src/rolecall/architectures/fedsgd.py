@@ -10,13 +10,8 @@ from __future__ import annotations
 from typing import Unpack
 
 import rolecall as rc
-from rolecall.architectures.base import (
-    ClientCoordinator,
-    GradientAggregator,
-    GradientTrainer,
-    LocalTester,
-    RandomSelector,
-)
+from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer, RandomSelector
+from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
@@ -25,9 +20,10 @@ from rolecall.architectures.base.workloads import (
     federated_data,
     federation,
     model_element,
+    refer_to_batch_size,
 )
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Gradient
+from rolecall.learn import FULL_BATCH_SIZE, Gradient
 
 
 class GradientCoordinator(ClientCoordinator[Gradient]):
@@ -48,24 +44,24 @@ def app(
     data: AnyData,
     *,
     fraction: float = 1.0,
-    batch_size: int | None = None,
+    batch_size: int | None = FULL_BATCH_SIZE,
     clients: int | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 100 rounds.
 
-    `batch_size` is the number of samples each gradient is computed from, None for all that a client has; `lr` is the
-    learning rate of the server.
+    `batch_size` is the number of samples each gradient is computed from, None for all that a client has. By default it
+    is that of the `DataLoader` that the data came in, or else all. `lr` is the learning rate of the server.
     """
-    rounds, lr = common.get("rounds", 100), common.get("lr", 0.1)
-    share, count, tested = federated_data(model, data, clients, common)
-    own = {"rounds": "${rounds}", "quorum": common.get("quorum", 0.5), "deadline_s": common.get("deadline_s")}
+    parameters = BuilderParameters("fedsgd", rounds=100, lr=0.1, quorum=0.5, deadline_s=None)
+    share, count, tested = federated_data(model, data, clients, common, parameters)
+    own = parameters.refer_to(common, "rounds", "quorum", "deadline_s")
+    lr = parameters.refer_to(common, "lr")
     server = {
         "coordinator": coordinator(GradientCoordinator, own, model, tested),
-        "selector": rc.RoleSpec(RandomSelector, {"fraction": fraction}),
-        "aggregator": rc.RoleSpec(GradientAggregator, {"lr": lr}, {"model": model_element(model)}),
+        "selector": rc.RoleSpec(RandomSelector, parameters.refer(fraction=fraction)),
+        "aggregator": rc.RoleSpec(GradientAggregator, lr, {"model": model_element(model)}),
     }
-    extensions = [] if tested else [LocalTester]
     elements = {"model": model_element(model), "data": share}
-    trainer = rc.RoleSpec(GradientTrainer, {"batch_size": batch_size, "lr": lr}, elements, extensions)
-    return federation("fedsgd", server, trainer, count, rounds, common)
+    trainer = rc.RoleSpec(GradientTrainer, refer_to_batch_size(batch_size, share, parameters) | lr, elements)
+    return federation("fedsgd", server, trainer, count, common.get("rounds", 100), common, parameters)

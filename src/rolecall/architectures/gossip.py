@@ -14,11 +14,12 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Peer, PeerState, neighbours, peers_app
 from rolecall.architectures.base.tolerance import Tolerant, merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel, at_least_one
+from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
-from rolecall.learn import LearningRate
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
 
 class AgedModel(msgspec.Struct, frozen=True):
@@ -40,7 +41,7 @@ class PushAggregator(Tolerant):
     neighbours: rc.Group[PushAggregator] = rc.many()
 
     def __init__(self, fanout: int = 1, deadline_s: float | None = 5.0) -> None:
-        at_least_one("PushAggregator", fanout=fanout)
+        check_ranges(self, fanout=fanout, deadline_s=deadline_s)
         self.fanout, self.deadline_s = fanout, deadline_s
         self.kept = dict[rc.RoleId, AgedModel]()
 
@@ -84,12 +85,13 @@ class GossipNode(Peer):
         self,
         rounds: int = 100,
         local_steps: int = 1,
-        batch_size: int = 32,
+        batch_size: int = DEFAULT_BATCH_SIZE,
         lr: LearningRate = 0.1,
         test_every: int = 10,
         period_s: float = 0.0,
     ) -> None:
         super().__init__(rounds, local_steps, batch_size, lr, test_every)
+        check_ranges(self, period_s=period_s)
         self.period_s = period_s
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
@@ -136,13 +138,15 @@ def app(
         deadline_s: how long a push waits for a neighbour, which takes a model at once unless it is overloaded or lost.
         common: see `rolecall.architectures.base.peers.Common`.
     """
+    parameters = BuilderParameters("gossip", rounds=150, lr=0.3)
     return peers_app(
         "gossip",
         GossipNode,
         model,
         data,
-        {"rounds": 150, "lr": 0.3, **common},
-        options={"period_s": period_s},
-        beside={"aggregator": rc.RoleSpec(PushAggregator, {"fanout": fanout, "deadline_s": deadline_s})},
-        related={"aggregator": {"neighbours": neighbours(topology, "node*/aggregator")}},
+        common,
+        options=parameters.refer(period_s=period_s),
+        beside={"aggregator": rc.RoleSpec(PushAggregator, parameters.refer(fanout=fanout, deadline_s=deadline_s))},
+        related={"aggregator": {"neighbours": neighbours(topology, "node*/aggregator", parameters)}},
+        parameters=parameters,
     )

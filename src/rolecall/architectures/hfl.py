@@ -11,30 +11,40 @@ from functools import partial
 from itertools import pairwise
 from typing import Unpack
 
+import anyio
+
 import rolecall as rc
 from rolecall.architectures.base import (
     CollectiveAggregator,
     Coordinator,
+    EarlyStopper,
     GradientTrainer,
     LeafTester,
     Learner,
     LocalTester,
     RandomSelector,
+    TrainingReport,
 )
 from rolecall.architectures.base.aggregators import GradientStepper
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
     Federated,
+    clients_test,
     coordinator,
     federated_data,
     model_element,
+    refer_to_batch_size,
+    with_early_stopping,
     with_roles,
+    with_test_limits,
+    with_validation,
 )
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import LearningRate, Update, WeightedMean, lr_at
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
 
 
@@ -49,11 +59,13 @@ class Cell(Learner, Tolerant, GradientStepper):
     def __init__(
         self, steps: int = 4, lr: LearningRate = 0.1, quorum: int | float = 0.5, deadline_s: float | None = None
     ) -> None:
+        check_ranges(self, steps=steps, lr=lr, quorum=quorum, deadline_s=deadline_s)
         self.steps, self.lr, self.quorum, self.deadline_s = steps, lr, quorum, deadline_s
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> Update:
         samples, means = 0, dict[str, float]()
+        began_s = anyio.current_time()
         with self.busy():
             for step in range((round - 1) * self.steps, round * self.steps):
                 computing = self.patient(self.devices).call(GradientTrainer.gradient, params, step + 1)
@@ -61,6 +73,8 @@ class Cell(Learner, Tolerant, GradientStepper):
                 params = await self.stepped(gradients, params, round, equal=True)
                 samples += sum(gradient.samples for gradient in gradients.values())
                 means = mean_metrics(gradients.values())
+        report = TrainingReport(round, samples, means.get("loss"), anyio.current_time() - began_s, layer=1)
+        await self.trained.emit(report)  # for selectors; the devices have logged their samples
         return Update(params, samples, means.get("loss"))
 
 
@@ -70,7 +84,7 @@ def app(
     *,
     cells: int = 2,
     steps: int = 4,
-    batch_size: int | None = 32,
+    batch_size: int | None = DEFAULT_BATCH_SIZE,
     clients: int | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
@@ -81,29 +95,34 @@ def app(
     `quorum` holds for the devices in a step of a cell, and for the cells in a round. `deadline_s` is how long a step
     waits for the devices, None for as long as they take.
     """
-    rounds, lr, quorum = common.get("rounds", 50), common.get("lr", 0.1), common.get("quorum", 0.5)
-    share, count, tested = federated_data(model, data, clients, common)
+    parameters = BuilderParameters("hfl", rounds=50, lr=0.1, quorum=0.5, deadline_s=None)
+    share, count, tested = federated_data(model, data, clients, common, parameters)
+    limits = parameters.refer_to(common, "quorum", "deadline_s")
+    first = coordinator(Coordinator, parameters.refer_to(common, "rounds", "quorum"), model, tested, tester=LeafTester)
+    first = with_test_limits(with_validation(first, share, common, in_tree=True), limits)
     equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
     macro = {
-        "coordinator": coordinator(
-            Coordinator, {"rounds": "${rounds}", "quorum": quorum}, model, tested, tester=LeafTester
-        ),
+        "coordinator": with_early_stopping(first, EarlyStopper, common, parameters),
         "selector": rc.RoleSpec(RandomSelector),
         "aggregator": rc.RoleSpec(CollectiveAggregator, elements={"rule": equal}),
     }
-    extensions = [] if tested else [LocalTester]
-    of_step = partial(lr_of_step, lr, steps) if callable(lr) else lr
+    own = parameters.refer_to(common, "lr") | limits
+    training = refer_to_batch_size(batch_size, share, parameters) | {"lr": own["lr"]}
+    if callable(own["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
+        training["lr"] = partial(lr_of_step, own["lr"], steps)
+        own["steps"] = steps
+    else:
+        own |= parameters.refer(steps=steps)
     elements = {"model": model_element(model), "data": share}
-    device = rc.RoleSpec(GradientTrainer, {"batch_size": batch_size, "lr": of_step}, elements, extensions)
-    own = {"steps": steps, "lr": lr, "quorum": quorum, "deadline_s": common.get("deadline_s")}
+    device = rc.RoleSpec(GradientTrainer, training, elements, [LocalTester] if clients_test(first) else [])
     members = {
         f"cell{number}": {"devices": f"device[{first}-{last}]/trainer"}
         for number, (first, last) in enumerate(divided(count, cells), 1)
     }
-    below = {"trainers": "cell*/cell"} | ({} if tested else {"leaves": "device*/trainer"})
+    below = {"trainers": "cell*/cell"} | ({"leaves": "device*/trainer"} if clients_test(first) else {})
     app = rc.App(
         name="hfl",
-        parameters={"rounds": rounds},
+        parameters=parameters.values,
         nodes={"macro": rc.NodeSpec(), f"cell[1-{cells}]": rc.NodeSpec(), f"device[1-{count}]": rc.NodeSpec()},
         roles={
             "macro": macro,
@@ -112,9 +131,11 @@ def app(
         },
         relationships={"macro": below, **members},
         start="macro/coordinator.run",
+        model="macro/coordinator",
         seed=common.get("seed"),
     )
-    return with_roles(app, common, trainer="device*/trainer", aggregator="macro/aggregator", selector="macro/selector")
+    places = {"trainer": "device*/trainer", "aggregator": "macro/aggregator", "selector": "macro/selector"}
+    return with_roles(app, common, defaults=parameters.defaults, **places)
 
 
 def lr_of_step(lr: Callable[[int], float], steps: int, step: int) -> float:

@@ -18,12 +18,13 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.allreduce import ButterflyAllReduce
+from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import AllReduceAggregator, Common, Peer, peers_app
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel, at_least_one
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import LearningRate, Update, validate_updates
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, validate_updates
 
 
 class Contribution(msgspec.Struct, frozen=True):
@@ -116,7 +117,7 @@ class WAGMAWorker(Peer):
         self,
         rounds: int = 100,
         local_steps: int = 1,
-        batch_size: int = 32,
+        batch_size: int = DEFAULT_BATCH_SIZE,
         lr: LearningRate = 0.1,
         test_every: int = 10,
         tau: int = 10,
@@ -164,13 +165,16 @@ def app(model: AnyModel, data: AnyData, *, size: int = 4, tau: int = 10, **commo
         tau: everybody averages with everybody all so many steps.
         common: see `rolecall.architectures.base.peers.Common`.
     """
+    parameters = BuilderParameters("wagma", rounds=150, lr=0.3)
+    group = rc.RoleSpec(GroupAggregator, parameters.refer(size=size))
     return peers_app(
         "wagma",
         WAGMAWorker,
         model,
         data,
-        {"rounds": 150, "lr": 0.3, **common},
-        options={"tau": tau},
-        beside={"group": rc.RoleSpec(GroupAggregator, {"size": size}), "aggregator": rc.RoleSpec(ButterflyAllReduce)},
+        common,
+        options=parameters.refer(tau=tau),
+        beside={"group": group, "aggregator": rc.RoleSpec(ButterflyAllReduce)},
         related={"group": {"members": "node*/group"}, "aggregator": {"members": "node*/aggregator"}},
+        parameters=parameters,
     )

@@ -55,17 +55,29 @@ from rolecall.learn.model import (
     train,
 )
 from rolecall.learn.models import CNN, MLP, LeNet5, LogisticRegression, ResNet8
-from rolecall.learn.plans import EarlyStop, FixedPlan, PlanStep, StepResult, TrainingPlan
+from rolecall.learn.plans import (
+    DEFAULT_BATCH_SIZE,
+    FULL_BATCH_SIZE,
+    EarlyStop,
+    FixedPlan,
+    PlanStep,
+    StepResult,
+    TrainingPlan,
+)
 from rolecall.learn.pytorch.model import TorchModel
+from rolecall.learn.stopping import EarlyStopping
 
 __all__ = (
     "CNN",
+    "DEFAULT_BATCH_SIZE",
+    "FULL_BATCH_SIZE",
     "MLP",
     "ArrayDataset",
     "Dataset",
     "DatasetInfo",
     "Differentiable",
     "EarlyStop",
+    "EarlyStopping",
     "FedAdagrad",
     "FedAdam",
     "FedAvgM",

@@ -383,8 +383,8 @@ class FedYogi(_Adaptive):
 
 
 def _require_rate(name: str, lr: float, *betas: float) -> None:
-    if not lr > 0:
-        raise ConfigError(name, f"lr is {lr}", hint="It must be positive")
+    if not 0 < lr < float("inf"):
+        raise ConfigError(name, f"lr is {lr}", hint="It must be positive and finite")
     for beta in betas:
         if not 0 <= beta < 1:
             raise ConfigError(name, f"a beta is {beta}", hint="It is at least 0 and below 1")

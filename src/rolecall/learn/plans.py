@@ -2,23 +2,48 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from typing import Literal, Protocol, runtime_checkable
 
 import msgspec
 
 from rolecall.core.errors import ConfigError
+from rolecall.learn.data.dataset import Dataset
+from rolecall.learn.data.items import loader_batch_size
 from rolecall.learn.model import LearningRate, lr_at
 
-__all__ = ("EarlyStop", "FixedPlan", "PlanStep", "StepResult", "TrainingPlan")
+__all__ = ("DEFAULT_BATCH_SIZE", "FULL_BATCH_SIZE", "EarlyStop", "FixedPlan", "PlanStep", "StepResult", "TrainingPlan")
+
+
+class DefaultBatchSize(int):
+    """A batch size that nobody has chosen: that of a `DataLoader` takes its place."""
+
+
+DEFAULT_BATCH_SIZE: int = DefaultBatchSize(32)
+"""The batch size of the `DataLoader` that the data came in, or else 32."""
+
+FULL_BATCH_SIZE: int = DefaultBatchSize(2**31 - 1)
+"""The batch size of the `DataLoader` that the data came in, or else all samples."""
+
+
+def resolve_batch_size(data: Dataset, batch_size: int) -> int:
+    """Return the batch size to train with: one that was chosen wins over a `DataLoader`'s, a default does not."""
+    if isinstance(batch_size, DefaultBatchSize):
+        return loader_batch_size(data) or int(batch_size)
+    return batch_size
 
 
 class PlanStep(msgspec.Struct, frozen=True):
-    """The settings of one step: so many epochs, with this batch size and learning rate."""
+    """The settings of one step: so many epochs, with this batch size and learning rate.
+
+    For the settings named in `inherits`, the trainer uses its own.
+    """
 
     epochs: int = 1
     batch_size: int = 32
     lr: float = 0.1
+    inherits: tuple[Literal["batch_size", "lr"], ...] = ()
 
 
 class StepResult(msgspec.Struct, frozen=True):
@@ -44,9 +69,16 @@ class TrainingPlan(Protocol):
 class FixedPlan:
     """So many steps a round, one epoch each; the learning rate is multiplied by `decay` from round to round."""
 
-    def __init__(self, steps: int = 1, batch_size: int = 32, lr: LearningRate = 0.1, decay: float = 1.0) -> None:
+    def __init__(
+        self, steps: int = 1, batch_size: int = DEFAULT_BATCH_SIZE, lr: LearningRate = 0.1, decay: float = 1.0
+    ) -> None:
         if steps < 1:
             raise ConfigError("FixedPlan", f"{steps} steps", hint="Give at least one")
+        if batch_size < 1:
+            raise ConfigError("FixedPlan", f"batch_size is {batch_size}", hint="Give 1 or more")
+        for name, value in (("lr", lr), ("decay", decay)):
+            if not callable(value) and not 0 <= value < math.inf:
+                raise ConfigError("FixedPlan", f"{name} is {value}", hint="It must be finite, and must not be negative")
         self.steps, self.batch_size, self.lr, self.decay = steps, batch_size, lr, decay
 
     def next(self, round: int, results: Sequence[StepResult]) -> PlanStep | None:

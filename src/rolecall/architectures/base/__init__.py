@@ -10,6 +10,8 @@ from rolecall.architectures.base.aggregators import (
     UpdateAggregator,
 )
 from rolecall.architectures.base.coordinators import ClientCoordinator, Coordinator, FederationState, RoundCoordinator
+from rolecall.architectures.base.peers import AllReduceAggregator, PartialSum
+from rolecall.architectures.base.replicas import Peer, PeerState, Replica
 from rolecall.architectures.base.selectors import (
     ClientConfigurator,
     ClientSelector,
@@ -23,16 +25,21 @@ from rolecall.architectures.base.selectors import (
     TrainingTimeProber,
     balanced,
 )
+from rolecall.architectures.base.stoppers import EarlyStopper, PeerEarlyStopper
 from rolecall.architectures.base.testers import (
     Attacker,
     ClientTester,
+    ClientValidator,
     DataReport,
     DataReporter,
+    HeldOutTester,
     LeafTester,
+    LeafValidator,
     Monitor,
     Stalled,
     Tester,
     invert,
+    limit_tests,
 )
 from rolecall.architectures.base.tolerance import RoundHooks, Tolerant
 from rolecall.architectures.base.trainers import (
@@ -47,11 +54,7 @@ from rolecall.architectures.base.trainers import (
     Worker,
     WorkerStatus,
 )
-from rolecall.architectures.base.workloads import made_model, own_data
-
-# isort: split
-# These import the roles above through this package.
-from rolecall.architectures.base.peers import AllReduceAggregator, PartialSum, Peer, PeerState, Replica
+from rolecall.architectures.base.workloads import made_model, own_data, validated_shard
 
 __all__ = (
     "AllReduceAggregator",
@@ -60,6 +63,7 @@ __all__ = (
     "ClientCoordinator",
     "ClientSelector",
     "ClientTester",
+    "ClientValidator",
     "CollectiveAggregator",
     "ContinuousTrainer",
     "Coordinator",
@@ -67,14 +71,17 @@ __all__ = (
     "CyclicSelector",
     "DataReport",
     "DataReporter",
+    "EarlyStopper",
     "EpochsByData",
     "FastestSelector",
     "FederationState",
     "GradientAggregator",
     "GradientTrainer",
+    "HeldOutTester",
     "LayeredCollectiveAggregator",
     "LayeredPlannedTrainer",
     "LeafTester",
+    "LeafValidator",
     "Learner",
     "LocalTester",
     "LossSelector",
@@ -82,6 +89,7 @@ __all__ = (
     "Organizer",
     "PartialSum",
     "Peer",
+    "PeerEarlyStopper",
     "PeerState",
     "PerClientSettings",
     "PlannedTrainer",
@@ -100,6 +108,8 @@ __all__ = (
     "WorkerStatus",
     "balanced",
     "invert",
+    "limit_tests",
     "made_model",
     "own_data",
+    "validated_shard",
 )

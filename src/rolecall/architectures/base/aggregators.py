@@ -8,9 +8,9 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.tolerance import Tolerant, merging
 from rolecall.architectures.base.trainers import Learner
-from rolecall.architectures.base.workloads import at_least_one
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import InvalidUpdate, update_fault
 from rolecall.learn.metrics import mean_metrics
@@ -39,7 +39,10 @@ class UpdateAggregator(rc.Role):
 
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
-        merged, self.state.optimizer = await self.compute(self._merged, list(updates.values()), params)
+        merged, optimizer = await self.compute(self._merged, list(updates.values()), params)
+        if not await merging(self, merged, merged.isfinite):  # a coordinator of the user's may not have validated them
+            await self.compute(learn.validate_updates, updates, params)
+        self.state.optimizer = optimizer
         return merged
 
     def _merged(self, updates: list[learn.Update], params: Tensors) -> tuple[Tensors, learn.OptimizerState]:
@@ -76,7 +79,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
     def __init__(
         self, steps: int = 1, layer: int = 1, quorum: int | float = 0.5, deadline_s: float | None = None
     ) -> None:
-        at_least_one(type(self).__name__, steps=steps)
+        check_ranges(self, steps=steps, quorum=quorum, deadline_s=deadline_s)
         self.steps, self.layer, self.quorum, self.deadline_s = steps, layer, quorum, deadline_s
 
     @rc.task
@@ -126,6 +129,7 @@ class CumulativeAggregator(rc.Role):
     merged = rc.Topic(Versioned)
 
     def __init__(self, mixing: float = 0.6, staleness: str = "polynomial") -> None:
+        check_ranges(self, mixing=mixing)
         self.mixing, self.staleness = mixing, staleness
 
     async def teardown(self) -> None:
@@ -195,6 +199,7 @@ class GradientAggregator(GradientStepper):
     """Makes the step of each round, along the mean gradient weighted by samples."""
 
     def __init__(self, lr: learn.LearningRate = 0.1) -> None:
+        check_ranges(self, lr=lr)
         self.lr = lr
 
     @rc.service

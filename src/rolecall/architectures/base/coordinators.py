@@ -9,20 +9,23 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.aggregators import CollectiveAggregator
+from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import RoundHooks, Sent
 from rolecall.architectures.base.trainers import Learner, Worker
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Parametric, Update
+from rolecall.learn.stopping import StoppingState
 
 __all__ = ("ClientCoordinator", "Coordinator", "FederationState", "RoundCoordinator")
 
 
 class FederationState(msgspec.Struct):
-    """The rounds done and the global model after them."""
+    """The rounds done and the global model after them; `stopping` is set only with early stopping."""
 
     round: int = 0
     params: Tensors | None = None
+    stopping: StoppingState | None = None
 
 
 class RoundCoordinator(RoundHooks):
@@ -32,6 +35,7 @@ class RoundCoordinator(RoundHooks):
     state = rc.State(FederationState)
 
     def __init__(self, rounds: int) -> None:
+        check_ranges(self, rounds=rounds)
         self.rounds = rounds
 
     @rc.task(resumable=True)
@@ -41,7 +45,7 @@ class RoundCoordinator(RoundHooks):
         while self.state.round < self.rounds:
             await self.safe_point()
             params = await self.round(self.state.round + 1, params)
-            self.state = FederationState(self.state.round + 1, params)
+            self.state = msgspec.structs.replace(self.state, round=self.state.round + 1, params=params)
 
     async def teardown(self) -> None:
         """Leave the element `model` with the parameters of the last round, as which it is saved."""
@@ -64,6 +68,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
 
     def __init__(self, rounds: int, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
         super().__init__(rounds)
+        check_ranges(self, quorum=quorum, deadline_s=deadline_s)
         self.quorum, self.deadline_s = quorum, deadline_s
 
     async def round(self, round: int, params: Tensors) -> Tensors:

@@ -1,11 +1,11 @@
-"""What the architectures without a server share: a node that descends on its own data, and holds a model of its own."""
+"""What the architectures without a server share: all-reduce, and the builder of their applications."""
 
 from __future__ import annotations
 
+import inspect
 import operator
 from abc import abstractmethod
-from collections.abc import Mapping
-from functools import partial
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import anyio
@@ -14,162 +14,35 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
-from rolecall.architectures.base import RoundHooks, Tester, Worker
+from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.replicas import Peer as Peer
+from rolecall.architectures.base.replicas import PeerState as PeerState
+from rolecall.architectures.base.replicas import Replica as Replica
+from rolecall.architectures.base.replicas import require_finite as require_finite
+from rolecall.architectures.base.stoppers import PeerEarlyStopper
+from rolecall.architectures.base.testers import HeldOutTester, Tester
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
     Settings,
-    at_least_one,
     check_options,
     client_data,
+    default_batch_size,
+    may_hold_out,
     model_element,
+    refer_to_partition,
+    role_class,
     test_element,
+    with_early_stopping,
     with_roles,
 )
-from rolecall.core.errors import CallerError, WrongType
+from rolecall.core.annotations import signature_of
+from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
-from rolecall.learn import (
-    Dataset,
-    Differentiable,
-    Gradient,
-    LearningRate,
-    Update,
-    gradient_at,
-    lr_at,
-    mean_metrics,
-    personal,
-)
+from rolecall.learn import DEFAULT_BATCH_SIZE
+from rolecall.learn.data.classes import align_data
 from rolecall.learn.merging import median
-from rolecall.learn.model import NO_TENSORS, computation, training
-
-
-class PeerState(msgspec.Struct):
-    """The rounds done, the node's own model after them, and what its training remembers."""
-
-    round: int = 0
-    params: Tensors | None = None
-    memory: Tensors | None = None
-
-
-class Replica(RoundHooks, Worker):
-    """Holds a model, and makes steps on the local data by the optimizer of the model, whose state it keeps.
-
-    The batches of a node are one endless sequence, decided by its seed; `local_steps` of them are a round's. All
-    `test_every` rounds, and after the last, it reports, and `after_round` is called, for testers to extend.
-    """
-
-    model: Differentiable = rc.element()
-    data: Dataset = rc.element()
-    state = rc.State(PeerState)
-    left_out: int | None = None  # the last round whose steps were
-
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = 32,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = None,
-    ) -> None:
-        at_least_one(type(self).__name__, local_steps=local_steps, batch_size=batch_size, test_every=test_every)
-        self.rounds, self.local_steps, self.test_every = rounds, local_steps, test_every
-        self.batch_size, self.lr, self.deadline_s = batch_size, lr, deadline_s
-        self.unreported: list[Update] = []  # what was measured since the last report, without parameters
-        self.since_s: float | None = None
-
-    async def teardown(self) -> None:
-        """Leave the element `model` with the node's parameters, as which it is saved."""
-        if self.state.params is not None:
-            self.model.load(self.personal(self.state.params))
-
-    def personal(self, params: Tensors) -> Tensors:
-        return personal(params, self.state.memory)
-
-    @property
-    def params(self) -> Tensors:
-        """The node's model as it is now; at the start, the one common to all."""
-        if self.state.params is None:
-            self.state.params = self.model.parameters()
-        return self.state.params
-
-    async def gradient(self, params: Tensors, step: int) -> Gradient:
-        """Return the mean gradient at `params` of the node's batch number `step`, from 0."""
-        lr, seed = lr_at(self.lr, step + 1), self.seed("batches")
-        batch = partial(gradient_at, step=step, batch_size=self.batch_size, lr=lr, seed=seed, round=step + 1)
-        with self.busy():
-            cost = min(self.batch_size, len(self.data))
-            compute = computation(batch, self.model, self.data)
-            found = await self.compute(compute, self.model, params, self.data, cost=cost)
-        self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
-        await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
-        return found
-
-    async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        """Return `params` after the steps of a round, from 0.
-
-        Steps that end in NaN or infinite values, as after a bad batch, are left out: the node goes on from before them.
-        Raises `CallerError` where those of the next round do, too.
-        """
-        steps = range(round * self.local_steps, (round + 1) * self.local_steps)
-        train = training(
-            self.model,
-            params,
-            self.data,
-            steps=steps,
-            batch_size=self.batch_size,
-            lr=lr_at(self.lr, round + 1),
-            seed=self.seed("batches"),
-            round=round + 1,
-            keep_optimizer=True,
-            memory=self.state.memory,
-        )
-        with self.busy():
-            found = await self.compute(train, cost=min(self.batch_size, len(self.data)) * len(steps))
-        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
-        what = f"{self.id}: the model after the steps of round {round}"
-        try:
-            trained = await merging(self, params, require_finite, found.update.params, what, found.memory)
-        except CallerError as error:
-            if self.left_out == round - 1:
-                raise
-            self.left_out = round
-            self.leave_out({self.id: error}, round + 1)
-            return params
-        self.state.memory = found.memory
-        return trained
-
-    async def finish_round(self, params: Tensors) -> None:
-        """Make `params` the node's model after one more round."""
-        self.state.params = params
-        self.state.round += 1
-        await self.report_round(self.state.round, params)
-
-    async def report_round(self, round: int, params: Tensors) -> None:
-        """Report what was done up to a round, from 1, and have the model tested, where it is time to."""
-        if round % self.test_every == 0 or round == self.rounds:
-            samples, means = sum(update.samples for update in self.unreported), mean_metrics(self.unreported)
-            self.unreported = []
-            now_s = anyio.current_time()
-            began_s = now_s if self.since_s is None else self.since_s
-            await self.report(round, samples, means.pop("loss", None), began_s, means)
-            self.since_s = now_s
-            await self.after_round(round, params)
-
-
-class Peer(Replica):
-    """Makes round after round at its own pace: derive, and say what a round is."""
-
-    async def main(self) -> None:
-        while self.state.round < self.rounds:
-            await self.safe_point()
-            await self.finish_round(await self.one_round(self.params, self.state.round))
-
-    @abstractmethod
-    async def one_round(self, params: Tensors, round: int) -> Tensors:
-        """Return the node's next model, given the one it holds; rounds count from 0."""
-
 
 # ---------------------------------------------------------------------------------------------------------- all-reduce
 
@@ -275,16 +148,11 @@ def carried(current: Tensors, before: Tensors, after: Tensors) -> Tensors:
     return moved.replace(median([model.only("statistics", "counter") for model in (moved, current, after)]))
 
 
-def require_finite(params: Tensors, what: str, memory: Tensors | None = None) -> Tensors:
-    """Return `params`; raise `CallerError`, which names `what`, where they or `memory` hold NaN or infinite values."""
-    if params.isfinite() and (memory is None or memory.isfinite()):
-        return params
-    raise CallerError(f"{what} is not finite. The step size may be too large, or the data hold NaN.")
-
-
-def neighbours(topology: str, of: str) -> rc.Topology | str:
+def neighbours(topology: str, of: str, parameters: BuilderParameters | None = None) -> rc.Topology | str:
     """Return the relationship of a role to its neighbours; everybody is a pattern, so that who joins is in it."""
-    return of if topology == "complete" else rc.Topology(topology, of=of)
+    if topology == "complete":
+        return of
+    return rc.Topology(parameters.refer(topology=topology)["topology"] if parameters else topology, of=of)
 
 
 class Common(Settings, total=False):
@@ -313,6 +181,8 @@ def peers_app(
     options: Mapping[str, Any] | None = None,
     beside: Mapping[str, rc.RoleSpec] | None = None,
     related: Mapping[str, Mapping[str, rc.Topology | str]],
+    parameters: BuilderParameters | None = None,
+    unused: Collection[str] = (),
 ) -> rc.App:
     """Build an application of equal nodes, `node1` and so on, each with a role `worker`; for the builders.
 
@@ -320,21 +190,40 @@ def peers_app(
         options: further options of the workers.
         beside: further roles that every node has.
         related: the relationships of these roles of every node, by role.
+        parameters: those that the builder has collected, with its defaults.
+        unused: options of `Replica` that this kind of worker has no use for.
     """
     check_options(common, Common)
+    parameters = parameters or BuilderParameters(name)
+    is_personal = getattr(model, "has_personal_layers", False) is True
+    data, test = align_data(data, common.get("test"), is_personal=is_personal)
     share, count = client_data(data, common.get("partition", "iid"), common.get("nodes"))
-    tested = test_element(data, common.get("test"))
-    own = {key: value for key, value in common.items() if key in _OF_WORKERS}
+    tested = test_element(data, test)
+    share = refer_to_partition(share, common, parameters, tested)
+    taken = signature_of(role_class(common.get("trainer") or worker)).parameters
+    for key in _OF_WORKERS:
+        if key in taken and taken[key].default is not inspect.Parameter.empty:
+            parameters.defaults.setdefault(key, taken[key].default)
+    if parameters.defaults.get("batch_size") == DEFAULT_BATCH_SIZE:
+        parameters.defaults["batch_size"] = default_batch_size(share)
+    names = [key for key in _OF_WORKERS if key not in unused and (key in common or key in parameters.defaults)]
+    own = parameters.refer_to(common, *names)
     elements = {"model": model_element(model), "data": share} | ({"test_data": tested} if tested else {})
-    working = rc.RoleSpec(
-        worker, {**own, "rounds": "${rounds}", **(options or {})}, elements, [Tester] if tested else []
-    )
+    extensions: list[type[rc.Role]] = [Tester] if tested else []
+    if may_hold_out(share):
+        extensions.append(HeldOutTester)
+    working = rc.RoleSpec(worker, {**own, **(options or {})}, elements, extensions)
+    relationships = {f"node*/{role}": dict(targets) for role, targets in related.items()}
+    if common.get("early_stopping") is not None:
+        working = with_early_stopping(working, PeerEarlyStopper, common, parameters)
+        relationships.setdefault("node*/worker", {})["stopping_peers"] = "node*/worker"
     app = rc.App(
         name=name,
-        parameters={"rounds": own["rounds"]},
+        parameters=parameters.values,
         nodes={f"node[1-{count}]": rc.NodeSpec()},
         roles={f"node[1-{count}]": {"worker": working, **(beside or {})}},
-        relationships={f"node*/{role}": dict(targets) for role, targets in related.items()},
+        relationships=relationships,
         seed=common.get("seed"),
     )
-    return with_roles(app, common, trainer="node*/worker", aggregator="node*/aggregator", selector="node*/selector")
+    places = {"trainer": "node*/worker", "aggregator": "node*/aggregator", "selector": "node*/selector"}
+    return with_roles(app, common, defaults=parameters.defaults, **places)

@@ -6,18 +6,21 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
+from typing import Literal
 
 import anyio
 import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
+from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.testers import DataReport, DataReporter
 from rolecall.architectures.base.tolerance import Tolerant, answered
 from rolecall.architectures.base.trainers import Trainer, TrainingReport, Worker
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Dataset, LearningRate, Model, PlanStep, Update, lr_at
+from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
+from rolecall.learn.plans import resolve_batch_size
 
 __all__ = (
     "ClientConfigurator", "ClientSelector", "CyclicSelector", "EpochsByData", "FastestSelector", "LossSelector",
@@ -37,8 +40,7 @@ class _ShareSelector(ClientSelector):
     """Chooses a share of the clients, at least one."""
 
     def __init__(self, fraction: float = 1.0) -> None:
-        if not 0 < fraction <= 1:
-            raise ConfigError(type(self).__name__, f"fraction is {fraction}", hint="It is above 0 and at most 1")
+        check_ranges(self, fraction=fraction)
         self.fraction = fraction
 
     def count(self, clients: list[rc.RoleId]) -> int:
@@ -108,7 +110,8 @@ class TrainingTimeProber(rc.Extension):
     async def probe(self) -> float:
         """Train for one epoch, to no effect, and return the seconds it took on the role's clock."""
         began_s = anyio.current_time()
-        fit = partial(self.model.fit, epochs=1, seed=self.seed("probe"))
+        size = resolve_batch_size(self.data, getattr(self, "batch_size", None) or DEFAULT_BATCH_SIZE)
+        fit = partial(self.model.fit, epochs=1, batch_size=size, seed=self.seed("probe"))
         await self.compute(fit, self.model.parameters(), self.data, cost=len(self.data))
         return anyio.current_time() - began_s
 
@@ -123,6 +126,7 @@ class FastestSelector(_ShareSelector):
 
     def __init__(self, fraction: float = 1.0, deadline_s: float | None = None) -> None:
         super().__init__(fraction)
+        check_ranges(self, deadline_s=deadline_s)
         self.deadline_s = deadline_s
 
     async def setup(self) -> None:
@@ -159,12 +163,15 @@ class EpochsByData(ClientConfigurator):
     """Lets clients with less data train for more epochs, so that all read about `samples` samples a round.
 
     It asks the clients for the size of their data once; they need the extension `DataReporter`. One that has not
-    answered trains for one epoch, and is asked again.
+    answered trains for one epoch, and is asked again. Without `batch_size` or `lr`, each trainer uses its own.
     """
 
     loaders: rc.Group[DataReporter] = rc.many("trainers")
 
-    def __init__(self, samples: int, most: int = 20, batch_size: int = 32, lr: LearningRate = 0.1) -> None:
+    def __init__(
+        self, samples: int, most: int = 20, batch_size: int | None = None, lr: LearningRate | None = None
+    ) -> None:
+        check_ranges(self, samples=samples, most=most, batch_size=batch_size, lr=lr)
         self.samples, self.most, self.batch_size, self.lr = samples, most, batch_size, lr
 
     async def setup(self) -> None:
@@ -176,8 +183,10 @@ class EpochsByData(ClientConfigurator):
         if new:
             reports = await answered(self, self.loaders.only(new).within(quorum=0).call(DataReporter.describe))
             self._sizes.update({client: report.samples for client, report in reports.items()})
-        lr = lr_at(self.lr, round)
-        return {client: PlanStep(self._epochs(client), self.batch_size, lr) for client in clients}
+        names: tuple[Literal["batch_size", "lr"], ...] = ("batch_size", "lr")
+        inherits = tuple(name for name in names if getattr(self, name) is None)
+        lr = 0.1 if self.lr is None else lr_at(self.lr, round)
+        return {client: PlanStep(self._epochs(client), self.batch_size or 32, lr, inherits) for client in clients}
 
     def _epochs(self, client: rc.RoleId) -> int:
         if client not in self._sizes:

@@ -3,24 +3,40 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 import anyio
 import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.tolerance import RoundHooks
+from rolecall.architectures.base.options import check_ranges
+from rolecall.architectures.base.tolerance import RoundHooks, answered
 from rolecall.architectures.base.trainers import GradientTrainer, LocalTester, TrainingReport, Worker
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.groups import Within
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Dataset, Gradient, Scorable, Score, label_histogram
+from rolecall.learn import Dataset, Gradient, Parametric, Scorable, Score, label_histogram
 from rolecall.learn.data.dataset import class_labels
-from rolecall.learn.metrics import metrics_fault
+from rolecall.learn.metrics import metrics_fault, numbers
+from rolecall.learn.model import computation
 
 __all__ = (
-    "Attacker", "ClientTester", "DataReport", "DataReporter", "LeafTester", "Monitor", "Stalled", "Tester", "invert",
-)  # fmt: skip
+    "Attacker",
+    "ClientTester",
+    "ClientValidator",
+    "DataReport",
+    "DataReporter",
+    "HeldOutTester",
+    "LeafTester",
+    "LeafValidator",
+    "Monitor",
+    "Stalled",
+    "Tester",
+    "invert",
+    "limit_tests",
+)
 
 
 class Tester(RoundHooks):
@@ -50,10 +66,27 @@ class ClientTester(RoundHooks):
     """
 
     testers: rc.Group[LocalTester] = rc.many("trainers")
+    test_limits: Within | None = rc.element(optional=True)
+    """Another quorum and deadline for the tests than those of the coordinator; see `limit_tests`."""
+
+    async def select_testers(self) -> rc.Group[LocalTester]:
+        """Return the clients that are asked to test."""
+        return self.testers
+
+    def _limit(self, testers: rc.Group[LocalTester]) -> rc.Group[LocalTester]:
+        limits = self.test_limits or Within(quorum=self.quorum, deadline_s=self.deadline_s)
+        quorum = limits.quorum
+        if isinstance(quorum, int) and len(testers) < len(self.testers):
+            quorum = min(quorum, len(testers))  # the number was chosen with all clients in mind
+        return testers.within(quorum=quorum, deadline_s=limits.deadline_s)
 
     async def after_round(self, round: int, params: Tensors) -> None:
         """Log the means of the round, such as `client_accuracy`, and their spread, where anything is held out."""
-        replies = await self.answers(self.patient(self.testers).call(LocalTester.evaluate, params, round), round)
+        testers = await self.select_testers()
+        if self.testers and not testers:
+            await super().after_round(round, params)
+            return
+        replies = await self.answers(self._limit(testers).call(LocalTester.evaluate, params, round), round)
         tested = {who: score for who, score in replies.items() if score.samples}
         has_loss = any(math.isfinite(score.loss) for score in tested.values())  # some models measure none
         scores, odd = dict[rc.RoleId, Score](), dict[rc.RoleId, CallerError]()
@@ -78,6 +111,51 @@ class LeafTester(ClientTester):
     """The same for a tree: the coordinator's relationship `leaves` names the clients, `trainers` the nodes below it."""
 
     testers: rc.Group[LocalTester] = rc.many("leaves")
+
+
+class ClientValidator(ClientTester):
+    """A `ClientTester` beside a server's `Tester`: it asks only the clients that hold data out, which may be none."""
+
+    _holds_out: Mapping[rc.RoleId, bool] = {}
+
+    async def select_testers(self) -> rc.Group[LocalTester]:
+        if unknown := [who for who in self.testers if who not in self._holds_out]:
+            deadline_s = self.test_limits.deadline_s if self.test_limits else self.deadline_s
+            asked = self.testers.only(unknown).within(quorum=0, deadline_s=deadline_s)
+            self._holds_out = {**self._holds_out, **await answered(self, asked.call(LocalTester.has_held_out))}
+        return self.testers.only(who for who in self.testers if self._holds_out.get(who))
+
+
+class LeafValidator(ClientValidator):
+    """The same for a tree, like `LeafTester`."""
+
+    testers: rc.Group[LocalTester] = rc.many("leaves")
+
+
+def limit_tests(quorum: int | float = 0.5, deadline_s: float | None = None) -> Within:
+    """Return the element `test_limits` of a `ClientTester`."""
+    check_ranges("test_limits", quorum=quorum, deadline_s=deadline_s)
+    return Within(quorum=quorum, deadline_s=deadline_s)
+
+
+class HeldOutTester(RoundHooks):
+    """Extends a node without a server: tests its own model on what it holds out of its own data, if anything."""
+
+    model: Parametric = rc.element()
+    data: Dataset = rc.element()
+
+    async def after_round(self, round: int, params: Tensors) -> None:
+        """Log `client_accuracy`, `client_loss` and further metrics of the round."""
+        held_out: Dataset | None = getattr(self.data, "held_out", None)
+        if held_out is not None and len(held_out):
+            if isinstance(self.model, Scorable):
+                evaluate = computation(self.model.evaluate, self.model, held_out)
+                score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
+                self.log(**{f"client_{name}": value for name, value in numbers(score).items()}, round=round)
+            elif (self.id, "evaluate") not in self._warned:
+                self.logger.warning("its held-out data are not tested on: the model has no method `evaluate`")
+                self._warned |= {(self.id, "evaluate")}
+        await super().after_round(round, params)
 
 
 MOST_CLASSES = 1 << 16

@@ -50,10 +50,12 @@ class Tolerant(rc.Role):
     async def answers(self, call: Awaitable[rc.Replies[Answer]], round: int) -> rc.Replies[Answer]:
         """Return the replies to a call of a round; where they are too few, report the members that failed and raise."""
         try:
-            return await call
+            replies: Mapping[rc.RoleId, Answer] = await call
         except rc.errors.QuorumMissed as missed:
             self.leave_out(missed.failures, round)
             raise
+        # An override of `ask` may return any mapping.
+        return replies if isinstance(replies, rc.Replies) else rc.Replies(dict(replies), {}, {})
 
     async def usable(self, call: Awaitable[rc.Replies[Sent]], like: Tensors, round: int) -> dict[rc.RoleId, Sent]:
         """Return the replies that can be averaged with `like`; report the members that failed, and their number.

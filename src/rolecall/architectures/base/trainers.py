@@ -14,10 +14,12 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.options import check_ranges, require_kept_optimizer
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import computation, training
+from rolecall.learn.plans import resolve_batch_size
 
 __all__ = (
     "ContinuousTrainer", "GradientTrainer", "LayeredPlannedTrainer", "Learner", "LocalTester", "PlannedTrainer",
@@ -100,6 +102,11 @@ class LocalTester(rc.Role):
     model: learn.Scorable = rc.element()
     data: learn.Dataset = rc.element()
 
+    @rc.service(concurrent=True)
+    async def has_held_out(self) -> bool:
+        """Return whether a part of the local data is held out."""
+        return getattr(self.data, "held_out", None) is not None
+
     @rc.service
     async def evaluate(self, params: Tensors, round: int) -> learn.Score:
         """Test the model of a round, with the client's personal layers, on the held-out data, and log the score.
@@ -145,8 +152,13 @@ class Trainer(Learner, LocalTester):
     """How many steps the last training has made, None where the model does not count them."""
 
     def __init__(
-        self, epochs: int = 1, batch_size: int = 32, lr: learn.LearningRate = 0.1, keep_optimizer: bool = False
+        self,
+        epochs: int = 1,
+        batch_size: int = learn.DEFAULT_BATCH_SIZE,
+        lr: learn.LearningRate = 0.1,
+        keep_optimizer: bool = False,
     ) -> None:
+        check_ranges(self, epochs=epochs, batch_size=batch_size, lr=lr)
         self.epochs, self.batch_size, self.lr, self.keep_optimizer = epochs, batch_size, lr, keep_optimizer
 
     @rc.task
@@ -160,21 +172,29 @@ class Trainer(Learner, LocalTester):
         began_s, samples = anyio.current_time(), step.epochs * len(self.data)
         with self.busy():
             self.round = round
-            update = await self.fitted(params, step, seed=self.seed("fit", round))
+            update = await self.fitted(params, self._complete_step(step), seed=self.seed("fit", round))
         await self.report(round, samples, update.loss, began_s, update.metrics)
         return update
+
+    def _complete_step(self, step: learn.PlanStep) -> learn.PlanStep:
+        """Return the step with the settings that it leaves to the trainer or to a `DataLoader`."""
+        batch_size = self.batch_size if "batch_size" in step.inherits else step.batch_size
+        lr = learn.lr_at(self.lr, self.round) if "lr" in step.inherits else step.lr
+        return msgspec.structs.replace(step, batch_size=resolve_batch_size(self.data, batch_size), lr=lr, inherits=())
 
     def personal(self, params: Tensors) -> Tensors:
         return learn.personal(params, self.training.memory)
 
     async def fitted(self, params: Tensors, step: learn.PlanStep, seed: int) -> learn.Update:
         """Train once, in a worker thread; what variants override."""
+        if self.keep_optimizer:
+            require_kept_optimizer(self.model)
         train = training(
             self.model,
             params,
             self.data,
             epochs=step.epochs,
-            batch_size=step.batch_size,
+            batch_size=resolve_batch_size(self.data, step.batch_size),
             lr=step.lr,
             mu=self.mu,
             seed=seed,
@@ -205,7 +225,8 @@ class GradientTrainer(Worker):
     data: learn.Dataset = rc.element()
     computed = rc.Topic(learn.Gradient)
 
-    def __init__(self, batch_size: int | None = 32, lr: learn.LearningRate = 0.1) -> None:
+    def __init__(self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1) -> None:
+        check_ranges(self, batch_size=batch_size, lr=lr)
         self.batch_size, self.lr = batch_size, lr
 
     @rc.task
@@ -221,7 +242,11 @@ class GradientTrainer(Worker):
     async def batch(self, params: Tensors, step: int) -> learn.Gradient:
         """Compute the gradient of batch number `step` (from 0) in a worker thread."""
         all_there_are = max(1, len(self.data))
-        size = all_there_are if self.batch_size is None else min(self.batch_size, all_there_are)
+        size = (
+            all_there_are
+            if self.batch_size is None
+            else min(resolve_batch_size(self.data, self.batch_size), all_there_are)
+        )
         lr, seed = learn.lr_at(self.lr, step + 1), self.seed("batches")
         gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=seed, round=step + 1)
         compute = computation(gradient, self.model, self.data)
@@ -236,7 +261,9 @@ class ContinuousTrainer(GradientTrainer):
 
     progressed = rc.Topic(int)
 
-    def __init__(self, batch_size: int | None = 32, lr: learn.LearningRate = 0.1, most: int | None = None) -> None:
+    def __init__(
+        self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1, most: int | None = None
+    ) -> None:
         """Finish by itself after `most` samples, where that is given."""
         super().__init__(batch_size, lr)
         self.most = most
@@ -289,7 +316,7 @@ class PlannedTrainer(Trainer):
         with self.busy():
             while (step := self.plan.next(round, results)) is not None:
                 purpose = "fit" if not results else f"fit {len(results)}"
-                update = await self.fitted(params, step, seed=self.seed(purpose, round))
+                update = await self.fitted(params, self._complete_step(step), seed=self.seed(purpose, round))
                 params = update.params
                 loss = math.nan if update.loss is None else update.loss
                 results.append(learn.StepResult(loss, step.epochs * len(self.data)))

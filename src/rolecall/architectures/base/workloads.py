@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import inspect
+import logging
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict, TypeVar, cast
 
+import numpy as np
 from msgspec import UNSET, structs
 
 import rolecall as rc
-from rolecall.architectures.base.testers import ClientTester, Tester
+from rolecall.app import importing
+from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
+from rolecall.architectures.base.stoppers import EarlyStopper
+from rolecall.architectures.base.testers import ClientTester, ClientValidator, LeafValidator, Tester, limit_tests
+from rolecall.architectures.base.trainers import GradientTrainer, LocalTester
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn import (
+    DEFAULT_BATCH_SIZE,
+    FULL_BATCH_SIZE,
     Dataset,
+    EarlyStopping,
     LearningRate,
     Model,
     Partition,
@@ -25,7 +35,9 @@ from rolecall.learn import (
     shard,
     test_set,
 )
-from rolecall.learn.data.items import dataset_of
+from rolecall.learn.data.classes import align_data, read_site
+from rolecall.learn.data.items import dataset_of, loader_batch_size
+from rolecall.learn.data.views import part_of
 
 if TYPE_CHECKING:
     from torch import nn
@@ -33,10 +45,13 @@ if TYPE_CHECKING:
     from rolecall.learn.data.items import AnyDataset as AnyDataset
 
     AnyModel: TypeAlias = "rc.ElementSpec | Model | nn.Module | Callable[[], Model | nn.Module]"
-    AnyData: TypeAlias = "str | AnyDataset | Sequence[AnyDataset] | Callable[..., AnyDataset]"
+    _SiteData: TypeAlias = "AnyDataset | tuple[AnyDataset, AnyDataset]"
+    AnyData: TypeAlias = "str | AnyDataset | Sequence[_SiteData] | Callable[..., _SiteData]"
     AnyRole: TypeAlias = "type[rc.Role] | str | rc.RoleSpec"
 else:
     AnyModel = AnyData = AnyDataset = AnyRole = Any
+
+logger = logging.getLogger(__name__)
 
 
 def at_least_one(who: str, **settings: int) -> None:
@@ -103,7 +118,68 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
 
 def own_data(read: Callable[..., Any], index: int) -> Dataset:
     """Return what a function reads for a client; raise `ConfigError` if it is no data set."""
-    return dataset_of(read(index=index))
+    return read_site(read, index)
+
+
+def validated_shard(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int = 0) -> Dataset:
+    """Return a client's `shard` of a data set, which holds out an equal part of the data set's `held_out`."""
+    held_out: Any = getattr(dataset_of(dataset), "held_out", None)
+    found: Any = shard(dataset, partition, index, of, seed)
+    found.held_out = part_of(held_out, np.arange(index, len(held_out), of))
+    return cast(Dataset, found)
+
+
+def _known_data(share: rc.ElementSpec) -> list[Any] | None:
+    """Return the data sets, or their names, behind the element for the clients' data; None if only clients see them."""
+    if "dataset" in share.options:
+        return [share.options["dataset"]]
+    return list(share.options["given"]["$cycle"]) if "given" in share.options else None
+
+
+def may_hold_out(share: rc.ElementSpec) -> bool:
+    """Return whether a client may bring held-out data of its own."""
+    known = _known_data(share)
+    is_held_out = known is None or any(getattr(part, "held_out", None) is not None for part in known)
+    return is_held_out and share.factory is not shard
+
+
+def default_batch_size(share: rc.ElementSpec, *, full: bool = False) -> Any:
+    """Return the batch size where the builder was given none: the `DataLoader`'s, or else 32, or with `full` None.
+
+    Where the builder cannot see one size for all clients, the result tells each client to look at its own data.
+    """
+    known = _known_data(share)
+    sizes = {loader_batch_size(part) for part in known or ()}
+    if len(sizes) == 1:
+        return sizes.pop() or (None if full else int(DEFAULT_BATCH_SIZE))
+    return {"$import": "rolecall.learn:FULL_BATCH_SIZE" if full else "rolecall.learn:DEFAULT_BATCH_SIZE"}
+
+
+def refer_to_batch_size(batch_size: int | None, share: rc.ElementSpec, parameters: BuilderParameters) -> dict[str, Any]:
+    """Return the option `batch_size` of a trainer, from that of its builder."""
+    if batch_size is DEFAULT_BATCH_SIZE or batch_size is FULL_BATCH_SIZE:
+        parameters.defaults["batch_size"] = default_batch_size(share, full=batch_size is FULL_BATCH_SIZE)
+        return parameters.refer_to({}, "batch_size")
+    return parameters.refer(batch_size=batch_size)
+
+
+def refer_to_partition(
+    share: rc.ElementSpec, common: Settings, parameters: BuilderParameters, test: rc.ElementSpec | None
+) -> rc.ElementSpec:
+    """Return the element for the clients' data with `partition` as a parameter; refuse one that would have no effect.
+
+    The `held_out` of one data set for all is divided among the clients, unless it serves as the `test` data.
+    """
+    partition = common.get("partition", "iid")
+    if "partition" not in share.options:
+        if partition != "iid":
+            problem = f"{_shown(partition)} would have no effect: each client has its own data already"
+            raise ConfigError("partition", problem, hint="Leave it out, or give one data set to be partitioned")
+        return share
+    has_held_out = getattr(share.options.get("dataset"), "held_out", None) is not None
+    if has_held_out and share.factory is shard and (test is None or common.get("test") is not None):
+        share = structs.replace(share, factory=validated_shard)
+    return structs.replace(share, options={**share.options, **parameters.refer(partition=partition)})
 
 
 def test_element(data: AnyData, test: str | AnyDataset | None) -> rc.ElementSpec | None:
@@ -147,7 +223,8 @@ class Settings(TypedDict, total=False):
     `lr` is the learning rate, or a function of the round, from 1. `partition` splits one data set among the clients
     (`iid`, see `rolecall.learn.partition`). `test` is the data that models are tested on, by default the test part
     of a named data set. `trainer`, `aggregator` and `selector` take the place of the architecture's own roles of that
-    kind: a class, or a `RoleSpec` with its options and elements.
+    kind: a class, or a `RoleSpec` with its options and elements. `early_stopping` ends the run when its tests no longer
+    improve: an `EarlyStopping`, or an int for its patience.
     """
 
     rounds: int
@@ -155,6 +232,7 @@ class Settings(TypedDict, total=False):
     test: str | AnyDataset | None
     partition: Partition
     seed: int | None
+    early_stopping: EarlyStopping | int | None
     trainer: AnyRole | None
     aggregator: AnyRole | None
     selector: AnyRole | None
@@ -174,6 +252,11 @@ def check_options(given: Mapping[str, Any], declared: Any) -> None:
         raise TypeError(f"app() got an unexpected keyword argument {unknown!r}.{nearest(unknown, known)}")
 
 
+def role_class(role: AnyRole) -> Any:
+    """Return the class of a role that a builder was given."""
+    return importing.load(role.class_ if isinstance(role, rc.RoleSpec) else role, "role", ())
+
+
 def with_roles(
     app: rc.App,
     given: Settings,
@@ -181,63 +264,92 @@ def with_roles(
     trainer: str = "client*/trainer",
     aggregator: str = "server/aggregator",
     selector: str = "server/selector",
+    defaults: Mapping[str, Any] | None = None,
 ) -> rc.App:
-    """Return an application with the roles that its builder was given; the others say where their places are."""
-    for place, role in (
-        (trainer, given.get("trainer")),
-        (aggregator, given.get("aggregator")),
-        (selector, given.get("selector")),
+    """Return an application with the roles that its builder was given; the others say where their places are.
+
+    `defaults` are the builder's, where they differ from those of its own roles.
+    """
+    for kind, place, role in (
+        ("trainer", trainer, given.get("trainer")),
+        ("aggregator", aggregator, given.get("aggregator")),
+        ("selector", selector, given.get("selector")),
     ):
-        if role is not None:
-            changed = rc.replace(app, place, role)
-            for node, specs in app.roles.items():
-                for name, spec in specs.items():
-                    _require_taken(f"{node}/{name}", spec, changed.roles[node][name])
-            app = changed
+        if role is None:
+            continue
+        name = place.partition("/")[2].rstrip("*")
+        if not any(known.startswith(name) for specs in app.roles.values() for known in specs):
+            raise ConfigError(kind, f"{app.name} has no such role", hint=f"Leave {kind}= out")
+        changed = rc.replace(app, place, role)
+        for node, specs in app.roles.items():
+            for name in specs:
+                _require_taken(app, changed, node, name, defaults or {})
+        app = changed
     return app
 
 
-def _require_taken(place: str, before: rc.RoleSpec, after: rc.RoleSpec) -> None:
-    """Raise `ConfigError` where a role lacks an option or element that its builder was given for the role before.
+def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults: Mapping[str, Any]) -> None:
+    """Raise `ConfigError` where a role lacks or overrides what its builder was given for the role before.
 
-    An option that is the default of the role before is none that was given.
+    An option with its default value counts as not given.
     """
-    defaults = inspect.signature(cast("type[rc.Role]", before.class_)).parameters
-    lost = [name for name in before.options if name not in after.options]
-    lost = [name for name in lost if before.options[name] != defaults[name].default]
-    objects = [name for name, element in before.elements.items() if element.value is not UNSET and name != "model"]
-    lost += [name for name in objects if name not in after.elements]
+    before, after = app.roles[node][name], changed.roles[node][name]
+    signature = inspect.signature(cast("type[rc.Role]", before.class_)).parameters
+    given = {key: app.parameters[key] if value == f"${{{key}}}" else value for key, value in before.options.items()}
+    given = {key: value for key, value in given.items() if value != defaults.get(key, signature[key].default)}
+    objects = [key for key, element in before.elements.items() if element.value is not UNSET and key != "model"]
+    lost = [key for key in given if key not in after.options] + [key for key in objects if key not in after.elements]
+    shown = _shown(after.class_)
     if lost:
-        name = _shown(after.class_)
-        problem = f"{name} does not take {', '.join(lost)}, which would have no effect"
-        raise ConfigError(place, problem, hint=f"Let {name} take what it needs, and do not give the others")
+        problem = f"{shown} does not take {', '.join(lost)}, which would have no effect"
+        raise ConfigError(f"{node}/{name}", problem, hint=f"Let {shown} take what it needs, and do not give the others")
+    twice = [key for key, value in given.items() if after.options[key] not in (before.options[key], value)]
+    twice = [key for key in twice if key not in changed.parameters]  # else another role still uses the builder's
+    twice += [key for key in objects if after.elements[key].value is not before.elements[key].value]
+    if twice:
+        problem = f"the RoleSpec of {shown} overrides the builder's {', '.join(twice)}, which would have no effect"
+        raise ConfigError(f"{node}/{name}", problem, hint="Give each setting in one place")
+
+
+def with_early_stopping(
+    role: rc.RoleSpec, stopper: type[rc.Role], common: Settings, parameters: BuilderParameters
+) -> rc.RoleSpec:
+    """Return the role that runs the rounds with the extension `stopper`, if the builder was given `early_stopping`."""
+    given = instance("early_stopping", common.get("early_stopping"))
+    if given is None:
+        return role
+    rule = given if isinstance(given, EarlyStopping) else EarlyStopping(given)
+    if type(rule) is EarlyStopping:
+        parameters.values["early_stopping"] = values = dataclasses.asdict(rule)
+        element = rc.ElementSpec(EarlyStopping, options={name: f"${{early_stopping.{name}}}" for name in values})
+    else:
+        element = rc.ElementSpec(value=rule)
+    elements = {**role.elements, "early_stopping": element}
+    return structs.replace(role, elements=elements, extensions=[*role.extensions, stopper])
 
 
 def require_memory(model: AnyModel) -> None:
     """Raise `ConfigError` for a model that has no optimizer whose state could be kept from round to round."""
-    if getattr(model, "has_own_training", False) is True:
-        problem = "the model is trained by a function of its own, which makes its optimizer anew"
-    elif _is_model(model) and not hasattr(model, "apply_gradient"):
-        problem = "the model has no `train` and `apply_gradient`, which would keep the optimizer's state"
-    else:
-        return
-    raise ConfigError("keep_optimizer", problem, hint="Leave keep_optimizer out")
+    require_kept_optimizer(model)
 
 
 def federated_data(
-    model: AnyModel, data: AnyData, clients: int | None, common: Settings
+    model: AnyModel, data: AnyData, clients: int | None, common: Settings, parameters: BuilderParameters | None = None
 ) -> tuple[rc.ElementSpec, int, rc.ElementSpec | None]:
     """Return the element for the data of a client, the number of clients, and the test data of the server.
 
     Without test data, or with personal layers, which the server lacks, every client holds out a part of its own.
     """
     check_options(common, Federated)
-    (share, count), given = client_data(data, common.get("partition", "iid"), clients), common.get("test")
     is_personal = getattr(model, "has_personal_layers", False) is True
+    data, given = align_data(data, common.get("test"), is_personal=is_personal)
+    share, count = client_data(data, common.get("partition", "iid"), clients)
     if is_personal and given is not None:
         hint = "Leave test= out: each client then holds out its own"
         raise ConfigError("test", "the model has personal layers, which the server lacks", hint=hint)
     test = None if is_personal and given is None else test_element(data, given)
+    if parameters is not None:
+        share = refer_to_partition(share, common, parameters, test)
     return (share if test else structs.replace(share, initialize=hold_out)), count, test
 
 
@@ -255,18 +367,64 @@ def coordinator(
     return rc.RoleSpec(class_, options, elements, [Tester if test else tester, *extensions])
 
 
+def with_validation(
+    role: rc.RoleSpec, share: rc.ElementSpec, common: Settings, *, in_tree: bool = False
+) -> rc.RoleSpec:
+    """Return a coordinator that has the clients test what they hold out, even where it has test data of its own.
+
+    A trainer of the user's that is no `LocalTester` is not asked.
+    """
+    if Tester not in role.extensions or not may_hold_out(share):
+        return role
+    if (trainer := common.get("trainer")) is not None:
+        added = trainer.extensions if isinstance(trainer, rc.RoleSpec) else ()
+        if not any(issubclass(role_class(each), LocalTester | GradientTrainer) for each in (trainer, *added)):
+            if _known_data(share) is not None:
+                logger.warning("trainer: held-out data are not tested on; add the extension LocalTester to test them")
+            return role
+    return structs.replace(role, extensions=[*role.extensions, LeafValidator if in_tree else ClientValidator])
+
+
+def clients_test(coordinator: rc.RoleSpec) -> bool:
+    """Return whether a coordinator asks its clients for tests."""
+    return any(issubclass(role_class(each), ClientTester) for each in coordinator.extensions)
+
+
+def with_test_limits(role: rc.RoleSpec, limits: Mapping[str, Any]) -> rc.RoleSpec:
+    """Return the coordinator of a tree with the quorum and deadline of the lowest layer for the tests of its leaves."""
+    if not clients_test(role):
+        return role
+    element = rc.ElementSpec(factory=limit_tests, options=limits)
+    return structs.replace(role, elements={**role.elements, "test_limits": element})
+
+
 def federation(
-    name: str, server: Mapping[str, rc.RoleSpec], trainer: rc.RoleSpec, clients: int, rounds: int, common: Settings
+    name: str,
+    server: Mapping[str, rc.RoleSpec],
+    trainer: rc.RoleSpec,
+    clients: int,
+    rounds: int,
+    common: Settings,
+    parameters: BuilderParameters | None = None,
 ) -> rc.App:
     """Return an application of a node `server`, with a coordinator, and a node with a trainer for each client."""
+    parameters = parameters or BuilderParameters(name)
+    parameters.refer(rounds=rounds)
+    first = server["coordinator"]
+    if "data" in trainer.elements:
+        first = with_validation(first, trainer.elements["data"], common)
+    if clients_test(first) and issubclass(role_class(trainer), GradientTrainer):
+        trainer = structs.replace(trainer, extensions=list(dict.fromkeys([*trainer.extensions, LocalTester])))
+    server = {**server, "coordinator": with_early_stopping(first, EarlyStopper, common, parameters)}
     members = f"client[1-{clients}]"  # and no other node that is added to the application
     app = rc.App(
         name=name,
-        parameters={"rounds": rounds},
+        parameters=parameters.values,
         nodes={"server": rc.NodeSpec(), members: rc.NodeSpec()},
         roles={"server": server, members: {"trainer": trainer}},
         relationships={"server": {"trainers": "client*/trainer"}},
         start="server/coordinator.run",
+        model="server/coordinator",
         seed=common.get("seed"),
     )
-    return with_roles(app, common)
+    return with_roles(app, common, defaults=parameters.defaults)

@@ -1,0 +1,103 @@
+"""Options of builders and roles: their valid ranges, and how they become parameters of an application."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from numbers import Integral, Real
+from typing import Any
+
+from rolecall.app.values import plain
+from rolecall.core.errors import ConfigError
+
+_Range = tuple[Callable[[Any], bool], str]
+_POSITIVE: _Range = (lambda value: value >= 1, "Give 1 or more")
+_COUNT: _Range = (lambda value: value >= 0, "Give 0 or more")
+_FINITE: _Range = (lambda value: 0 <= value < math.inf, "It must be finite, and must not be negative")
+_FRACTION: _Range = (lambda value: 0 < value <= 1, "It is above 0 and at most 1")
+_RANGES: dict[str, _Range] = {
+    "batch_size": _POSITIVE,
+    "deadline_s": (lambda value: value > 0, "Give a number of seconds above 0, or None to wait without a limit"),
+    "epochs": _POSITIVE,
+    "fanout": _POSITIVE,
+    "fraction": _FRACTION,
+    "local_steps": _POSITIVE,
+    "lr": _FINITE,
+    "mixing": _FRACTION,
+    "most": _POSITIVE,
+    "mu": _FINITE,
+    "organize_every": _POSITIVE,
+    "period_s": _FINITE,
+    "quorum": (
+        lambda value: value >= 0 if isinstance(value, Integral) else 0 < value <= 1,
+        "Give a fraction above 0 and at most 1, or an int for a number of answers",
+    ),
+    "rounds": _COUNT,
+    "samples": _POSITIVE,
+    "steps": _POSITIVE,
+    "tau": _POSITIVE,
+    "test_every": _POSITIVE,
+    "tries": _COUNT,
+}
+
+
+def check_ranges(who: object, **options: Any) -> None:
+    """Raise `ConfigError` for a number that is outside the range of its option; `who` is a name or a role.
+
+    Other values, such as None or a schedule, pass: `rc.validate` checks the types.
+    """
+    for name, value in options.items():
+        if name in _RANGES and isinstance(value, Real):
+            is_valid, hint = _RANGES[name]
+            if not is_valid(value):
+                raise ConfigError(who if isinstance(who, str) else type(who).__name__, f"{name} is {value}", hint=hint)
+
+
+class BuilderParameters:
+    """Collects the options of a builder as parameters of its application, so that `--set` can override them.
+
+    Args:
+        builder: its name, for errors.
+        defaults: the builder's defaults, where they differ from those of its roles.
+    """
+
+    def __init__(self, builder: str, **defaults: Any) -> None:
+        self.builder = builder
+        self.defaults = defaults
+        self.values: dict[str, Any] = {}
+
+    def refer(self, **options: Any) -> dict[str, Any]:
+        """Check the options, and return them as references to new parameters.
+
+        A function, or a value that already refers to something, is returned as it is.
+        """
+        check_ranges(self.builder, **options)
+        found = dict(options)
+        for name, value in options.items():
+            if not callable(value) and _is_plain(plain(value)):
+                self.values[name] = plain(value)
+                found[name] = f"${{{name}}}"
+        return found
+
+    def refer_to(self, given: Mapping[str, Any], *names: str) -> dict[str, Any]:
+        """Like `refer`, for the named options: their values are in `given`, or else the builder's defaults."""
+        return self.refer(**{name: given[name] if name in given else self.defaults[name] for name in names})
+
+
+def _is_plain(value: Any) -> bool:
+    if isinstance(value, str):
+        return "$" not in value
+    if isinstance(value, dict):
+        return any(key in value for key in ("$import", "$cycle", "$random", "$range")) and "${" not in str(value)  # pyright: ignore[reportUnknownArgumentType]
+    return value is None or isinstance(value, int | float)
+
+
+def require_kept_optimizer(model: Any) -> None:
+    """Raise `ConfigError` for a model that has no optimizer whose state could be kept from round to round."""
+    if getattr(model, "has_own_training", False) is True:
+        problem = "the model is trained by a function of its own, which makes its optimizer anew"
+    elif hasattr(model, "fit") and not hasattr(model, "apply_gradient") and not hasattr(model, "state_dict"):
+        problem = "the model has no `train` and `apply_gradient`, which would keep the optimizer's state"
+    else:
+        return
+    raise ConfigError("keep_optimizer", problem, hint="Leave keep_optimizer out")

@@ -1,0 +1,176 @@
+"""Nodes that train a model of their own, in architectures without a server."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from functools import partial
+
+import anyio
+import msgspec
+
+import rolecall as rc
+from rolecall.architectures.base.options import check_ranges
+from rolecall.architectures.base.tolerance import RoundHooks, merging
+from rolecall.architectures.base.trainers import Worker
+from rolecall.core.errors import CallerError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import (
+    DEFAULT_BATCH_SIZE,
+    Dataset,
+    Differentiable,
+    Gradient,
+    LearningRate,
+    Update,
+    gradient_at,
+    lr_at,
+    mean_metrics,
+    personal,
+)
+from rolecall.learn.model import NO_TENSORS, computation, training
+from rolecall.learn.plans import resolve_batch_size
+from rolecall.learn.stopping import StoppingState
+
+
+class _WithStopping(msgspec.Struct, kw_only=True):
+    stopping: StoppingState | None = None  # by keyword, so that it comes after the fields of subclasses
+
+
+class PeerState(_WithStopping):
+    """The rounds done, the node's own model after them, and what its training remembers."""
+
+    round: int = 0
+    params: Tensors | None = None
+    memory: Tensors | None = None
+
+
+class Replica(RoundHooks, Worker):
+    """Holds a model, and makes steps on the local data by the optimizer of the model, whose state it keeps.
+
+    The batches of a node are one endless sequence, decided by its seed; `local_steps` of them are a round's. All
+    `test_every` rounds, and after the last, it reports, and `after_round` is called, for testers to extend.
+    """
+
+    model: Differentiable = rc.element()
+    data: Dataset = rc.element()
+    state = rc.State(PeerState)
+    left_out: int | None = None  # the last round whose steps were
+
+    def __init__(
+        self,
+        rounds: int = 100,
+        local_steps: int = 1,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        lr: LearningRate = 0.1,
+        test_every: int = 10,
+        deadline_s: float | None = None,
+    ) -> None:
+        check_ranges(self, rounds=rounds, local_steps=local_steps, test_every=test_every)
+        check_ranges(self, batch_size=batch_size, lr=lr, deadline_s=deadline_s)
+        self.rounds, self.local_steps, self.test_every = rounds, local_steps, test_every
+        self.batch_size, self.lr, self.deadline_s = batch_size, lr, deadline_s
+        self.unreported: list[Update] = []  # what was measured since the last report, without parameters
+        self.since_s: float | None = None
+
+    async def teardown(self) -> None:
+        """Leave the element `model` with the node's parameters, as which it is saved."""
+        if self.state.params is not None:
+            self.model.load(self.personal(self.state.params))
+
+    def personal(self, params: Tensors) -> Tensors:
+        return personal(params, self.state.memory)
+
+    @property
+    def params(self) -> Tensors:
+        """The node's model as it is now; at the start, the one common to all."""
+        if self.state.params is None:
+            self.state.params = self.model.parameters()
+        return self.state.params
+
+    async def gradient(self, params: Tensors, step: int) -> Gradient:
+        """Return the mean gradient at `params` of the node's batch number `step`, from 0."""
+        lr, seed = lr_at(self.lr, step + 1), self.seed("batches")
+        batch_size = resolve_batch_size(self.data, self.batch_size)
+        batch = partial(gradient_at, step=step, batch_size=batch_size, lr=lr, seed=seed, round=step + 1)
+        with self.busy():
+            cost = min(batch_size, len(self.data))
+            compute = computation(batch, self.model, self.data)
+            found = await self.compute(compute, self.model, params, self.data, cost=cost)
+        self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
+        await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
+        return found
+
+    async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
+        """Return `params` after the steps of a round, from 0.
+
+        Steps that end in NaN or infinite values, as after a bad batch, are left out: the node goes on from before them.
+        Raises `CallerError` where those of the next round do, too.
+        """
+        steps = range(round * self.local_steps, (round + 1) * self.local_steps)
+        batch_size = resolve_batch_size(self.data, self.batch_size)
+        train = training(
+            self.model,
+            params,
+            self.data,
+            steps=steps,
+            batch_size=batch_size,
+            lr=lr_at(self.lr, round + 1),
+            seed=self.seed("batches"),
+            round=round + 1,
+            keep_optimizer=True,
+            memory=self.state.memory,
+        )
+        with self.busy():
+            found = await self.compute(train, cost=min(batch_size, len(self.data)) * len(steps))
+        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
+        what = f"{self.id}: the model after the steps of round {round}"
+        try:
+            trained = await merging(self, params, require_finite, found.update.params, what, found.memory)
+        except CallerError as error:
+            if self.left_out == round - 1:
+                raise
+            self.left_out = round
+            self.leave_out({self.id: error}, round + 1)
+            return params
+        self.state.memory = found.memory
+        return trained
+
+    async def finish_round(self, params: Tensors) -> None:
+        """Make `params` the node's model after one more round."""
+        self.state.params = params
+        self.state.round += 1
+        await self.report_round(self.state.round, params)
+
+    def is_test_round(self, round: int) -> bool:
+        """Return whether the node reports and is tested after a round, from 1."""
+        return round % self.test_every == 0 or round == self.rounds
+
+    async def report_round(self, round: int, params: Tensors) -> None:
+        """Report what was done up to a round, from 1, and have the model tested, where it is time to."""
+        if self.is_test_round(round):
+            samples, means = sum(update.samples for update in self.unreported), mean_metrics(self.unreported)
+            self.unreported = []
+            now_s = anyio.current_time()
+            began_s = now_s if self.since_s is None else self.since_s
+            await self.report(round, samples, means.pop("loss", None), began_s, means)
+            self.since_s = now_s
+            await self.after_round(round, params)
+
+
+class Peer(Replica):
+    """Makes round after round at its own pace: derive, and say what a round is."""
+
+    async def main(self) -> None:
+        while self.state.round < self.rounds:
+            await self.safe_point()
+            await self.finish_round(await self.one_round(self.params, self.state.round))
+
+    @abstractmethod
+    async def one_round(self, params: Tensors, round: int) -> Tensors:
+        """Return the node's next model, given the one it holds; rounds count from 0."""
+
+
+def require_finite(params: Tensors, what: str, memory: Tensors | None = None) -> Tensors:
+    """Return `params`; raise `CallerError`, which names `what`, where they or `memory` hold NaN or infinite values."""
+    if params.isfinite() and (memory is None or memory.isfinite()):
+        return params
+    raise CallerError(f"{what} is not finite. The step size may be too large, or the data hold NaN.")

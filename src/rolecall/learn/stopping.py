@@ -1,0 +1,113 @@
+"""Early stopping: when training has stopped improving."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from numbers import Integral, Real
+from typing import Literal
+
+import msgspec
+
+from rolecall.core.errors import ConfigError
+from rolecall.core.scores import scored_metric
+
+__all__ = ("EarlyStopping", "StoppingState")
+
+
+class StoppingState(msgspec.Struct, frozen=True):
+    """What early stopping has seen up to a round.
+
+    `best` is the best score so far, of `metric` in `best_round`; higher is better. `waited` counts the tests since.
+    """
+
+    round: int
+    metric: str
+    best: float
+    best_round: int
+    waited: int = 0
+
+
+@dataclass(frozen=True)
+class EarlyStopping:
+    """Ends a run when a metric has not improved for `patience` tests in a row; give it as a builder's `early_stopping`.
+
+    Args:
+        patience: how many tests in a row may fail to improve. With a server, every round is tested; without one, every
+            `test_every` rounds.
+        metric: the name of a logged metric. By default the first of `accuracy`, `client_accuracy`, `loss` and
+            `client_loss` that is logged.
+        min_delta: a test improves only if it beats the best value so far by more than this.
+        mode: whether the metric should rise (`max`) or fall (`min`). It is required unless the metric's name ends in
+            `accuracy` or `loss`.
+
+    Raises:
+        ConfigError: a value is out of its range, or `mode` is missing.
+    """
+
+    patience: int = 5
+    metric: str | None = None
+    min_delta: float = 0.0
+    mode: Literal["min", "max"] | None = None
+
+    def __post_init__(self) -> None:
+        where = "early_stopping"
+        if isinstance(self.patience, bool) or not isinstance(self.patience, Integral) or self.patience < 1:
+            raise ConfigError(where, f"patience is {self.patience!r}", hint="Give a whole number of tests, 1 or more")
+        if not isinstance(self.min_delta, Real) or not 0 <= self.min_delta < math.inf:
+            raise ConfigError(where, f"min_delta is {self.min_delta!r}", hint="Give a finite number, 0 or more")
+        if self.mode not in (None, "min", "max"):
+            raise ConfigError(where, f"mode is {self.mode!r}", hint="Give 'min' or 'max'")
+        if self.metric is None:
+            if self.mode is not None:
+                raise ConfigError(where, f"mode is {self.mode!r}, but no metric is named", hint="Give metric= too")
+        elif not isinstance(self.metric, str) or not self.metric:
+            raise ConfigError(where, f"metric is {self.metric!r}", hint="Give the name of a logged metric")
+        elif self.mode is None and not self.metric.endswith(("accuracy", "loss")):
+            problem = f"it is not known whether {self.metric!r} should rise or fall"
+            raise ConfigError(where, problem, hint="Give mode='max' or mode='min'")
+
+    def score(self, values: Mapping[str, float]) -> tuple[str, float] | None:
+        """Return the monitored metric of a round and its score, where higher is better; None without a finite value."""
+        if self.metric is None:
+            return scored_metric(values)
+        value = values.get(self.metric, math.nan)
+        if not math.isfinite(value):
+            return None
+        should_fall = self.metric.endswith("loss") if self.mode is None else self.mode == "min"
+        return self.metric, -value if should_fall else value
+
+    def update(self, state: StoppingState | None, round: int, values: Mapping[str, float]) -> StoppingState:
+        """Return the state after a test that has logged `values`.
+
+        A value that is NaN or infinite is no improvement. A later round that lacks the metric does not count.
+
+        Raises:
+            ConfigError: the first test has no finite value of the metric.
+        """
+        metric, score = self.score(values) or (None, None)
+        if state is None:
+            if metric is None or score is None:
+                raise self._missing(round, values)
+            return StoppingState(round, metric, score, round)
+        if score is not None and metric == state.metric and score > state.best + self.min_delta:
+            return StoppingState(round, state.metric, score, round)
+        return msgspec.structs.replace(state, round=round, waited=state.waited + (state.metric in values))
+
+    def should_stop(self, state: StoppingState | None) -> bool:
+        """Return whether the patience has run out."""
+        return state is not None and state.waited >= self.patience
+
+    def _missing(self, round: int, values: Mapping[str, float]) -> ConfigError:
+        logged = ", ".join(sorted(name for name, value in values.items() if math.isfinite(value))) or "none"
+        if self.metric is None:
+            problem = f"round {round} logged no finite accuracy or loss of a test"
+            hint = f"Give test data, let the clients hold data out, or set metric= to one that is logged: {logged}"
+        elif self.metric in values:
+            problem = f"the metric {self.metric!r} is {values[self.metric]} in round {round}, its first test"
+            hint = f"Set metric= to one that has a value: {logged}"
+        else:
+            problem = f"the metric {self.metric!r} was not logged in round {round}, its first test"
+            hint = f"Set metric= to one that is logged: {logged}"
+        return ConfigError("early_stopping", problem, hint=hint)
