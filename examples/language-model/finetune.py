@@ -36,7 +36,7 @@ def notes(animals: list[str], count: int, seed: int) -> DataLoader[dict[str, tor
     columns = dict(tokenizer(texts, padding=True, return_tensors="pt"))
     columns["labels"] = columns["input_ids"].masked_fill(columns["attention_mask"] == 0, -100)
     rows = [{name: column[at] for name, column in columns.items()} for at in range(count)]
-    return DataLoader(rows, batch_size=4, shuffle=True)
+    return DataLoader(rows, batch_size=4, shuffle=True)  # type: ignore[arg-type]  # a list will do
 
 
 def application(rounds: int = 3, count: int = 16) -> rc.App:

@@ -44,7 +44,7 @@ def classifier() -> Any:
 
 
 def test_a_classifier_learns_from_tokens_without_a_wrapper() -> None:
-    model = TorchModel(classifier, optimizer="adamw")
+    model = TorchModel(classifier, optimizer="adamw", seed=0)
     app = fedavg.app(model, texts(), partition="dirichlet(1)", clients=2, rounds=4, epochs=2, batch_size=16, lr=0.01)
     assert rc.run_sync(app, seed=3).last("client_accuracy") > 0.9
 

@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
+from rolecall.app.portable import packed, unpacked
 from rolecall.architectures import dpsgd, fedavg, fedsgd
 from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
@@ -55,6 +56,19 @@ def test_its_scheduler_runs(lit):
     assert_close(
         model.fit(model.parameters(), LOADER).params, descend(net, optimizer, after=schedule["scheduler"].step)
     )
+
+
+def test_a_scheduler_that_monitors_validation_is_skipped_with_a_warning(lit):
+    net = lit.Monitoring()
+    model = TorchModel(net)
+    with pytest.warns(RuntimeWarning, match="ReduceLROnPlateau conditioned on metric val_loss"):
+        found = model.fit(model.parameters(), LOADER).params
+    assert_close(found, descend(net, net.configure_optimizers()["optimizer"]))
+
+
+def test_it_can_be_sent_to_another_process(lit):
+    model = TorchModel(lit.Weighted(0.3))
+    assert unpacked(packed(model)).fit(model.parameters(), LOADER) == model.fit(model.parameters(), LOADER)
 
 
 def test_an_optimizer_that_is_given_replaces_its_own(lit):

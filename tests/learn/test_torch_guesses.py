@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.errors import CallerError
-from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.learn import MLP, ArrayDataset, TorchModel
 from rolecall.learn.pytorch import batching, devices
 
 RNG = np.random.default_rng(0)
@@ -86,6 +86,12 @@ def test_the_runs_seed_gives_a_torch_model_the_weights_that_it_gives_the_functio
     first, second = (first_weights(model, seed) for seed in (1, 2))
     assert all((first[name] != second[name]).all() for name in first)
     assert first == first_weights(partly_frozen, 1) and model.snapshot() == before
+
+
+def test_the_runs_seed_reaches_packaged_models_and_those_that_a_factory_constructs():
+    assert first_weights(lambda: TorchModel(partly_frozen, momentum=0.9), 2) == first_weights(partly_frozen, 2)
+    model = MLP(inputs=4)
+    assert first_weights(model, 1) != first_weights(model, 2) == first_weights(lambda: MLP(inputs=4), 2)
 
 
 @pytest.mark.timeout(120)

@@ -15,7 +15,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from types import coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
@@ -324,6 +325,21 @@ def _stepwise(run: Coroutine[Any, Any, T], own: PrivateRandom) -> Generator[Any,
 
 
 # ---------------------------------------------------------------------------------------------------------- randomness
+
+
+ELEMENT_SEED: ContextVar[int | None] = ContextVar("rolecall_element_seed", default=None)
+"""The seed of the element that is being built, for models that its factory constructs without one."""
+
+
+@contextmanager
+def building_element(seed: int, draws: AbstractContextManager[None]) -> Iterator[None]:
+    """Set `ELEMENT_SEED` for as long as `draws` is entered."""
+    token = ELEMENT_SEED.set(seed)
+    try:
+        with draws:
+            yield
+    finally:
+        ELEMENT_SEED.reset(token)
 
 
 def seed_for(application_seed: int, *key: object) -> int:

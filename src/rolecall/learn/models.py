@@ -22,7 +22,7 @@ class MLP(TorchModel):
 
     Samples of any shape are flattened to `inputs` values. `dataset`, the name of a data set, sets `inputs`
     and `classes`; without it they are those of `digits` (64 and 10). `activation` is `relu`, `tanh` or
-    `gelu`; `dropout` is the share of hidden values dropped in training. `batched` is as for `TorchModel`.
+    `gelu`; `dropout` is the share of hidden values dropped in training. `batched` and `seed` are as for `TorchModel`.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class MLP(TorchModel):
         momentum: float = 0.0,
         weight_decay: float = 0.0,
         batched: bool = False,
-        seed: int = 0,
+        seed: int | None = None,
     ) -> None:
         if dataset is not None:
             info = about(dataset)
@@ -76,7 +76,7 @@ class LogisticRegression(MLP):
         momentum: float = 0.0,
         weight_decay: float = 0.0,
         batched: bool = False,
-        seed: int = 0,
+        seed: int | None = None,
     ) -> None:
         super().__init__(
             (), dataset=dataset, inputs=inputs, classes=classes, momentum=momentum, weight_decay=weight_decay,
@@ -100,7 +100,7 @@ class _ImageModel(TorchModel):
         classes: int = 10,
         momentum: float = 0.0,
         weight_decay: float = 0.0,
-        seed: int = 0,
+        seed: int | None = None,
     ) -> None:
         name = type(self).__name__
         if dataset is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import inspect
 import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
@@ -12,6 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
@@ -36,7 +36,7 @@ def checked_function(option: str, function: Any, beside: Mapping[str, bool]) -> 
         hint = "Give a function of (module, loader, context)"
         raise ConfigError("TorchModel", f"{option}: found a {type(function).__name__}", hint=hint)
     try:
-        inspect.signature(function).bind("module", "loader", "context")
+        signature_of(function).bind("module", "loader", "context")
     except TypeError as error:
         hint = f"Wrap it: {option}=lambda module, loader, context: {getattr(function, '__name__', 'mine')}(module, ...)"
         problem = f"{option}: the function is called with (module, loader, context), and does not take that: {error}"

@@ -96,6 +96,8 @@ class Training:
             ):
                 cure = "Give TorchModel optimizer= to use lr="
                 _warn_once(f"lr= has no effect: {type(module).__name__}.configure_optimizers sets the rate. {cure}.")
+            for scheduler in trainer.lr_scheduler_configs:
+                scheduler.strict = False  # one that monitors a validation metric is skipped, with Lightning's warning
             if self._keep_optimizer:
                 resumed.extend(Resumed(each, self._memory, at) for at, each in enumerate(trainer.optimizers))
 

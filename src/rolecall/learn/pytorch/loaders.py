@@ -162,7 +162,8 @@ class ClientSubset(Subset[Any]):
     def __init__(self, data: ItemDataset) -> None:
         items, indices = data.items, data.indices
         while type(items) is Subset:
-            items, indices = items.dataset, np.asarray(items.indices, np.int64)[indices]
+            indices = np.asarray(items.indices, np.int64)[indices]
+            items = items.dataset
         vars(self).update(dataset=items, indices=indices.tolist(), _data=data)
 
     def __getattr__(self, name: str) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 
 from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
+from rolecall.core.randomness import ELEMENT_SEED
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
@@ -139,6 +140,7 @@ class TorchModel:
         self._optimizer = optimizer_factory(optimizer or "sgd", momentum=momentum, weight_decay=weight_decay)
         self._technique = technique(clip_norm, accumulate, autocast)
         self._make: Callable[[], nn.Module] | None = None
+        seed = ELEMENT_SEED.get() if seed is None else seed
         self._seed = seed or 0
         if seed is None and (isinstance(module, type) or not hasattr(module, "state_dict")):
             self._module, is_random = draws_weights(module, self._seed)
@@ -200,12 +202,15 @@ class TorchModel:
         """
         self._checked(params, "params")
         self._make = None
-        values = params.torch()
+        self._write(params.torch())
+
+    def _write(self, values: Mapping[str, torch.Tensor]) -> None:
+        """Write entries of the module's state."""
         for name, parameter in self._module.named_parameters():
             if name in values and name not in self._entries.changing:  # its memory is that of other copies, too
                 parameter.data = parameter.data.clone()
         self._module.load_state_dict(values, strict=False)
-        if len(params) != len(self._entries.shared):
+        if len(values) != len(self._entries.shared):
             self._reset()
 
     def for_run(self, seed: int) -> Self:
@@ -224,16 +229,10 @@ class TorchModel:
             return self
         del again
         model = copy.deepcopy(self)
-        model._take_weights(made(self._make, seed))
+        model._write(made(self._make, seed).state_dict())
+        model._reset()  # its copies were those of this model
         model._seed = seed
         return model
-
-    def _take_weights(self, source: nn.Module) -> None:
-        for name, parameter in self._module.named_parameters():
-            if name not in self._entries.changing:  # its memory is that of other copies, too
-                parameter.data = parameter.data.clone()
-        self._module.load_state_dict(source.state_dict())
-        self._reset()
 
     def snapshot(self) -> Tensors:
         """Return a copy of the module's whole state, with all that does not travel."""

@@ -5,7 +5,6 @@ Plain SGD is our own: the first step of any of torch's imports its compiler, whi
 
 from __future__ import annotations
 
-import inspect
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensors import Tensors
 
@@ -100,7 +100,7 @@ def optimizer_factory(
         raise ConfigError("optimizer", f"found one that is made already ({type(make).__name__})", hint=hint)
     options = {"momentum": momentum, "weight_decay": weight_decay}
     given = {name: value for name, value in options.items() if value is not None}
-    taken = inspect.signature(make).parameters if given else {}
+    taken = signature_of(make).parameters if given else {}
     every = any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values())
     name = choice if isinstance(choice, str) else getattr(make, "__name__", type(make).__name__)
     for option, value in given.items():
@@ -115,7 +115,7 @@ _NAMED: dict[str, OptimizerFactory] = {"sgd": SGD, "adam": torch.optim.Adam, "ad
 
 def require_plain_steps(optimizer: Optimizer) -> None:
     """Raise `ConfigError` for an optimizer such as L-BFGS, whose steps have to compute the loss themselves."""
-    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    closure = signature_of(optimizer.step).parameters.get("closure")
     if closure is not None and closure.default is closure.empty:
         hint = "Use one whose step() can be called without"
         raise ConfigError(f"optimizer {type(optimizer).__name__}", "its steps need a closure", hint=hint)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 import re
@@ -15,6 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 _REFUSED_COLUMN: Final = re.compile(
     r"(?:unexpected keyword argument|multiple values for (?:keyword )?argument) '(\w+)'"
 )
-_WRONG_DTYPE: Final = re.compile(r"\b(?:Long|Int|Short|Char|Bool|long|int|short|char|bool|int\d+)\b")
+_WRONG_DTYPE: Final = re.compile(r"\b(?:Long|Int|Short|Char|Byte|Bool|long|int|short|char|bool|int\d+)\b")
 _TABLE_MOST: Final = 16
 _IMAGE_LEAST: Final = 128
 
@@ -50,10 +50,18 @@ def run(module: nn.Module, inputs: Inputs) -> Any:
     except RuntimeError as error:
         if not _WRONG_DTYPE.search(str(error)) or _has_embedding(module):
             raise
-        dtype = _dtype_of(module)
-        if isinstance(inputs, dict):
-            return _call(module, {name: value if name in LABELS else value.to(dtype) for name, value in inputs.items()})
-        return _call(module, _each(lambda value: value.to(dtype), inputs))
+        return _call(module, _as_floats(inputs, _dtype_of(module)))
+
+
+def _as_floats(inputs: Inputs, dtype: torch.dtype) -> Inputs:
+    """Return inputs with integers as floats; labels and masks beside them stay as they are."""
+
+    def convert(value: torch.Tensor) -> torch.Tensor:
+        return value if value.dtype == torch.bool else value.to(dtype)
+
+    if isinstance(inputs, dict):
+        return {name: value if name in LABELS else convert(value) for name, value in inputs.items()}
+    return inputs.to(dtype) if isinstance(inputs, torch.Tensor) else cast(Inputs, _each(convert, inputs))
 
 
 @contextmanager
@@ -65,7 +73,7 @@ def explain_failure(module: nn.Module) -> Iterator[None]:
         name = type(module).__name__
         if getattr(module.forward, "__func__", None) is nn.Module.forward:
             cause = f"{name} has no `forward`, like a GAN of two networks"
-        elif "targets" in inspect.signature(module.forward).parameters:
+        elif "targets" in signature_of(module.forward).parameters:
             cause = f"{name}.forward takes `targets`, like a detection model"
         else:
             raise
@@ -173,21 +181,19 @@ class BatchReader:
     @cached_property
     def _names(self) -> dict[str, bool]:
         """The arguments that `forward` names, and whether each is needed; none where it takes any."""
-        taken = inspect.signature(self._module.forward).parameters.values()
+        taken = signature_of(self._module.forward).parameters.values()
         named = (each for each in taken if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD))
         return {each.name: each.default is each.empty for each in named}
 
     @cached_property
     def _takes_any(self) -> bool:
         """Whether `forward` has `**kwargs`, as wrappers and adapters do, which pass columns on to an inner model."""
-        return any(
-            each.kind is each.VAR_KEYWORD for each in inspect.signature(self._module.forward).parameters.values()
-        )
+        return any(each.kind is each.VAR_KEYWORD for each in signature_of(self._module.forward).parameters.values())
 
     @cached_property
     def _label_names(self) -> list[str]:
         """The arguments that get the labels."""
-        named = [name for name in LABELS if name in self._names]
+        named: list[str] = [name for name in LABELS if name in self._names]
         needs_them = not self._names or (self._takes_any and is_seq2seq(self._module))
         return named or ([LABELS[0]] if needs_them else [])
 

@@ -16,7 +16,7 @@ import msgspec
 from rolecall.core.annotations import signature_of
 from rolecall.core.elements import ElementDeclaration, check_element
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
-from rolecall.core.randomness import PrivateRandom, is_packaged, seed_for
+from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
 from rolecall.runtime.hosting.contents import require_savable, restored, save
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.messaging.failures import contained
@@ -58,12 +58,12 @@ def _drawing(source: ElementSource, seed: int) -> AbstractContextManager[None]:
     """Have functions of the user's draw from a generator of their own; those of rolecall do so by themselves."""
     functions = [function for function in (source.make, source.initialize) if function is not None]
     if all(map(is_packaged, functions)):
-        return nullcontext()
+        return building_element(seed, nullcontext())
     for function in functions:
         code = getattr(function, "__code__", None) or getattr(getattr(function, "__init__", None), "__code__", None)
         if code is not None and "torch" in code.co_names and find_spec("torch") is not None:
             import_module("torch")  # the function is about to, and would find a generator without a seed
-    return PrivateRandom(seed).drawing(once=True)
+    return building_element(seed, PrivateRandom(seed).drawing(once=True))
 
 
 async def load_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSource], has_moved: bool = False) -> None:
