@@ -94,7 +94,7 @@ def _is_plain(value: Any) -> bool:
 
 def require_kept_optimizer(model: Any) -> None:
     """Raise `ConfigError` for a model that has no optimizer whose state could be kept from round to round."""
-    if getattr(model, "has_own_training", False) is True:
+    if getattr(model, "can_keep_optimizer", not getattr(model, "has_own_training", False)) is False:
         problem = "the model is trained by a function of its own, which makes its optimizer anew"
     elif hasattr(model, "fit") and not hasattr(model, "apply_gradient") and not hasattr(model, "state_dict"):
         problem = "the model has no `train` and `apply_gradient`, which would keep the optimizer's state"
