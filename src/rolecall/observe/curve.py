@@ -351,9 +351,9 @@ def save_curves(path: Path, series: Series, *, title: str) -> bool:
     if not curves:
         return False
     with require_package("matplotlib", needed_for=f"the plot {path.name}", extra="plots"):
-        from matplotlib.figure import Figure
+        import matplotlib.figure
 
-    figure = Figure(figsize=(7.0, 2.0 + 2.2 * len(curves)), dpi=120, layout="constrained")
+    figure = matplotlib.figure.Figure(figsize=(7.0, 2.0 + 2.2 * len(curves)), dpi=120, layout="constrained")
     panels: list[Axes] = list(figure.subplots(len(curves), 1, sharex=True, squeeze=False)[:, 0])
     for axes, (name, points), colour in zip(panels, curves.items(), _LINE_COLOURS, strict=False):
         _draw(axes, points, name, colour)
