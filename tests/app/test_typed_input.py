@@ -99,3 +99,13 @@ def test_large_json_has_the_limits_of_yaml(tmp_path, part, message):
     (tmp_path / "app.json").write_text('{"name": "x", "parameters": {"pad": "' + "x" * 300_000 + f'", {part}}}}}')
     with pytest.raises(ConfigError, match=message):
         rc.load(tmp_path / "app.json")
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [("name:\xa0x\nseed: 1\n", "Line 1 has a no-break space"), ("```yaml\nname: x\n```\n", "copied from Markdown")],
+)
+def test_text_that_was_pasted_is_refused_with_the_cause(tmp_path, text, message):
+    (tmp_path / "app.yaml").write_text(text, encoding="utf-8")
+    with pytest.raises(ConfigError, match=message):
+        rc.load(tmp_path)

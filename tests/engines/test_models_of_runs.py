@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import rolecall as rc
+from rolecall.core.records import Metric
 
 from .model_roles import (
     Compressor,
@@ -164,3 +165,13 @@ def test_parameters_that_differ_from_the_checkpoint_are_named(tmp_path, caplog):
     rc.run_sync(app, overrides=["o.lr=0.5"], checkpoints=tmp_path)
     rc.run_sync(app, overrides=["rounds=3"], resume=tmp_path)
     assert caplog.messages == ["resume: o.lr was 0.5 and is now 0.1"]
+
+
+def test_the_curve_of_a_long_run_of_several_roles():
+    """With a pass over all points for each round, this would take hours."""
+    roles = [rc.RoleId(f"n{n}/peer") for n in (1, 2)]
+    metrics = [Metric(0.0, role, {"round": r, "loss": r + n}) for r in range(100_000) for n, role in enumerate(roles)]
+    history = rc.History(
+        app=learner(), status="ok", metrics=metrics, returned={}, states={}, final=None, digest="", wall_s=0.0
+    )
+    assert history.curve("loss", role="n*/peer") == [(r, r + 0.5) for r in range(100_000)]

@@ -41,6 +41,7 @@ ALIASED_LIMIT = 100_000  # values that aliases repeat: ten lines can stand for a
 _TAG = "tag:yaml.org,2002:"
 _EXPANDED = re.compile(r"^expanded: true\r?$", re.MULTILINE)
 _COMMENT = re.compile(r"(^|\s)#")
+_ODD_SPACE = re.compile("(^ *|:)[\xa0\u202f]", re.MULTILINE)
 _LINE_ENDS = re.compile("[\r\x85\u2028\u2029\ufeff]")
 
 
@@ -108,7 +109,7 @@ def read(text: str, source: str) -> Document:
     except RecursionError:
         raise ConfigError(source, f"it is nested more than {DEPTH_LIMIT} deep") from None
     except (YAMLError, ValueError) as error:  # ValueError: a number of thousands of digits, or `!!int x`
-        raise _unreadable(source, error) from None
+        raise _unreadable(source, error, text) from None
 
 
 def read_value(text: str, source: str) -> Any:
@@ -196,7 +197,7 @@ class _Locations:
         return ConfigError(f"{where}: {dotted(path)}" if path else where, problem)
 
 
-def _unreadable(source: str, error: Exception) -> ConfigError:
+def _unreadable(source: str, error: Exception, text: str) -> ConfigError:
     """Return an error of ruamel.yaml with its line, in the words of this package."""
     problem, hint, mark = str(error).partition("\n")[0], "", None
     if isinstance(error, MarkedYAMLError):
@@ -208,6 +209,11 @@ def _unreadable(source: str, error: Exception) -> ConfigError:
             hint = "Files are included by the key `include: [other.yaml]` at the top"
     elif "'\\t'" in problem:
         hint = "Indent with spaces; YAML allows no tabs"
+    elif (space := _ODD_SPACE.search(text)) is not None:
+        line = text.count("\n", 0, space.start()) + 1
+        hint = f"Line {line} has a no-break space, as text copied from a web page does; replace it with a plain space"
+    elif "'`'" in problem:
+        hint = "Remove the lines with ``` around text that was copied from Markdown"
     elif "mapping values are not allowed" in problem:
         hint = "Put text that has a colon in it into quotes, and check the indentation"
     elif "another document" in problem:

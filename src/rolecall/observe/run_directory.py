@@ -122,6 +122,8 @@ class RunDirectory:
         Runs of one name begun in the same second are numbered: `...-fedavg`, `...-fedavg-2`.
         """
         safe_name = re.sub(r"[^\w.-]+", "-", unicodedata.normalize("NFC", name)).strip("-.")[:_NAME_LENGTH] or "run"
+        encoding = sys.getfilesystemencoding()  # which is ASCII in a locale without UTF-8
+        safe_name = safe_name.encode(encoding, "replace").decode(encoding).replace("?", "-")
         stem = f"{now:%Y%m%d-%H%M%S}-{safe_name}"
         try:
             runs_dir.mkdir(parents=True, exist_ok=True)
