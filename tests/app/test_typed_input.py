@@ -109,3 +109,9 @@ def test_text_that_was_pasted_is_refused_with_the_cause(tmp_path, text, message)
     (tmp_path / "app.yaml").write_text(text, encoding="utf-8")
     with pytest.raises(ConfigError, match=message):
         rc.load(tmp_path)
+
+
+def test_text_that_starts_like_syntax_is_saved_and_read_again(tmp_path):
+    given = {"keys": {":0": 1, "?a": 2}, "items": [":80", "?"]}
+    rc.save(rc.App(name="x", parameters=given), tmp_path / "app.yaml")
+    assert rc.load(tmp_path).parameters == given

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import traceback
 
@@ -13,7 +14,7 @@ import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.learn import TorchModel
 
-from ..conftest import SOAK
+SOAK = os.environ.get("ROLECALL_SOAK", "") not in ("", "0")
 
 
 class Net(nn.Module):

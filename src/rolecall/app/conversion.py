@@ -63,7 +63,8 @@ class _Representer(SafeRepresenter):
         return True
 
     def text(self, data: str) -> Any:
-        return self.represent_scalar(_TAG + "str", data, style='"' if _LINE_ENDS.search(data) else None)
+        needs_quotes = _LINE_ENDS.search(data) or data.startswith((":", "?"))  # ruamel cannot read its own {:0: x}
+        return self.represent_scalar(_TAG + "str", data, style='"' if needs_quotes else None)
 
 
 for _kind in ("timestamp", "value"):
