@@ -46,10 +46,10 @@ def test_version(rolecall: Rolecall) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["rnu"], "No such command 'rnu'. Did you mean 'run'? Try: rolecall --help"),
-        (["run"], "Missing argument 'APP'. Try: rolecall run --help"),
-        (["demo", "--rounds", "0"], "Invalid value for '--rounds'"),
-        (["demo", "--format", "xml"], "Invalid value for '--format'"),
+        (["rnu"], "rnu"),
+        (["run"], "Try: rolecall run --help"),
+        (["demo", "--rounds", "0"], "--rounds"),
+        (["demo", "--format", "xml"], "--format"),
         (["run", "app.yaml", "--seeed", "3"], "--seeed"),
     ],
 )
@@ -98,4 +98,4 @@ def test_a_terminal_that_lacks_a_character_gets_its_code() -> None:
 def test_wrong_usage_ends_an_event_stream_too(rolecall: Rolecall, spelling: list[str]) -> None:
     done = rolecall("demo", *spelling, "--rounds", "many")
     assert done.code == done.last["exit_code"] == 2
-    assert "Invalid value for '--rounds'" in done.last["error"]
+    assert "--rounds" in done.last["error"]

@@ -200,7 +200,15 @@ def poisoned_tree():
     return changed(changed(app, "cluster1", {"bad": "fail"}), "cluster2", {"quorum": 1.0})
 
 
+def with_one_fast_client():
+    app = fedavg.app(*MODEL, **CLIENTS)
+    trainer = app.roles["client2"]["trainer"]
+    fast = structs.replace(trainer, options={**trainer.options, "lr": 0.5})
+    return structs.replace(app, roles={**app.roles, "client2": {"trainer": fast}})
+
+
 PROGRAMS = {
+    "roles of one node": with_one_fast_client,
     "descend": partial(in_ring, Descending),
     "descend in two classes": partial(in_ring, DescendingTwice),
     "descend in an extension": partial(in_ring, dpsgd.DPSGDNode, extensions=[fedavg.Tester, Damping]),

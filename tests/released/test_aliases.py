@@ -97,7 +97,7 @@ def test_old_arguments_of_run_take_effect():
     assert history.last("value") == 7
     assert len(handles) == 1
     assert {warning.filename for warning in caught} == {__file__}
-    assert "the argument `sets` of run_sync is deprecated: use `overrides`" in [str(w.message) for w in caught]
+    assert "the argument `sets` of run is deprecated: use `overrides`" in [str(w.message) for w in caught]
 
 
 async def test_an_awaited_run_takes_them_too():
@@ -173,6 +173,7 @@ def test_an_old_option_is_passed_read_and_set(role, old, new):
 @quietly
 def test_other_old_attributes():
     assert etree.ETreeCoordinator(steps=5).cluster["steps"] == 5
+    assert (base.CollectiveAggregator().bad, base.CollectiveAggregator(bad="drop").bad) == ("fail", "drop")
     assert ModelQuality(local_only=0.3).solo == 0.3
     assert rc.NodeRole.met.topic is rc.NodeRole.contact_added.topic
 

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 ARCHITECTURES = {f"rolecall.architectures.{demo.module}" for demo in architectures.CATALOGUE.values()}
 PAGES = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
 EXAMPLES = [path for path in ROOT.glob("examples/**/*") if path.suffix in (".py", ".md", ".yaml")]
-ON_THE_WIRE = {"rolecall.core.errors:RoleMoved"}  # a type name in frames, which docs/wire-format.md specifies
+OUTPUT = {"rolecall.core.errors:RoleMoved", "rolecall.engines.local:LocalAgent"}  # in a frame, and in `rolecall status`
 
 
 def paths_in(text):
@@ -35,7 +35,7 @@ def paths_in(text):
 
 def is_public(path):
     module, _, name = path.partition(":")
-    if f"{module}.{name}" in (*PUBLIC_MODULES, *ARCHITECTURES) or path in ON_THE_WIRE:
+    if f"{module}.{name}" in (*PUBLIC_MODULES, *ARCHITECTURES) or path in OUTPUT:
         return True
     if module not in (*PUBLIC_MODULES, *ARCHITECTURES):
         return False

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from types import ModuleType
 from typing import Any, Final, Protocol
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, structs
 
 from rolecall.core.channels import Channel
 from rolecall.core.deprecation import warn_deprecated
@@ -85,36 +85,20 @@ class Keyword(Struct, frozen=True):
         function = getattr(owner, name)
         if function is object.__init__:
             function = _default_constructor(owner)
-        wrapper = self._wrap_async(function) if inspect.iscoroutinefunction(function) else self._wrap(function)
-        functools.update_wrapper(wrapper, function)
-        # Options in an application are checked against the signature.
         signature = inspect.signature(function)
+        # One wrapper serves all old keywords of a function, because each wrapper is a frame in users' tracebacks.
+        if not hasattr(vars(owner).get(name), "old_keywords"):
+            function = _with_old_keywords(function)
+            setattr(owner, name, function)
+        function.old_keywords.append(self)
+        # Options in an application are checked against the signature.
         if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
-            added = inspect.Parameter(self.old, inspect.Parameter.KEYWORD_ONLY, default=UNSET)
-            wrapper.__signature__ = signature.replace(parameters=[*signature.parameters.values(), added])
-        setattr(owner, name, wrapper)
+            parameters = [*signature.parameters.values(), *_keywords({self.old})]
+            function.__signature__ = signature.replace(parameters=parameters)
 
-    def _wrap(self, function: Any) -> Any:
-        def call(*args: Any, **kwargs: Any) -> Any:
-            value = self._translate(kwargs)
-            result = function(*args, **kwargs)
-            if self.apply and value is not UNSET:
-                _adapter(self.apply)(args[0], value)
-            return result
-
-        return call
-
-    def _wrap_async(self, function: Any) -> Any:
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            self._translate(kwargs)
-            return await function(*args, **kwargs)
-
-        return call
-
-    def _translate(self, kwargs: dict[str, Any]) -> Any:
-        value = kwargs.pop(self.old, UNSET)
-        if value is UNSET:
-            return value
+    def translate(self, kwargs: dict[str, Any]) -> Any:
+        """Replace the old keyword among the arguments of a call, and return its value."""
+        value = kwargs.pop(self.old)
         name = self.function.removesuffix(".__init__")
         if self.new in kwargs and not self.overrides_new:
             raise TypeError(f"{name}() got both {self.new!r} and its deprecated name {self.old!r}; give {self.new!r}")
@@ -122,6 +106,30 @@ class Keyword(Struct, frozen=True):
         if self.new:
             kwargs[self.new] = self.values.get(value, value) if self.values else value
         return value
+
+
+def _with_old_keywords(function: Any) -> Any:
+    """Return a wrapper that takes the keywords in its list `old_keywords` too."""
+    keywords: list[Keyword] = []
+
+    def translate(kwargs: dict[str, Any]) -> list[tuple[Keyword, Any]]:
+        return [(keyword, keyword.translate(kwargs)) for keyword in keywords if keyword.old in kwargs]
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        given = translate(kwargs)
+        result = function(*args, **kwargs)
+        for keyword, value in given:
+            if keyword.apply:
+                _adapter(keyword.apply)(args[0], value)
+        return result
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        translate(kwargs)
+        return await function(*args, **kwargs)
+
+    wrapper: Any = functools.wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
+    wrapper.old_keywords = keywords
+    return wrapper
 
 
 def _default_constructor(owner: type) -> Callable[[Any], None]:
@@ -209,8 +217,26 @@ class OptionalElement(Struct, frozen=True):
         vars(getattr(module, self.owner))[self.name].optional = True
 
 
+class Default(Struct, frozen=True):
+    """The default of an attribute that only an old option sets."""
+
+    owner: str
+    name: str
+    value: Any
+    advice: str
+
+    def add_to(self, module: ModuleType) -> None:
+        setattr(getattr(module, self.owner), self.name, self)
+
+    def __get__(self, obj: Any, owner: type) -> Any:
+        if obj is None:
+            return self
+        warn_deprecated(f"{self.owner}.{self.name}", self.advice)
+        return self.value
+
+
 class Wrapped(Struct, frozen=True):
-    """A method whose calls go through the adapter `call`, which gets the method first, if the object has `marker`."""
+    """A method whose calls go through the adapter `call`, which gets the method first, if `marker` is set."""
 
     owner: str
     name: str
@@ -223,11 +249,44 @@ class Wrapped(Struct, frozen=True):
 
         @functools.wraps(function)
         def method(obj: Any, *args: Any, **kwargs: Any) -> Any:
-            if hasattr(obj, self.marker):
+            marker = vars(obj).get(self.marker) or getattr(type(obj), self.marker, None)
+            if marker is not None and not isinstance(marker, Default):
                 return _adapter(self.call)(function, obj, *args, **kwargs)
             return function(obj, *args, **kwargs)
 
         setattr(owner, self.name, method)
+
+
+class RolesByNode(Struct, frozen=True):
+    """A builder whose application had a key in `roles` for each node, where it now has one for a range of nodes."""
+
+    function: str = "app"
+
+    def add_to(self, module: ModuleType) -> None:
+        builder = getattr(module, self.function)
+
+        @functools.wraps(builder)
+        def build(*args: Any, **kwargs: Any) -> Any:
+            app = builder(*args, **kwargs)
+            structs.force_setattr(app, "roles", _RolesOfRanges(app.roles, structs.replace(app)))
+            return app
+
+        setattr(module, self.function, build)
+
+
+class _RolesOfRanges(dict[str, Any]):
+    """The roles of an application, which also finds those of one node of a range."""
+
+    def __init__(self, roles: Any = (), app: Any = None) -> None:
+        super().__init__(roles)
+        self._app = app
+
+    def __missing__(self, node: str) -> Any:
+        if self._app is None:
+            raise KeyError(node)
+        roles = resolve("rolecall:expand")(self._app).roles[node]
+        warn_deprecated(f"app.roles[{node!r}]", "use rolecall.replace, or look in rolecall.expand(app).roles")
+        return roles
 
 
 # ---------------------------------------------------------------------------------------------------------------- hooks

@@ -7,12 +7,14 @@ from typing import Final
 from rolecall.compat.members import (
     Attribute,
     ChangedHook,
+    Default,
     Keyword,
     Member,
     Method,
     OptionalElement,
     RenamedHook,
     RenamedService,
+    RolesByNode,
     Wrapped,
 )
 
@@ -179,7 +181,6 @@ NAMES: Final[dict[str, Names]] = {
 """Names by the module that they were in, which may no longer exist."""
 
 _BAD: Final = "invalid updates are left out of a round; set `quorum=1.0` on the role that collects them to fail instead"
-_RUN_KEYWORDS: Final = {"sets": "overrides", "checked": "verify_messages", "on_management": "on_control"}
 
 MEMBERS: Final[dict[str, list[Member]]] = {
     "rolecall.app.node_role": [
@@ -197,6 +198,7 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Attribute("App", "marks", "source"),
     ],
     "rolecall.architectures.adpsgd": [
+        RolesByNode(),
         Keyword("ExchangeAggregator.__init__", "patience_s", "deadline_s", overrides_new=True),
         Attribute("ExchangeAggregator", "patience_s", "deadline_s"),
         ChangedHook("ExchangeAggregator", "merge", ("other", "theirs"), "roles:merge_pair", "it is now `async`"),
@@ -209,10 +211,13 @@ MEMBERS: Final[dict[str, list[Member]]] = {
             bridge="roles:call_with_change",
         ),
     ],
+    "rolecall.architectures.allreduce": [RolesByNode()],
     "rolecall.architectures.base.aggregators": [
         Keyword("CollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
         Keyword("LayeredCollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
         Keyword("GradientAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
+        Default("UpdateAggregator", "bad", "fail", _BAD),
+        Default("GradientStepper", "bad", "fail", _BAD),
         Wrapped("UpdateAggregator", "merged", marker="bad", call="roles:call_screened"),
         Wrapped("LayeredCollectiveAggregator", "leave_out", marker="bad", call="roles:fail_on_invalid"),
         OptionalElement("GradientStepper", "model"),
@@ -236,22 +241,30 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Attribute("Monitor", "answer_s", "timeout_s"),
     ],
     "rolecall.architectures.dpsgd": [
-        ChangedHook("DPSGDNode", "received", ("round",), "roles:received", "it now takes the node's model as `like`")
+        RolesByNode(),
+        ChangedHook("DPSGDNode", "received", ("round",), "roles:received", "it now takes the node's model as `like`"),
     ],
     "rolecall.architectures.etree": [
+        RolesByNode(),
         Keyword("ETreeCoordinator.__init__", "steps", apply="roles:set_steps", advice="use `cluster={'steps': ...}`"),
         Attribute("ETreeCoordinator", "steps", "cluster", key="steps"),
     ],
+    "rolecall.architectures.fedavg": [RolesByNode()],
+    "rolecall.architectures.fedprox": [RolesByNode()],
+    "rolecall.architectures.fedsgd": [RolesByNode()],
     "rolecall.architectures.gossip": [
+        RolesByNode(),
         Keyword("PushAggregator.__init__", "patience_s", "deadline_s", overrides_new=True),
         Attribute("PushAggregator", "patience_s", "deadline_s"),
         ChangedHook("GossipNode", "merge", ("params", "received"), "roles:merge_aged", "it is now `async`"),
     ],
     "rolecall.architectures.hfl": [
+        RolesByNode(),
         Keyword("Cell.__init__", "bad", apply="roles:set_bad", advice=_BAD),
         Wrapped("Cell", "leave_out", marker="bad", call="roles:fail_on_invalid"),
     ],
     "rolecall.architectures.wagma": [
+        RolesByNode(),
         RenamedHook("GroupAggregator", "summed", "averaged", 1, call="roles:sum_group", bridge="roles:average_group"),
         ChangedHook(
             "WAGMAWorker",
@@ -268,7 +281,9 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Method("ControlHandle", "deploy", "applications:deploy", "use NodeRole.assign, or run with engine='nodes'"),
     ],
     "rolecall.engines.run": [
-        Keyword(function, old, new) for function in ("run", "run_sync") for old, new in _RUN_KEYWORDS.items()
+        Keyword("run", "sets", "overrides"),
+        Keyword("run", "checked", "verify_messages"),
+        Keyword("run", "on_management", "on_control"),
     ],
     "rolecall.learn": [Keyword("TorchModel.__init__", "draws", "uses_rng")],
     "rolecall.sim.faults.schedule": [
@@ -280,6 +295,11 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Method("NetworkModel", "set_path", "applications:set_path", "pass a function as `default`"),
         Attribute("NetworkModel", "severed", "blocked"),
     ],
+    "rolecall.sim.node": [
+        Attribute("SimulatedNode", "number", "incarnation"),
+        Attribute("SimulatedNode", "node", "runtime"),
+    ],
+    "rolecall.sim.world": [Attribute("World", "life", "node")],
     "rolecall.testing.harness": [
         Keyword("Simulation.__init__", "sets", "overrides"),
         Keyword("Simulation.__init__", "checked", "verify_messages"),

@@ -6,11 +6,12 @@ import difflib
 import signal
 import traceback
 from collections.abc import Iterable, Mapping
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 if TYPE_CHECKING:
     from rolecall import History
+
+from rolecall.core.tracebacks import format_short_traceback
 
 __all__ = (
     "Aborted", "ApplicationFailed", "CallCycle", "CallerError", "ConfigError", "DataError", "DeadlineExceeded",
@@ -19,8 +20,6 @@ __all__ = (
     "RemoteError", "RoleLost", "RolecallError", "Superseded", "UnknownRole", "ValueChanged", "WrongArgument",
     "WrongType",
 )  # fmt: skip
-
-_MACHINERY = frozenset(("rolecall", "anyio", "asyncio", "uvloop", "concurrent", "contextlib", "threading"))
 
 
 def nearest(name: str, candidates: Iterable[str]) -> str:
@@ -52,22 +51,10 @@ def summary_of(error: BaseException) -> str:
     return f"{type(error).__name__}: {message_of(error)}"
 
 
-def telling_frames(error: BaseException) -> TracebackType | None:
-    """Return the traceback of an error from the first frame of the user's code on.
-
-    Without such a frame, an error of rolecall speaks for itself, and any other keeps all its frames.
-    """
-    step = error.__traceback__
-    while step is not None and str(step.tb_frame.f_globals.get("__name__")).partition(".")[0] in _MACHINERY:
-        step = step.tb_next
-    return step if step is not None or isinstance(error, RolecallError) else error.__traceback__
-
-
 def traceback_of(error: BaseException, *, whole: bool = False) -> str:
     """Return the traceback of an error as text, with those of its causes; `whole` keeps the runtime's frames."""
     try:
-        frames = error.__traceback__ if whole else telling_frames(error)
-        return "".join(traceback.format_exception(type(error), error, frames))
+        return "".join(traceback.format_exception(error)) if whole else format_short_traceback(error, RolecallError)
     except BaseException as problem:  # of an attribute that it looks at
         pass_interrupt(problem)
         return "".join(traceback.format_tb(error.__traceback__))
