@@ -8,8 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import rolecall as rc
 from rolecall.app.topologies import describe_graph, edges_of, neighbours
 from rolecall.core.errors import ConfigError
+from rolecall.learn import MLP
 
 MEMBERS = [f"client{index}/gossip" for index in range(1, 11)]
 ALL = ["complete", "ring", "line", "star", "star(client4)", "grid", "regular(4)", "small-world(4, 0.2)", "random(0.5)"]
@@ -261,3 +263,16 @@ def test_edges_without_a_file():
 def test_no_edge_in_a_topology_is_skipped(topology, says):
     with pytest.raises(ConfigError, match=says):
         neighbours(topology, NODES)
+
+
+def test_a_builder_takes_edges_and_refuses_wrong_ones(tmp_path):
+    from rolecall.app.structure import Relationships
+    from rolecall.architectures import dpsgd, gossip
+
+    (tmp_path / "kite.edges").write_text("4\n" + lines("{a} {b}"))
+    for graph in PAIRS, tmp_path / "kite.edges":
+        app = rc.expand(dpsgd.app(MLP, "digits", nodes=4, topology=graph))
+        found = {node: Relationships(app).resolved(node)["neighbours"] for node in NODES}
+        assert {node: list(target.patterns) for node, target in found.items()} == KITE
+    with pytest.raises(ConfigError, match="edge 4: there is no member number 3 among 3"):
+        rc.expand(gossip.app(MLP, "digits", nodes=3, topology=PAIRS))

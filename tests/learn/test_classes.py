@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import fedavg, gossip
 from rolecall.errors import ConfigError
 from rolecall.learn import ArrayDataset, TorchModel, dataset_of, hold_out, renumber_classes
 from rolecall.learn.data.classes import align_data
@@ -16,7 +16,7 @@ datasets = pytest.importorskip("datasets")
 
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset  # noqa: E402
 
-from tests.learn.folders import COLOURS, Folder, Listed, features, make_net  # noqa: E402
+from tests.learn.folders import COLOURS, Folder, Listed, features, make_net, read_folder  # noqa: E402
 
 
 def table(names, spelled=None):
@@ -142,3 +142,31 @@ def test_a_pair_changes_neither_data_set():
 
 def test_an_attribute_held_out_that_is_no_data_set_is_the_users_own():
     assert len(hold_out(holding(tensors(20), False)).held_out) == 4
+
+
+# ------------------------------------------------------------------------------------------------------------- builders
+
+
+@pytest.mark.parametrize("data", [[read_folder(at) for at in range(3)], read_folder], ids=["list", "function"])
+def test_builders_learn_the_right_classes(data):
+    test = Folder(COLOURS)
+    for app in (
+        fedavg.app(make_net, data, clients=3, test=test, rounds=10, lr=1.0),
+        gossip.app(make_net, data, nodes=3, test=test, topology="complete", rounds=40, lr=1.0),
+    ):
+        history = rc.run_sync(app, engine="sim", seed=1)
+        assert (history.final["weight"].T + history.final["bias"]).argmax(1).tolist() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("engine", ["local", "processes"])
+@pytest.mark.timeout(120)
+def test_clients_that_read_their_own_folders_are_compared(engine):
+    message = "client1/trainer numbers its classes 0='blue', .* client2/trainer 0='green', 1='red'.*renumber_classes"
+    with pytest.raises(ConfigError, match=message):
+        rc.run_sync(fedavg.app(make_net, read_folder, clients=2, rounds=1), engine=engine)
+
+
+def test_the_test_data_of_one_loader_test_the_global_model():
+    model = TorchModel(make_net, evaluate=lambda net, loader, context: {"tested": len(loader.dataset)})
+    app = fedavg.app(model, DataLoader(holding(tensors(20), tensors(7))), clients=2, rounds=1)
+    assert rc.run_sync(app, seed=1).last("tested") == 7

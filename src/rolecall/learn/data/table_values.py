@@ -9,9 +9,11 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from rolecall.core.errors import DataError
-from rolecall.learn.data.table_files import TableFile, pa, pc
+from rolecall.learn.data.table_files import TableFile
 
 MISSING: Final = re.compile(r"(?i)^(|na|n/a|nan|null|none|<na>|#n/a|\?|-|\.)$")
 """How programs and people write that there is no value."""
