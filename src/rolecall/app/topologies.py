@@ -84,8 +84,9 @@ def neighbours(topology: str, members: Sequence[str], seed: int = 0) -> dict[str
 
 def describe_graph(graph: Any) -> str:
     """Return the topology for a path, a networkx graph, a mapping of members to their neighbours, or pairs."""
-    if isinstance(graph, str):
-        return graph
+    if isinstance(graph, str):  # a path is text too once it has been a parameter
+        is_path = re.search(r"[./\\]", graph.partition("(")[0]) or re.search(r"\)\.\w+$", graph)
+        return f"file({graph})" if is_path and "$" not in graph else graph
     if isinstance(graph, os.PathLike):
         return f"file({os.fspath(graph)})"
     try:
