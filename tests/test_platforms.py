@@ -166,9 +166,10 @@ def test_a_missing_extra_is_told_from_a_broken_one(rolecall_on, system, engine, 
     assert code == 4 and problem in events[-1]["error"]
 
 
-def test_the_demo_names_the_missing_torch(rolecall_on):
-    code, events = rolecall_on("import sys; sys.modules['torch'] = None", "demo")
-    assert code == 4 and "pip install 'rolecall[torch]'" in events[-1]["error"]
+def test_the_demo_says_why_torch_does_not_load(rolecall_on, tmp_path):
+    (tmp_path / "torch.py").write_text("raise OSError('built for another processor')")
+    code, events = rolecall_on("", "demo")
+    assert code == 4 and "does not load (OSError: built for another processor)" in events[-1]["error"]
 
 
 def test_a_process_has_ended_before_its_parent_waits_for_it():
