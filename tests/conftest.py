@@ -22,6 +22,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
+from site import getsitepackages
 from typing import Any, Self
 
 import psutil
@@ -358,6 +359,9 @@ class DockerEngine:
             directories[:] = set(directories) - unneeded
             inside = f"{there}{top.removeprefix(str(library))}"
             files |= {f"{inside}/{name}": Path(top, name) for name in names if not name.endswith(".a")}
+        # Debian's Python refuses pip by a file, has links to packages that may be missing, and looks in dist-packages.
+        files = {path: file for path, file in files.items() if file.exists() and file.name != "EXTERNALLY-MANAGED"}
+        packages = Path(getsitepackages([sys.base_prefix])[-1]).name
         waiting = ["rolecall", "pip"]
         for package in waiting:
             wanted = map(Requirement, metadata.requires(package) or ())
@@ -365,7 +369,7 @@ class DockerEngine:
             waiting += sorted(names - {*waiting, without})
             for file in metadata.files(package) or () if package != "rolecall" else ():
                 if not {"..", "tests", "__pycache__"}.intersection(file.parts):
-                    files[f"{there}/site-packages/{file}"] = site / file
+                    files[f"{there}/{packages}/{file}"] = site / file
         binaries = [str(file) for path, file in files.items() if path.endswith(".so") or "bin/" in path]
         linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=False).stdout
         for found in set(re.findall(r"(/\S+) \(0x", linked)):
