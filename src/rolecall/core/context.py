@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
+from enum import IntEnum
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -179,6 +180,30 @@ def stop_if_cancelled() -> None:
         from_thread.check_cancelled()
     except RuntimeError:  # not a worker thread of anyio
         pass
+
+
+class Priority(IntEnum):
+    """How soon a function given to `compute` starts, in real time."""
+
+    NORMAL = 0
+    """After those that were given before it."""
+    FIRST = 1
+    """Before the normal ones: it frees memory, such as an update that is added to a sum."""
+    EXCLUSIVE = 2
+    """As `FIRST`, and no normal function starts meanwhile: results arrive faster than they are consumed."""
+
+
+PRIORITY: ContextVar[Priority] = ContextVar("rolecall_priority", default=Priority.NORMAL)
+
+
+@contextmanager
+def prioritized(priority: Priority) -> Iterator[None]:
+    """Raise the priority of the computations that the current task starts inside the block."""
+    token = PRIORITY.set(max(priority, PRIORITY.get()))
+    try:
+        yield
+    finally:
+        PRIORITY.reset(token)
 
 
 class Flops(float):

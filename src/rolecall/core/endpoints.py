@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator, Hashable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Generic, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
@@ -237,3 +237,15 @@ class GroupCall(Awaitable[Replies[T_co]], Generic[T_co]):
     @abstractmethod
     def as_completed(self) -> AsyncIterator[tuple[RoleId, T_co]]:
         """Yield `(role, answer)` in the order of arrival; raises at the end if the quorum is missed."""
+
+    @abstractmethod
+    def fold(self, function: Callable[[RoleId, T_co], Awaitable[T]]) -> Coroutine[Any, Any, Replies[T]]:
+        """Pass each answer to `function(role, answer)` in the order of the group, and release it.
+
+        Use it to add large answers to a running sum: the order, and so the rounding, does not depend on who answers
+        first. All members work at the same time. An answer that arrives before that of an earlier member is kept until
+        its turn. Members that fail are skipped; quorum and deadline apply as when the call is awaited.
+
+        Returns:
+            What `function` returned for each role, with the failures. Late answers are left for a call that is awaited.
+        """

@@ -93,11 +93,12 @@ class Group(Generic[Role_co]):
     Reading the relationship again (`self.trainers`) gives its members then; they change as roles come and go.
     """
 
-    __slots__ = ("_host", "_ids", "_relationship", "_within")
+    __slots__ = ("_host", "_ids", "_index", "_relationship", "_within")
 
     def __init__(self, host: Host, relationship: str, ids: tuple[RoleId, ...], within: Within | None = None) -> None:
         self._host, self._relationship, self._ids = host, relationship, ids
         self._within = within or _WITHIN
+        self._index: dict[RoleId, int] = {}
 
     # ------------------------------------------------------------------------------------------ members
 
@@ -113,7 +114,7 @@ class Group(Generic[Role_co]):
         return iter(self._ids)
 
     def __contains__(self, role: object) -> bool:
-        return role in self._ids
+        return isinstance(role, str) and role in self._ranks
 
     def __repr__(self) -> str:
         return f"Group({self._relationship}: {', '.join(self._ids)})"
@@ -124,7 +125,7 @@ class Group(Generic[Role_co]):
         Raises:
             RelationshipError: it is not a member.
         """
-        if role not in self._ids:
+        if role not in self:
             raise self._error(f"has no member {str(role)!r}", hint=f"Its members: {', '.join(self._ids) or 'none'}")
         return cast("Role_co", self._host.proxy(self._relationship, role))
 
@@ -136,10 +137,9 @@ class Group(Generic[Role_co]):
 
     def rank(self, role: RoleId) -> int:
         """Return the position of a member."""
-        try:
-            return self._ids.index(role)
-        except ValueError:
-            raise self._error(f"has no member {str(role)!r}") from None
+        if role not in self:
+            raise self._error(f"has no member {str(role)!r}")
+        return self._ranks[role]
 
     @property
     def others(self) -> Group[Role_co]:
@@ -148,10 +148,7 @@ class Group(Generic[Role_co]):
 
     def only(self, roles: Iterable[RoleId]) -> Group[Role_co]:
         """Return the group of these members, in the order of the group."""
-        wanted = set(roles)
-        for role in wanted.difference(self._ids):
-            raise self._error(f"has no member {str(role)!r}")
-        return self._with(tuple(role for role in self._ids if role in wanted))
+        return self._with(tuple(self._ids[rank] for rank in sorted(set(map(self.rank, roles)))))
 
     def choice(self, step: int | None = None) -> Role_co:
         """Return a member drawn at random, never the role that asks.
@@ -208,7 +205,9 @@ class Group(Generic[Role_co]):
         """
         within = Within(quorum=quorum, enough=enough, deadline_s=deadline_s, late=late)
         within.check()
-        return Group(self._host, self._relationship, self._ids, within)
+        group: Group[Role_co] = Group(self._host, self._relationship, self._ids, within)
+        group._index = self._index
+        return group
 
     def call(
         self: Group[RoleT], channel: Callable[[RoleT], Endpoint[P, T]], *args: P.args, **kwargs: P.kwargs
@@ -270,6 +269,13 @@ class Group(Generic[Role_co]):
         raise self._class_body_only("on_leave")
 
     # ------------------------------------------------------------------------------------------ inside
+
+    @property
+    def _ranks(self) -> dict[RoleId, int]:
+        """The position of each member, so that choosing a few of very many does not search them all."""
+        if not self._index:
+            self._index.update(zip(self._ids, range(len(self._ids)), strict=True))
+        return self._index
 
     def _with(self, ids: tuple[RoleId, ...]) -> Group[Role_co]:
         return Group(self._host, self._relationship, ids, self._within)

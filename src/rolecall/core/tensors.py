@@ -126,6 +126,8 @@ class Tensors(Mapping[str, Array]):
         """
         items = cls._of_one_spec(tensors, "Tensors.mean", "average")
         factors, layout = checked_weights(weights, len(items)), items[0]._layout
+        if len(items) == 1:
+            return cls._of(layout, items[0]._buffers)
         columns = zip(layout.sizes, *(item._buffers for item in items), strict=True)
         means = tuple(mean_of(layout, kind, arrays, factors, dtype) for kind, *arrays in columns)
         return cls._of(layout, means)

@@ -179,13 +179,13 @@ class WeightedMean:
         self.weighting = weighting
 
     def __call__(self, updates: Sequence[Update]) -> Tensors:
-        if self.weighting == "samples":
-            return weighted_mean(updates)
-        weights = None if self.weighting == "equal" else [self._of_loss(update.loss) for update in updates]
-        return Tensors.mean([update.params for update in updates], weights)
+        return Tensors.mean([update.params for update in updates], map(self.weight, updates))
 
-    @staticmethod
-    def _of_loss(loss: float | None) -> float:
+    def weight(self, update: Update) -> float:
+        """Return the weight of an update in the mean."""
+        if self.weighting != "loss":
+            return update.samples if self.weighting == "samples" else 1.0
+        loss = update.loss
         if loss is None or loss < 0:
             raise CallerError(f"WeightedMean('loss'): a loss is {loss}, and only losses of 0 or more give weights.")
         return 1.0 / max(loss, 1e-8)

@@ -9,10 +9,10 @@ import msgspec
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.options import check_ranges
-from rolecall.architectures.base.tolerance import Tolerant, merging
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Tolerant, merging, overrides
 from rolecall.architectures.base.trainers import Learner
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import InvalidUpdate, update_fault
+from rolecall.learn.merging import InvalidUpdate, Weighting, update_fault
 from rolecall.learn.metrics import mean_metrics
 
 __all__ = (
@@ -45,6 +45,12 @@ class UpdateAggregator(rc.Role):
         self.state.optimizer = optimizer
         return merged
 
+    def _streamed_rule(self) -> learn.WeightedMean | None:
+        """Return the rule if updates may be averaged one at a time before they are merged, else None."""
+        if type(self.rule) is learn.WeightedMean and not overrides(self, UpdateAggregator, ("merged", "_merged")):
+            return self.rule
+        return None
+
     def _merged(self, updates: list[learn.Update], params: Tensors) -> tuple[Tensors, learn.OptimizerState]:
         mean = self.rule(updates)
         if self.optimizer is None:
@@ -62,6 +68,15 @@ class CollectiveAggregator(UpdateAggregator):
     async def aggregate(self, updates: dict[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Merge the updates of a round that began with `params`, in the order of `updates`."""
         return await self.merged(updates, params)
+
+    @rc.service
+    async def streamed_weighting(self) -> Weighting | None:
+        """Return the weighting with which a caller may average the updates itself, and pass `aggregate` their mean.
+
+        Returns None if this aggregator needs all updates: for its rule, or because a subclass overrides a method.
+        """
+        rule = None if overrides(self, CollectiveAggregator, ("aggregate",)) else self._streamed_rule()
+        return None if rule is None else rule.weighting
 
 
 class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
@@ -88,10 +103,19 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
         samples, means = 0, dict[str, float]()
         with self.busy():
             for step in range(self.steps):
-                updates = await self.gathered(params, (round - 1) * self.steps + step + 1)
+                updates = await self._collect(params, (round - 1) * self.steps + step + 1)
                 params = await self.merged(updates, params)
                 samples, means = sum(update.samples for update in updates.values()), mean_metrics(updates.values())
         return learn.Update(params, samples, means.pop("loss", None), means)
+
+    async def _collect(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
+        """Return the updates of the children, or their running mean alone where nothing needs them all."""
+        rule = self._streamed_rule()
+        if rule is None or overrides(self, LayeredCollectiveAggregator, ("gathered", *UPDATE_HOOKS)):
+            return await self.gathered(params, round)
+        call = self.patient(self.own).call(Learner.train, params, round)
+        mean, _ = await self.average_updates(call, params, round, rule)
+        return {self.id: mean}
 
     async def gathered(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
         """Return the updates of the children, without those that fail."""

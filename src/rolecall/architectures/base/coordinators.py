@@ -11,10 +11,10 @@ import rolecall as rc
 from rolecall.architectures.base.aggregators import CollectiveAggregator
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.selectors import ClientSelector
-from rolecall.architectures.base.tolerance import RoundHooks, Sent
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, overrides
 from rolecall.architectures.base.trainers import Learner, Worker
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Parametric, Update
+from rolecall.learn import Parametric, Update, WeightedMean
 from rolecall.learn.stopping import StoppingState
 
 __all__ = ("ClientCoordinator", "Coordinator", "FederationState", "RoundCoordinator")
@@ -75,10 +75,14 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         """Select, call, merge."""
         chosen = await self.selector.select(round, list(self.clients))
         present = [who for who in chosen if who in self.clients]  # some may have left
-        sent = await self.usable(self.ask(present, round, params), params, round)
+        params = await self._train_round(present, round, params)
+        await self.after_round(round, params)
+        return params
+
+    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
+        sent = await self.usable(self.ask(chosen, round, params), params, round)
         params = await self.merged(sent, params)
         self.log_means(round, "train", sent.values(), clients=len(sent))
-        await self.after_round(round, params)
         return params
 
     @abstractmethod
@@ -91,7 +95,11 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
 
 
 class Coordinator(ClientCoordinator[Update]):
-    """Lets the selected clients train the model, and averages their updates."""
+    """Lets the selected clients train the model, and averages their updates.
+
+    Updates are added to a running mean as they arrive, and released. They are kept until all have arrived only where
+    something needs them together: a rule such as `Median`, or a subclass that overrides a method that receives them.
+    """
 
     aggregator: CollectiveAggregator = rc.one()
     trainers: rc.Group[Learner] = rc.many()
@@ -101,3 +109,14 @@ class Coordinator(ClientCoordinator[Update]):
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         return await self.aggregator.aggregate(sent, params)
+
+    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
+        needs_all = overrides(self, Coordinator, ("ask", "merged", *UPDATE_HOOKS))
+        weighting = None if needs_all else await self.aggregator.streamed_weighting()
+        if weighting is None:
+            return await super()._train_round(chosen, round, params)
+        call = self.patient(self.trainers.only(chosen)).call(Learner.train, params, round)
+        mean, sent = await self.average_updates(call, params, round, WeightedMean(weighting))
+        params = await self.merged({self.id: mean}, params)
+        self.log_means(round, "train", sent.values(), clients=len(sent))
+        return params

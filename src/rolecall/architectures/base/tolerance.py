@@ -4,22 +4,30 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from inspect import getattr_static
 from typing import Any, Final, TypeVar, TypeVarTuple
 
 import rolecall as rc
+from rolecall.core.context import Priority, prioritized
+from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.groups import Within
+from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Gradient, Update
+from rolecall.learn import Gradient, Update, WeightedMean
 from rolecall.learn.merging import InvalidUpdate, split_updates
 from rolecall.learn.metrics import Measured, mean_metrics, metrics_spread, odd_metrics
+from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("RoundHooks", "Tolerant")
 
 WARNINGS = 10
 SMALL_BYTES: Final = 4 << 20
 """Size of a model up to which passes over a few such take a millisecond or two: a thread would cost as much."""
+UPDATE_HOOKS: Final = ("answers", "usable", "fault", "log_means", "name_odd_metrics")
+"""The methods of `Tolerant` that receive updates. A role that overrides one gets them whole, and all at once."""
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 Member = TypeVar("Member")
@@ -68,15 +76,46 @@ class Tolerant(rc.Role):
         problems = {who: self.fault(sent, like) for who, sent in good.items()}
         invalid |= {who: InvalidUpdate(who, problem) for who, problem in problems.items() if problem is not None}
         good = {who: sent for who, sent in good.items() if who not in invalid}
-        failures = {**replies.failures, **invalid}
+        self._close_round(good, {**replies.failures, **invalid}, round)
+        return good
+
+    async def average_updates(
+        self, call: GroupCall[Update], like: Tensors, round: int, rule: WeightedMean
+    ) -> tuple[Update, dict[rc.RoleId, Update]]:
+        """Add each valid update to a running mean and release it; report failures as `usable` does.
+
+        Returns:
+            The mean as one update of all samples, and each member's update without its tensors.
+
+        Raises:
+            QuorumMissed: fewer updates are valid than the quorum needs.
+        """
+        mean = RunningMean()
+        good: dict[rc.RoleId, Update] = {}
+        invalid: dict[rc.RoleId, InvalidUpdate] = {}
+
+        def add(who: rc.RoleId, sent: Update) -> None:
+            valid, refused = split_updates({who: sent}, like)
+            invalid.update(refused)
+            for update in valid.values():
+                mean.add(update.params, rule.weight(update))
+                good[who] = Update(NO_TENSORS, update.samples, update.loss, update.metrics)
+
+        replies = await self.answers(call.fold(partial(merging, self, like, add)), round)
+        params = await self.compute(lambda: mean.result() if good else like)
+        self._close_round(good, {**replies.failures, **invalid}, round)
+        means = mean_metrics(good.values())
+        return Update(params, sum(update.samples for update in good.values()), means.pop("loss", None), means), good
+
+    def _close_round(self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int) -> None:
+        """Report the members that failed; raise `QuorumMissed` if too few are left."""
         self.leave_out(failures, round)
         self.log(round=round, failures=len(failures))
-        needed = max(1, Within(quorum=self.quorum).least(len(replies) + len(replies.failures)))
+        needed = max(1, Within(quorum=self.quorum).least(len(good) + len(failures)))
         if len(good) < needed:
             cause = next(iter(failures.values()), None)
             raise rc.errors.QuorumMissed(f"{self.id}: round {round}", needed, len(good), failures) from cause
         self.name_odd_metrics(good, round)
-        return good
 
     def fault(self, sent: Any, like: Tensors) -> str | None:
         """Return why what a member has sent cannot be merged, although it can be averaged: for its `extra`, say."""
@@ -126,7 +165,13 @@ async def merging(role: rc.Role, like: Tensors | Array, function: Callable[[*Ts]
     """Return `function(*args)`, which makes passes over models as large as `like`: in a thread if that is large."""
     if like.nbytes <= SMALL_BYTES:
         return function(*args)
-    return await role.compute(function, *args, cost=0)
+    with prioritized(Priority.FIRST):  # the models would wait in memory behind all queued training
+        return await role.compute(function, *args, cost=0)
+
+
+def overrides(role: rc.Role, base: type[rc.Role], names: Iterable[str]) -> bool:
+    """Return whether a role, or one of its extensions, replaces any of these methods of a base class."""
+    return any(getattr_static(role, name) is not getattr_static(base, name) for name in names)
 
 
 def _odd(models: Mapping[rc.RoleId, Any], like: Tensors) -> dict[rc.RoleId, Tensors]:

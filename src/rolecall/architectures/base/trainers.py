@@ -205,7 +205,7 @@ class Trainer(Learner, LocalTester):
         )
         found = await self.compute(train, cost=step.epochs * len(self.data))
         self.steps_made = found.steps
-        if await merging(self, params, found.memory.isfinite):  # else one bad batch would spoil all later rounds
+        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
             self.training.memory = found.memory or None
         return found.update
 

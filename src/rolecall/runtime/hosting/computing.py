@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import Callable
 from contextvars import copy_context
@@ -13,7 +14,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import anyio
 import anyio.to_thread
 
-from rolecall.core.context import Batchable, Computation
+from rolecall.core.context import PRIORITY, Batchable, Computation, Priority
 from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.failures import contained
 
@@ -29,6 +30,10 @@ LOOK_S: Final = 0.1
 """Time between two looks at whether the worker threads compute, while functions wait for one."""
 GATHER_S: Final = 0.001
 """A batch of calls is computed when no further call has come for so long."""
+HOLD_S: Final = 1.0
+"""The longest that an exclusive computation delays the start of another, for which it may be waiting."""
+HANDOVER_S: Final = 0.001
+"""How long an exclusive computation holds others back after its end, so that the next one can follow it."""
 
 _Key: TypeAlias = tuple[RoleId, int, object]
 
@@ -70,6 +75,10 @@ class Threads:
         self._least = threads or usable_cores()
         self._may_grow = threads is None
         self._limiter = anyio.CapacityLimiter(self._least)
+        self._first = anyio.CapacityLimiter(self._least)  # for those with priority, which must not queue behind others
+        self._unlimited = anyio.CapacityLimiter(math.inf)
+        self._exclusive = 0
+        self._released = asyncio.Event()
         self._in_threads = 0  # functions that have a thread or wait for one
         self._look_timer: asyncio.TimerHandle | None = None
         self._computed_s = 0.0
@@ -152,13 +161,34 @@ class Threads:
     # ------------------------------------------------------------------------------------------ threads
 
     async def _in_thread(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+        if (priority := PRIORITY.get()) is not Priority.NORMAL:
+            return await self._ahead(function, args, priority)
         self._in_threads += 1
         if self._may_grow and self._look_timer is None and self._in_threads > self._limiter.total_tokens:
             self._look_later()
         try:
-            return await anyio.to_thread.run_sync(function, *args, limiter=self._limiter)
+            async with self._limiter:
+                if self._exclusive:
+                    with anyio.move_on_after(HOLD_S):
+                        await self._released.wait()
+                return await anyio.to_thread.run_sync(function, *args, limiter=self._unlimited)
         finally:
             self._in_threads -= 1
+
+    async def _ahead(self, function: Callable[..., Any], args: tuple[Any, ...], priority: Priority) -> Any:
+        if priority is Priority.EXCLUSIVE:
+            self._exclusive += 1
+            self._released.clear()
+        try:
+            return await anyio.to_thread.run_sync(function, *args, limiter=self._first)
+        finally:
+            if priority is Priority.EXCLUSIVE:
+                asyncio.get_running_loop().call_later(HANDOVER_S, self._release)
+
+    def _release(self) -> None:
+        self._exclusive -= 1
+        if not self._exclusive:
+            self._released.set()
 
     def _look_later(self) -> None:
         self._computed_s = process_time()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
+from contextlib import aclosing
 from functools import partial
 from math import inf
 from typing import Any, Generic, TypeVar
@@ -12,7 +13,7 @@ from typing import Any, Generic, TypeVar
 import anyio
 
 from rolecall.core.channels import Bound
-from rolecall.core.context import CURRENT
+from rolecall.core.context import CURRENT, Priority, prioritized
 from rolecall.core.declarations import declarations
 from rolecall.core.endpoints import GroupCall, Replies
 from rolecall.core.errors import CallerError, DeadlineExceeded, QuorumMissed, RolecallError, RoleLost
@@ -24,6 +25,9 @@ from rolecall.runtime.messaging.invocation import Invocation, cancel_and_wait, y
 
 T = TypeVar("T")
 V = TypeVar("V")
+
+BACKLOG = 2
+"""From this many answers waiting to be folded, members in the same process start no further computations."""
 
 
 class LateAnswers:
@@ -69,6 +73,7 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         self._news: asyncio.Future[None] | None = None
         self._began, self._end = anyio.current_time(), inf
         self.answers: dict[RoleId, T] = {}
+        self._answered = 0  # `fold` takes answers out
         self.failures: dict[RoleId, Exception] = {}
         self._attribute, self._names = attribute, sorted({bound.name for bound in calls.values()})
         self._channel = f"{attribute}.{'/'.join(self._names) or '?'}"
@@ -77,10 +82,35 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         return self._gather().__await__()
 
     async def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
+        async with aclosing(self._outcomes()) as outcomes:
+            async for role in outcomes:
+                if role in self.answers:
+                    yield role, self.answers[role]
+
+    async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
+        folded: dict[RoleId, V] = {}
+        waiting = deque(self._calls)
+
+        async def fold_settled() -> None:
+            while waiting and (waiting[0] in self.answers or waiting[0] in self.failures):
+                role = waiting.popleft()
+                if role in self.answers:
+                    is_behind = len(self.answers) + len(self._arrived) > BACKLOG
+                    with prioritized(Priority.EXCLUSIVE if is_behind else Priority.FIRST):
+                        folded[role] = await function(role, self.answers.pop(role))
+
+        async with aclosing(self._outcomes()) as outcomes:
+            async for _ in outcomes:
+                await fold_settled()
+        await fold_settled()  # those behind a member that was too late
+        return Replies(folded, self._ordered(self.failures), {})
+
+    async def _outcomes(self) -> AsyncGenerator[RoleId]:
+        """Send the calls, and yield each role when it has answered or failed."""
         try:
             self._send()
             async for role in self._arrivals():
-                yield role, self.answers[role]
+                yield role
         except asyncio.CancelledError:
             await self._abandon()
             raise
@@ -90,7 +120,7 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         self._require_quorum()
 
     async def _gather(self) -> Replies[T]:
-        async for _ in self.as_completed():
+        async for _ in self._outcomes():
             pass
         late: dict[RoleId, T] = {}
         for name in self._names:
@@ -134,6 +164,8 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
             raise errors[0]
 
     def _note(self, invocation: Invocation) -> None:
+        if self._within.late != "cancel" and anyio.current_time() > self._end:
+            return  # the caller was busy with an earlier answer at the deadline, and this one is late all the same
         self._arrived.append(invocation)
         if self._news is not None and not self._news.done():
             self._news.set_result(None)
@@ -141,18 +173,16 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
     # ------------------------------------------------------------------------------------------ waiting
 
     async def _arrivals(self) -> AsyncIterator[RoleId]:
-        """Yield each role that has answered until enough have, none is left, or time is up."""
+        """Yield each role that has answered or failed until enough have answered, none is left, or time is up."""
         members = len(self._calls)
         needed, least = self._within.needed(members), self._within.least(members)
-        while self._pending and len(self.answers) < needed and len(self.answers) + len(self._pending) >= least:
+        while self._pending and self._answered < needed and self._answered + len(self._pending) >= least:
             if not self._arrived and not await self._wait():
                 self._time_out()
                 return
             while self._arrived:
-                role = self._settle(self._arrived.popleft())
-                if role is not None:
-                    yield role
-        if len(self.answers) >= needed:
+                yield self._settle(self._arrived.popleft())
+        if self._answered >= needed:
             self._time_out("Enough others have")
 
     async def _wait(self) -> bool:
@@ -165,15 +195,15 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
             await self._news
         return bool(self._arrived)
 
-    def _settle(self, invocation: Invocation) -> RoleId | None:
+    def _settle(self, invocation: Invocation) -> RoleId:
         role = self._pending.pop(invocation)
         error = self._failure_of(invocation, role)
         if error is not None:
             self.failures[role] = error
         elif invocation.future is not None:
             self.answers[role] = invocation.future.result()
-            return role
-        return None
+            self._answered += 1
+        return role
 
     def _failure_of(self, invocation: Invocation, role: RoleId) -> Exception | None:
         """Return why a call has no answer, None if it has; the group's own deadline is told as that."""
@@ -222,7 +252,7 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
 
     def _require_quorum(self) -> None:
         least = self._within.least(len(self._calls))
-        if len(self.answers) < least:
+        if self._answered < least:
             failures = self._ordered(self.failures)
-            error = QuorumMissed(f"{self._host.id}: {self._channel}", least, len(self.answers), failures)
+            error = QuorumMissed(f"{self._host.id}: {self._channel}", least, self._answered, failures)
             raise error from next(iter(failures.values()), None)

@@ -149,7 +149,7 @@ class _Mailboxes(dict[str, Mailbox]):
 class RoleInstance(RoleLifecycle):
     """One incarnation of a role on a node; implements `core.groups.Host` for it."""
 
-    __slots__ = ("_inboxes", "_topics", "arrived", "hosting", "late_", "relations", "started")
+    __slots__ = ("_groups", "_inboxes", "_topics", "arrived", "hosting", "late_", "relations", "started")
 
     late = OnUse(LateAnswers)
 
@@ -161,6 +161,7 @@ class RoleInstance(RoleLifecycle):
         self.started: dict[Invocation, None] = {}
         self.arrived = False
         """Whether the role has come from another node."""
+        self._groups: dict[str, Group[Any]] = {}
         self._topics: dict[str, LocalTopic[Any]] = {}
         self._inboxes: dict[str, LocalInbox[Any]] = {}
         self.role = self._construct()
@@ -339,7 +340,10 @@ class RoleInstance(RoleLifecycle):
         self.relations.refresh()
 
     def group(self, attribute: str) -> Group[Any]:
-        return Group(self, attribute, self.relations.members(attribute))
+        members, known = self.relations.members(attribute), self._groups.get(attribute)
+        if known is None or known.ids is not members:  # a group keeps an index of its members
+            known = self._groups[attribute] = Group(self, attribute, members)
+        return known
 
     def single(self, attribute: str) -> Any:
         found = self.proxies[attribute] = self.proxy(attribute, self.relations.only_member(attribute))
