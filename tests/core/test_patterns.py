@@ -37,8 +37,8 @@ def test_a_range_stands_for_names_in_order(text: str, names: list[str]) -> None:
         ("client[1-2-3]", "no number and no span"),
         ("client[9-3]", r"runs backwards; write \[3-9\]"),
         ("client[01-010]", "different widths"),
-        ("client[1-99999999]", "at most 100,000"),
-        ("a[1-1000]b[1-1000]", "at most 100,000"),
+        ("client[1-99999999]", "at most 2,000,000"),
+        ("a[1-2000]b[1-2000]", "at most 2,000,000"),
         ("a[1-99999999999999999999]", "no number and no span"),
     ],
 )

@@ -29,6 +29,7 @@ from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.representer import SafeRepresenter
 
 from rolecall.app import spec
+from rolecall.app.population import Population
 from rolecall.app.spec import App, KeyPath, SourceLocation, SourceMap, dotted, with_source
 from rolecall.core.errors import ConfigError, nearest
 
@@ -265,7 +266,7 @@ def tree_of(value: Any) -> Any:
             if not _is_default(field, content):
                 found[field.encode_name] = content if field.name == "value" else tree_of(content)
         return found
-    if isinstance(value, dict):
+    if isinstance(value, dict | Population):
         return {key: tree_of(content) for key, content in value.items()}
     if kind in (list, tuple) and not is_numbers(value):  # a named tuple is an object of the user's
         return [tree_of(content) for content in value]

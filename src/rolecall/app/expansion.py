@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,9 @@ import msgspec
 from msgspec import UNSET
 
 from rolecall.app import importing, structure
-from rolecall.app.conversion import app_of, shown, tree_of
+from rolecall.app.conversion import app_of, is_numbers, shown, tree_of
 from rolecall.app.files import merged
+from rolecall.app.population import LARGE, Population
 from rolecall.app.spec import (
     App,
     Call,
@@ -120,6 +122,9 @@ class _Expansion:
     def __init__(self, app: App, seed: int) -> None:
         self.written, self.seed, self.source = app, seed, app.source
         self.origins: dict[KeyPath, KeyPath] = {}
+        self.ranges: dict[str, list[str]] = {}
+        self.ordinals: dict[str, dict[str, int]] = {}
+        """For each key of `roles`, the nodes that it matches and their positions."""
 
     def app(self) -> App:
         """Return the expanded application, its source map pointing to where things were written."""
@@ -163,13 +168,17 @@ class _Expansion:
         """Return a node for each name of each range, in the order of the file."""
         found: dict[str, NodeSpec] = {}
         for key, node in self.written.nodes.items():
-            names = self.names(key)
-            for ordinal, name in enumerate(names):
-                if name in found:
-                    other = self.origins["nodes", name][1]
-                    raise self.source.error(("nodes", key), f"the node {name!r} is also made by {other!r}")
+            names = self.ranges[key] = self.names(key)
+            twice = [name for name, count in Counter(names).items() if count > 1 or name in found]
+            if twice:
+                other = next(other for other, made in self.ranges.items() if twice[0] in made)
+                raise self.source.error(("nodes", key), f"the node {twice[0]!r} is also made by {other!r}")
+            is_uniform = len(names) > LARGE and "$" not in repr(node)
+            for ordinal, name in enumerate(names[:1] if is_uniform else names):
                 found[name] = self.node(node, ValueScope(ordinal, len(names), name, name, self.seed), ("nodes", key))
                 self.origins["nodes", name] = ("nodes", key)
+            if is_uniform:
+                found |= dict.fromkeys(names, found[names[0]])
         return found
 
     def names(self, key: str) -> list[str]:
@@ -178,8 +187,7 @@ class _Expansion:
             raise self.source.error(("nodes", key), "nodes are named one by one or by a range", "Write client[1-10]")
         try:
             names = expand_range(key)
-            for name in names:
-                RoleId.of(name, NATIVE)
+            RoleId.of(max(names, key=len), NATIVE)  # the others differ from it only in digits
         except ValueError as error:
             raise self.source.error(("nodes", key), str(error)) from None
         return names
@@ -195,27 +203,48 @@ class _Expansion:
 
     # ------------------------------------------------------------------------------------------------------------ roles
 
-    def roles(self, nodes: dict[str, NodeSpec]) -> dict[str, dict[str, RoleSpec]]:
+    def roles(self, nodes: dict[str, NodeSpec]) -> Mapping[str, Mapping[str, RoleSpec]]:
         """Return the roles of each node that has some, in the order of the nodes."""
-        found: dict[str, dict[str, RoleSpec]] = {node: {} for node in nodes}
-        given: dict[tuple[str, str], list[tuple[str, ValueScope]]] = {}
+        keys: dict[str, tuple[str, ...]] = dict.fromkeys(nodes, ())
         for key, specs in self.written.roles.items():
             matched = self.matched(key, nodes)
-            for ordinal, node in enumerate(matched):
-                for name in specs:
-                    scope = ValueScope(ordinal, len(matched), node, f"{node}/{name}", self.seed)
-                    given.setdefault((node, name), []).append((key, scope))
-        for (node, name), places in given.items():
+            self.ordinals[key] = dict(zip(matched, range(len(matched)), strict=True))
+            alone = (key,)
+            for node in matched if specs else ():
+                keys[node] += alone
+        keys = {node: found for node, found in keys.items() if found}
+        if len(nodes) <= LARGE:
+            return {node: self.roles_of(node, keys) for node in keys}
+        varying = {key for key, specs in self.written.roles.items() if _varies(tree_of(specs))}
+        first: dict[tuple[str, ...], str] = {}
+        samples = {node: first.setdefault(of, node) if varying.isdisjoint(of) else node for node, of in keys.items()}
+        written = with_fields(self.written, seed=self.seed)
+        population = Population(samples, lambda node: self.roles_of(node, keys), written)
+        for node in dict.fromkeys(samples.values()):
+            _ = population[node]  # raises what is wrong with any of them
+        return population
+
+    def roles_of(self, node: str, keys: Mapping[str, tuple[str, ...]]) -> dict[str, RoleSpec]:
+        """Return the roles of one node; `keys` has the keys of `roles` that match each node."""
+        given: dict[str, list[tuple[str, ValueScope]]] = {}
+        for key in keys[node]:
+            ordinals = self.ordinals[key]
+            for name in self.written.roles[key]:
+                scope = ValueScope(ordinals[node], len(ordinals), node, f"{node}/{name}", self.seed)
+                given.setdefault(name, []).append((key, scope))
+        found: dict[str, RoleSpec] = {}
+        for name, places in given.items():
             key, scope = self.place(node, name, places)
             path = ("roles", key, name)
-            found[node][name] = self.role(self.written.roles[key][name], scope, path)
+            found[name] = self.role(self.written.roles[key][name], scope, path)
             self.origins["roles", node, name] = path
-        return {node: roles for node, roles in found.items() if roles}
+        return found
 
     def matched(self, key: str, nodes: dict[str, NodeSpec]) -> list[str]:
         """Return the nodes that a key of `roles` stands for, in natural order; a range must have all of its nodes."""
         found = structure.matching(key, nodes, "node", self.source, ("roles", key))
-        missing = [] if "*" in key or "?" in key else [name for name in expand_range(key) if name not in nodes]
+        is_complete = "*" in key or "?" in key or key in self.ranges
+        missing = [] if is_complete else [name for name in expand_range(key) if name not in nodes]
         if missing:
             hint = structure.few("nodes", list(nodes))
             raise self.source.error(("roles", key), f"there is no node {missing[0]!r}", hint)
@@ -291,12 +320,12 @@ class _Expansion:
         """Return a path that leads on from the directory of the application's file."""
         return str(Path(self.source.directory or ".", path).resolve())
 
-    def calls(self, roles: dict[str, dict[str, RoleSpec]]) -> list[str | Call] | None:
+    def calls(self, roles: Mapping[str, Mapping[str, RoleSpec]]) -> list[str | Call] | None:
         """Return the start calls, one for each role that a pattern stands for."""
         start = self.written.start
         if start is None:
             return None
-        ids = [f"{node}/{name}" for node, names in roles.items() for name in names]
+        ids = structure.role_ids(with_fields(self.written, roles=roles))
         found: list[str | Call] = []
         for index, item in enumerate(start if isinstance(start, list) else [start]):
             path: KeyPath = ("start", index) if isinstance(start, list) else ("start",)
@@ -318,6 +347,17 @@ class _Expansion:
             name = f"{role}.{call.channel}"
             found.append(Call(name, arguments) if arguments else name)
         return found
+
+
+def _varies(value: Any) -> bool:
+    """Return whether a part of a role has values that differ from node to node and must each be checked."""
+    if isinstance(value, list):
+        return not is_numbers(value) and any(map(_varies, value))
+    if not isinstance(value, dict):
+        return False
+    if isinstance(cycle := value.get("$cycle"), list):  # objects, such as the data sets of clients, pass as they are
+        return any(item is None or isinstance(item, str | int | float | list | tuple | dict) for item in cycle)
+    return not value.keys().isdisjoint(("$cycle", "$random", "$range")) or any(map(_varies, value.values()))
 
 
 def _reference(value: Any) -> Any:

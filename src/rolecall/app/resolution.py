@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -12,6 +13,7 @@ import msgspec
 from rolecall.app import importing
 from rolecall.app.conversion import is_packed, shown
 from rolecall.app.expansion import expand
+from rolecall.app.population import OnDemand, Population, sample_roles, samples_of
 from rolecall.app.portable import imported
 from rolecall.app.spec import App, ElementSpec, KeyPath, NodeSpec, RoleSpec, SourceMap, with_source
 from rolecall.app.structure import Relationships, few
@@ -23,7 +25,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.role import Role
 from rolecall.core.signatures import accepted_classes
 from rolecall.runtime.hosting.context import Target
-from rolecall.runtime.hosting.elements import ElementSource
+from rolecall.runtime.hosting.elements import ElementSource, EncodedOption
 from rolecall.runtime.hosting.role_host import ResolvedRole
 from rolecall.runtime.messaging.directory import NATIVE
 
@@ -34,8 +36,25 @@ class Deployment(msgspec.Struct, frozen=True):
     """The roles that each node hosts, and the relationships of each role there, by the name of the role."""
 
     app: App
-    hostings: dict[str, list[ResolvedRole]]
-    relationships: dict[str, dict[str, dict[str, Target]]]
+    hostings: Mapping[str, list[ResolvedRole]]
+    relationships: Mapping[str, dict[str, dict[str, Target]]]
+
+    def samples(self) -> list[ResolvedRole]:
+        """Return roles that stand for all: of the nodes of a large population, only those of the first."""
+        return [hosting for node in sample_roles(self.app) for hosting in self.hostings[node]]
+
+    def find(self, role: str) -> ResolvedRole | None:
+        """Return a role of the application, or None."""
+        return next((hosting for hosting in self.hostings.get(role.partition("/")[0], ()) if hosting.id == role), None)
+
+    def roles_where(self, condition: Callable[[type[Role]], bool]) -> set[RoleId]:
+        """Return the roles whose classes meet a condition."""
+        names: dict[str, list[str]] = {}
+        for hosting in self.samples():
+            if condition(hosting.role_class):
+                names.setdefault(hosting.id.home, []).append(hosting.id.name)
+        alike = samples_of(self.app).items() if names else ()
+        return {RoleId(f"{node}/{name}") for node, sample in alike for name in names.get(sample, ())}
 
 
 def deployment(app: App, nodes: Iterable[str] | None = None) -> Deployment:
@@ -46,12 +65,19 @@ def deployment(app: App, nodes: Iterable[str] | None = None) -> Deployment:
         DeclarationError: a role class is declared in a way that cannot work.
     """
     configured = Relationships(app)
-    hostings, relationships = {}, {}
-    for node in app.nodes if nodes is None else nodes:
-        roles = app.roles.get(node, {})
-        hostings[node] = [_resolved(app, node, name, spec) for name, spec in roles.items()]
-        relationships[node] = {name: configured.resolved(f"{node}/{name}") for name in (*roles, NATIVE)}
-    return Deployment(app, hostings, relationships)
+
+    def hostings(node: str) -> list[ResolvedRole]:
+        return [_resolved(app, node, name, spec) for name, spec in app.roles.get(node, {}).items()]
+
+    def relationships(node: str) -> dict[str, dict[str, Target]]:
+        return {name: configured.resolved(f"{node}/{name}") for name in (*app.roles.get(node, {}), NATIVE)}
+
+    if nodes is None and isinstance(app.roles, Population):
+        deployed = Deployment(app, OnDemand(app.nodes, hostings), OnDemand(app.nodes, relationships))
+        deployed.samples()  # raises what cannot be imported
+        return deployed
+    names = list(app.nodes if nodes is None else nodes)
+    return Deployment(app, {node: hostings(node) for node in names}, {node: relationships(node) for node in names})
 
 
 def final_role(app: App, role: RoleId, spec: RoleSpec, doing: str = "assign") -> RoleSpec:
@@ -109,16 +135,24 @@ def _element_source(slot: str, spec: ElementSpec, where: str, search: tuple[str,
     def found(value: Any) -> Any:
         return imported(value, where, search) if is_packed(value) else importing.load(value, where, search)
 
+    def option(name: str, value: Any) -> Any:
+        decode = partial(imported, value, f"{where}.{name}", search)
+        return EncodedOption(value["$object"], decode) if is_packed(value) else decode()
+
+    def identity() -> str:
+        return repr((slot, _identified(msgspec.structs.asdict(spec))))
+
+    is_live = spec.value is not msgspec.UNSET and not is_packed(spec.value)  # roles get that very object
     if spec.value is msgspec.UNSET:
         make = found(spec.factory if spec.class_ is None else spec.class_)
     else:
-        value = imported(spec.value, where, search) if is_packed(spec.value) else spec.value
-        make = lambda: value  # noqa: E731
+        make = lambda: spec.value if is_live else imported(spec.value, where, search)  # noqa: E731
     return ElementSource(
         make=make,
-        options=imported(spec.options, where, search),
+        options={name: option(name, value) for name, value in spec.options.items()},
+        identity=None if is_live else identity,
         initialize=None if spec.initialize is None else found(spec.initialize),
-        shared=repr((slot, _identified(msgspec.structs.asdict(spec)))) if spec.share == "node" else None,
+        shared=identity() if spec.share == "node" else None,
         save=spec.save,
         restore=spec.restore,
     )

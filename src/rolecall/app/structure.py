@@ -10,6 +10,7 @@ import time
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
+from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.spec import (
     Alias,
     App,
@@ -37,7 +38,8 @@ from rolecall.wire.transport.identity import NodeIdentity
 
 def role_ids(app: App) -> list[str]:
     """Return the ids of the roles, in the order of their nodes."""
-    return [f"{node}/{name}" for node, roles in app.roles.items() for name in roles]
+    roles = sample_roles(app)
+    return [f"{node}/{name}" for node, sample in samples_of(app).items() for name in roles[sample]]
 
 
 def first_nodes(app: App) -> list[str]:
@@ -82,7 +84,8 @@ class Relationships:
     def holders(self, roles: Iterable[str]) -> dict[str, list[str]]:
         """Return, for each key, those of some roles that it applies to, in their order."""
         found: dict[str, list[str]] = {key: [] for key in self._written}
-        for role in roles:
+        nodes = None if self._patterns else {key.partition("/")[0] for key in self._written}
+        for role in roles if nodes is None else [role for role in roles if role.partition("/")[0] in nodes]:
             for key in self._keys(role):
                 found[key].append(role)
         return found
@@ -212,7 +215,11 @@ def _check_nodes(app: App) -> None:
             raise app.source.error(("roles", node), f"there is no node {node!r}", nearest(node, app.nodes))
     if app.nodes and not first_nodes(app):
         raise app.source.error(("nodes",), "all of them join later, so there is none to start with")
+    checked = None
     for name, spec in app.nodes.items():
+        if spec is checked:  # the nodes of a large range share one
+            continue
+        checked = spec
         _check_profile(app, "device", spec.device, ("nodes", name, "device"))
         _check_profile(app, "network", spec.network, ("nodes", name, "network"))
         if spec.engine is not None and spec.engine not in PLACES:
@@ -283,7 +290,6 @@ class _Checks:
     def __init__(self, app: App) -> None:
         self.app, self.source, self.relationships = app, app.source, Relationships(app)
         self.roles = dict.fromkeys(role_ids(app))
-        self.natives = dict.fromkeys(f"{node}/{NATIVE}" for node in app.nodes)
         self.selected: dict[str, list[str]] = {}
 
     def run(self) -> None:
@@ -338,7 +344,8 @@ class _Checks:
         """Return the roles that match a pattern, of which there must be some; native roles where it names them."""
         if pattern not in self.selected:
             self.check_form(pattern, path)
-            known = self.natives if pattern.endswith(f"/{NATIVE}") else self.roles
+            is_native = pattern.endswith(f"/{NATIVE}")
+            known = dict.fromkeys(f"{node}/{NATIVE}" for node in self.app.nodes) if is_native else self.roles
             advice = f". If it comes later, write {{later: {pattern}}}" if path[0] == "relationships" else ""
             self.selected[pattern] = matching(pattern, known, "role", self.source, path, advice)
         return self.selected[pattern]

@@ -9,9 +9,10 @@ import msgspec
 
 from rolecall.app.expansion import expand
 from rolecall.app.node_role import NodeRole
+from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.resolution import Problem, RoleChecks, report
 from rolecall.app.spec import Alias, App, Later, Members, Topology
-from rolecall.app.structure import Relationships, calls, few, patterns_of, role_ids
+from rolecall.app.structure import Relationships, calls, few, patterns_of
 from rolecall.core.annotations import type_name
 from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import CallerError, nearest
@@ -28,16 +29,18 @@ def validate(app: App) -> None:
     and calls to what is no channel: all at once, each with its place in the file.
     """
     expanded = app if app.is_expanded else expand(app)
-    checks = RoleChecks(expanded)
+    checks, samples = RoleChecks(expanded), sample_roles(expanded)
     problems = [
         problem
-        for node, roles in expanded.roles.items()
+        for node, roles in samples.items()
         for name, spec in roles.items()
         for problem in checks.problems(spec, f"{node}/{name}", ("roles", node, name))
     ]
-    if len(checks.classes) == len(role_ids(expanded)):
-        natives = {f"{node}/{NATIVE}": declarations(NodeRole) for node in expanded.nodes}
-        problems += _Relations(expanded, checks.classes | natives).problems()
+    if len(checks.classes) == sum(map(len, samples.values())):
+        of = {node: [(name, checks.classes[f"{node}/{name}"]) for name in roles] for node, roles in samples.items()}
+        classes = {f"{node}/{name}": found for node, like in samples_of(expanded).items() for name, found in of[like]}
+        classes |= dict.fromkeys((f"{node}/{NATIVE}" for node in expanded.nodes), declarations(NodeRole))
+        problems += _Relations(expanded, classes).problems()
     report(expanded, problems)
 
 
@@ -59,7 +62,7 @@ class _Relations:
     def problems(self) -> Iterator[Problem]:
         """Yield the problems of what roles declare, of what is configured besides, and of the calls."""
         for role, declared in self.classes.items():
-            configured = self.relationships.of(role)
+            configured = self.relationships.of(role) if declared.relationships else {}
             for wanted in declared.relationships.values():
                 if wanted.name in configured:
                     yield from self.configured(wanted, configured, role)
@@ -133,9 +136,9 @@ class _Relations:
 
 
 def _selected(patterns: tuple[str, ...], ids: Collection[str]) -> list[str]:
-    found = [(p, member) for p in patterns for member in ([p] if p in ids else select(p, ids))]
     named = f"/{NATIVE}"  # a pattern matches native roles only where it names them
-    return [member for pattern, member in found if pattern.endswith(named) or not member.endswith(named)]
+    found = ((pattern, [pattern] if pattern in ids else select(pattern, ids)) for pattern in patterns)
+    return [one for pattern, members in found for one in members if not one.endswith(named) or pattern.endswith(named)]
 
 
 def _is_a(other: type, wanted: Any) -> bool:

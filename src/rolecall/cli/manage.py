@@ -182,6 +182,10 @@ async def status(
                 _show_node(printer, await client.call(f"{node}/node", "status"))
 
 
+def _status_of(role: dict[str, Any]) -> str:
+    return f"{role['status']} (dormant)" if role.get("dormant") else str(role["status"])
+
+
 def _show_node(printer: Printer, status: dict[str, Any]) -> None:
     node, application, links = status.pop("name"), status["application"], status["links"]
     facts = [f"up {_duration(status['up_s'])}", f"application {application}" if application else "no application"]
@@ -191,7 +195,7 @@ def _show_node(printer: Printer, status: dict[str, Any]) -> None:
     if status["dead_letters"]:
         facts.append(f"{status['dead_letters']:,} dead letters")
     rows = [
-        (f"  {role['role']}", role["status"], _duration(role["since_s"]), role["class"], role["why"])
+        (f"  {role['role']}", _status_of(role), _duration(role["since_s"]), role["class"], role["why"])
         for role in (*status["roles"], *status["ended"][-_ENDED_SHOWN:])
     ]
     text = f"{node}: {', '.join(facts)}\n{aligned(rows) if rows else ''}"

@@ -6,9 +6,11 @@ import itertools
 import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from rolecall.core.errors import InvalidName
+
+Name = TypeVar("Name", bound=str)
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,99}\Z")
 
@@ -45,11 +47,12 @@ class RoleId(str):
 # ------------------------------------------------------------------------------------------------------------- patterns
 
 
-NAMES_LIMIT = 100_000
+NAMES_LIMIT = 2_000_000
 """The most names that one range may stand for: a slip such as `[1-99999999]` must not eat the memory."""
 
 _BRACKETS = re.compile(r"\[([^\[\]]*)\]")
 _SPAN = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
+_LAST_NUMBER = re.compile(r"(.*[^0-9]|)[0-9]+([^0-9]*)")
 _FORM = "a range is written [1-10], [01-10] (padded) or [1,4-6]"
 
 
@@ -132,6 +135,8 @@ def expand_range(text: str) -> list[str]:
     if total > NAMES_LIMIT:
         raise InvalidName(f"{text!r} stands for {total:,} names; at most {NAMES_LIMIT:,} are allowed")
     choices = [list(itertools.chain.from_iterable(span.texts() for span in spans)) for spans in ranges]
+    if len(choices) == 1:  # a range of clients, which may be long
+        return [f"{literals[0]}{number}{literals[1]}" for number in choices[0]]
     return ["".join(_woven(literals, numbers)) for numbers in itertools.product(*choices)]
 
 
@@ -200,7 +205,11 @@ def matches(pattern: str, name: str) -> bool:
     return _compiled(pattern).match(name) is not None
 
 
-def select(pattern: str, names: Iterable[str]) -> list[str]:
+def select(pattern: str, names: Iterable[Name]) -> list[Name]:
     """Return those of `names` that `pattern` stands for, in natural order."""
-    found = _compiled(pattern).match
-    return sorted((name for name in names if found(name)), key=natural_key)
+    found = list(filter(_compiled(pattern).match, names))
+    if found and (numbered := _LAST_NUMBER.fullmatch(found[0])):
+        alike = re.compile(f"{re.escape(numbered[1])}[1-9][0-9]*{re.escape(numbered[2])}")
+        if all(map(alike.fullmatch, found)):  # they differ in one number: the same order, in a tenth of the time
+            return sorted(sorted(found), key=len)
+    return sorted(found, key=natural_key)

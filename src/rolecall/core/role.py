@@ -66,11 +66,17 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
     `lockstep` says that the main routines of such roles depend on each other's rounds, so that a checkpoint waits until
     all have made as many. With False no routine waits for this one, and its state is saved at whichever `await` it is.
     With `movable = False` a role stays on its node, as one must whose data may not leave their machine.
+
+    With `activate_on_call = True` a role is dormant until its first call: only then are its elements loaded. The first
+    role of each kind in a process is still loaded at the start, so that configuration errors show there. The setting
+    has no effect on a role that overrides `setup`, `main`, `teardown`, `snapshot` or `restore`, handles events, or has
+    an element with `save`, `restore` or `share`.
     """
 
     on_failure: ClassVar[Literal["fail", "continue"]] = "fail"
     lockstep: ClassVar[bool] = True
     movable: ClassVar[bool] = True
+    activate_on_call: ClassVar[bool] = False
     _host: Host = _Unhosted()
 
     def __init_subclass__(cls, **options: Any) -> None:

@@ -233,7 +233,7 @@ def continue_time(metrics: Iterable[Metric], earlier: Sequence[Metric]) -> list[
 def stateless(deployed: Deployment) -> RoleId | None:
     """Return a role that works on its own and has no state to go on from, None where there is none."""
     started = {RoleId(call.role) for call in calls(deployed.app)}
-    for hosting in (hosting for hostings in deployed.hostings.values() for hosting in hostings):
+    for hosting in (*deployed.samples(), *filter(None, map(deployed.find, started))):
         made = hosting.role_class
         works = hosting.id in started or made.main is not Role.main
         if works and declarations(made).state is None and made.snapshot is Role.snapshot:
@@ -295,9 +295,8 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
     if checkpoint.application != deployed.app.name:
         problem = f"{file} is of the application {checkpoint.application!r}, not {deployed.app.name!r}"
         raise ConfigError("resume", problem)
-    known = {hosting.id for hostings in deployed.hostings.values() for hosting in hostings}
     for role in checkpoint.roles:
-        if role not in known:
+        if deployed.find(role) is None:
             raise ConfigError("resume", f"{file} has the role {role}, which the application has not")
     return checkpoint
 
@@ -308,9 +307,9 @@ def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
     One role of each class is asked, for its parameters and for the memory of its optimizer.
     """
     asked = set[tuple[type[Role], str]]()
-    for hosting in (hosting for hostings in deployed.hostings.values() for hosting in hostings):
+    for hosting in filter(None, map(deployed.find, checkpoint.roles)):
         made = hosting.role_class
-        if hosting.id not in checkpoint.roles or "model" not in hosting.elements or (made, "memory") in asked:
+        if "model" not in hosting.elements or (made, "memory") in asked:
             continue
         state = checkpoint.roles[hosting.id].of_type(snapshot_type(made), f"{hosting.id}: state").state
         parts = [state, *(getattr(state, name) for name in getattr(state, "__struct_fields__", ()))]
@@ -355,7 +354,7 @@ def _other_optimizer(model: Any, memory: Tensors) -> str | None:
 def _data_of(deployed: Deployment) -> dict[RoleId, str]:
     """Return what the data of each role is made of: names and numbers, the size of what lies in memory, the seed."""
     found = {}
-    for hosting in (hosting for hostings in deployed.hostings.values() for hosting in hostings):
+    for hosting in deployed.samples():
         if "data" in hosting.elements:
             options = {**hosting.elements["data"].options, "seed": deployed.app.seed}
             found[hosting.id] = ", ".join(f"{name} {_in_short(value)}" for name, value in options.items())

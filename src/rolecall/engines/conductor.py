@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -19,10 +19,20 @@ from rolecall.core.errors import ApplicationFailed, NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
 from rolecall.engines.checkpoints import Checkpoint
+from rolecall.engines.dormant import add_initial_states
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.moving import RolePlaces
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.node.reports import Logged, Reported, RoleEnded, RoutineEnded, RoutineWaits
+from rolecall.engines.node.reports import (
+    ACTIVATION,
+    ClassesFound,
+    HostedRole,
+    Logged,
+    Reported,
+    RoleEnded,
+    RoutineEnded,
+    RoutineWaits,
+)
 from rolecall.engines.run_state import (
     AgentFailed,
     Connections,
@@ -33,6 +43,7 @@ from rolecall.engines.run_state import (
     not_deployed,
     run_until,
 )
+from rolecall.engines.start_progress import StartProgress
 from rolecall.engines.states import Checkpointer, FinalStates
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.failures import from_wire
@@ -59,6 +70,8 @@ class Conductor:
         self._nodes: dict[str, None] = {}
         """The nodes that have joined."""
         self.places = RolePlaces(self._nodes, self._agent, self._call, self.routine_ended)
+        self.dormant: dict[str, tuple[str, ...]] = {}
+        """The nodes that the engine opens when they are needed, with the names of their roles."""
         self._lost: dict[str, str] = {}
         """The nodes that are gone, and why."""
         self._restarted: dict[str, Checkpoint | None] = {}
@@ -67,12 +80,14 @@ class Conductor:
         self._checkpointer: Checkpointer | None = None
         if run.checkpoints is not None:
             self._checkpointer = Checkpointer(run, run.checkpoints, self._call, self.places)
+        self._classes: dict[str, tuple[dict[str, int], bool]] = {}
         self._not_set_up: dict[RoleId, Exception] = {}
         self._admissions: dict[str, asyncio.Future[None]] = {}
         """The deployments to nodes that joined while others were at work."""
         self._news, self._begun, self._at_work = anyio.Event(), anyio.Event(), anyio.Event()
         self._working: TaskGroup | None = None
         self._closing = self._worked = False
+        self._progress = StartProgress(run)
 
     async def conduct(
         self, start: Phase, *, ready: Callable[[], None] = lambda: None, over: Phase | None = None
@@ -151,8 +166,15 @@ class Conductor:
         self._lost.pop(node, None)
         self._nodes[node] = None
         self._tell()
+        if not self._roles:
+            self._progress.joined(len(self._nodes), len(self._run.app.nodes) - len(self.dormant))
         if self._working is not None and self._run.failure is None and not self._closing:
             self._admit(node)
+
+    def opened(self, node: str, hosted: Iterable[HostedRole]) -> None:
+        """Add a dormant node that has been opened, and has its roles."""
+        self._nodes[node] = None
+        self.places.deployed(node, hosted)
 
     def _tell(self) -> None:
         """Wake `all_joined`."""
@@ -281,7 +303,12 @@ class Conductor:
 
     async def _set_up(self) -> None:
         """Set all roles up side by side; return when they are ready and hear each other."""
-        answers, failures = await self._call(Agent.set_up, nodes=self._roles)
+        self._progress.roles = sum(map(len, self._roles.values()))
+        self._run.observers.append(self._progress)
+        try:
+            answers, failures = await self._call(Agent.set_up, nodes=list(self._roles))
+        finally:
+            self._run.observers.remove(self._progress)
         for node, error in failures.items():
             if node not in self._lost:
                 raise ApplicationFailed(f"node {node}", "setup", error)
@@ -289,10 +316,15 @@ class Conductor:
             self._run.not_set_up(role, error)
             self._mains.pop(role, None)
         self._not_set_up.clear()
-        if classes := {role: found for of_node in answers.values() for role, found in of_node.items()}:
+        self._check_classes({role: found for of_node in answers.values() for role, found in of_node.items()})
+
+    def _check_classes(self, found: Mapping[str, tuple[dict[str, int], bool]]) -> None:
+        """Raise `ConfigError` if the data of these roles number their classes otherwise than those seen so far."""
+        if new := {role: classes for role, classes in found.items() if classes not in self._classes.values()}:
             from rolecall.learn.data.classes import require_same_classes  # runs without such data need no numpy
 
-            require_same_classes(classes)
+            self._classes |= new
+            require_same_classes(self._classes)
 
     # ------------------------------------------------------------------------------------------ work
 
@@ -358,6 +390,7 @@ class Conductor:
     async def _keep(self, with_failed: bool) -> None:
         """Keep the states of the roles and the final parameters."""
         failures = await FinalStates(self._run, self._connections, self._call).collect(self.result, with_failed)
+        add_initial_states(self._run, self.dormant, self.result)
         for node, error in failures.items():
             if node not in self._lost:
                 if not with_failed:
@@ -413,6 +446,11 @@ class Conductor:
         elif isinstance(record, RoutineWaits):
             if self._checkpointer is not None:
                 self._checkpointer.waits(record.routine, record.rounds)
+        elif isinstance(record, ClassesFound):
+            try:
+                self._check_classes({record.role: record.classes})
+            except RolecallError as error:
+                self._run.end(error)
         elif isinstance(record, Logged):
             record.replay(node)
         else:
@@ -423,6 +461,12 @@ class Conductor:
         if phase == "setup":
             if error is not None:
                 self._not_set_up[role] = error
+            return
+        if phase == ACTIVATION and error is not None:
+            try:
+                self._run.not_set_up(role, error)
+            except Exception as failure:
+                self._run.end(failure)
             return
         if error is not None:
             self._run.fail(role, phase, error, policy)
@@ -436,13 +480,16 @@ class Conductor:
         self._roles.setdefault(node, {})[role] = None
         await self._connections.announce(node, [role])
 
+    def _node_names(self) -> list[str]:
+        return [node for node in self._run.app.nodes if node in self._nodes or node in self.dormant]
+
     def control(self, join: Callable[[str], Coroutine[Any, Any, None]] | None) -> ControlHandle:
         """Return the control handle of the run; `join` starts a node that joins later."""
         self.places.join = join
         self.places.later = {name: node.engine for name, node in self._run.app.nodes.items() if node.join == "later"}
         run = self._run
         return ControlHandle(
-            lambda: run.app.name, lambda: list(self._nodes), self._connections.agent, observers=run.observers,
+            lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
             stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=run.app.nodes,
             home=self.places.home, begun=self._at_work,
         )  # fmt: skip

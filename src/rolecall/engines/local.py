@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Container, Coroutine, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any, Final, TypeVar, cast
 
 import anyio
+import anyio.lowlevel
 
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.node_role import MovedRole, NodeRole
@@ -14,18 +15,20 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, RoleSpec
 from rolecall.app.structure import first_nodes
 from rolecall.core.channels import Unbound
-from rolecall.core.context import CURRENT
+from rolecall.core.context import CURRENT, set_library
+from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor import Conductor
+from rolecall.engines.dormant import dormant_nodes
 from rolecall.engines.handle import OnControl, require_joiner
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.node.reports import DeployRequest, Reported, TypedValue
-from rolecall.engines.run_state import AgentFailed, RunResult, RunState
+from rolecall.engines.node.reports import DeployRequest, HostedRole, Reported, TypedValue
+from rolecall.engines.run_state import AgentFailed, RunResult, RunState, not_deployed
 from rolecall.runtime.hosting.computing import Threads
 from rolecall.runtime.hosting.event_loop import Blockage, Watchdog
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
-from rolecall.runtime.messaging.directory import Directory
+from rolecall.runtime.messaging.directory import Directory, DormantNodes
 from rolecall.runtime.messaging.endpoints import RoleProxy
 
 T = TypeVar("T")
@@ -47,6 +50,13 @@ class LocalAgent(Agent):
 
     async def _resolved(self, request: DeployRequest) -> Deployment:
         return await self._with_moved(self._run.deployed, request.moved)
+
+    def deploy_at_once(self) -> list[HostedRole]:
+        """Host and start the roles of a dormant node, none of which has anything to load or to set up."""
+        self._host_roles(self._run.deployed, self._run.request(self._node.name))
+        for instance in self._roles:
+            instance.start_at_once()
+        return [HostedRole(instance.id, has_main=False) for instance in self._roles]
 
     async def _admit(self, app: App, role: RoleId, spec: RoleSpec) -> None:
         """Everything can be imported that could be named."""
@@ -104,6 +114,7 @@ class LocalEngine:
             ApplicationFailed: a role failed; its error is the cause.
             CallerError: the application does not fit together.
         """
+        set_library()  # for callbacks that are made from here
         async with anyio.create_task_group() as self._tasks:
             try:
                 with Watchdog(self._report_blockage):
@@ -111,8 +122,11 @@ class LocalEngine:
             except Exception as error:  # raised below: a task group would wrap it
                 result, failure = None, error
             finally:
-                for node in self._nodes.values():
-                    node.closing.set()
+                self._directory.closing = True
+                with anyio.CancelScope(shield=True):
+                    for node in self._nodes.values():
+                        await node.stop()
+                self._tasks.cancel_scope.cancel()
         if result is None:
             assert failure is not None
             raise failure
@@ -120,36 +134,49 @@ class LocalEngine:
 
     async def _start(self) -> None:
         self._bulk.enter_context(self._directory.bulk())  # until `bind`: relationships are resolved once
-        await self._open(first_nodes(self._app))
+        dormant = self._leave_dormant()
+        await self._open([name for name in first_nodes(self._app) if name not in dormant])
         control = self._conductor.control(self.join)
         if self._on_control is not None:
             self._on_control(control)
 
-    async def _open(self, names: Iterable[str]) -> None:
-        """Open nodes, each in a task of its own, so that their scopes do not nest."""
-        opened: list[anyio.Event] = []
-        for name in names:
-            node = self._nodes[name] = Node(
-                name,
-                self._directory,
-                began_s=self._run.began_s,
-                native=(LocalAgent, {"conductor": self._conductor, "run": self._run}),
-                computing=self._computing,
-            )
-            node.observers = self._run.observers  # those added later as well
-            opened.append(anyio.Event())
-            self._tasks.start_soon(self._keep, node, opened[-1], name=f"node {name}")
-        for name, event in zip(names, opened, strict=True):
-            await event.wait()
-            self._conductor.joined(name)
+    def _leave_dormant(self) -> Container[str]:
+        """Choose the nodes that are opened only when they are needed, and return them."""
+        dormant = self._conductor.dormant = dormant_nodes(self._run)
+        self._directory.dormant = DormantNodes(dormant, self._open_dormant)
+        self._conductor.places.open_dormant = self._directory.open_node
+        return dormant
 
-    async def _keep(self, node: Node, opened: anyio.Event) -> None:
-        async with node:
-            opened.set()
-            await node.closing.wait()
+    async def _open(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._open_node(name)
+            self._conductor.joined(name)
+            await anyio.lowlevel.checkpoint()  # there may be thousands
+
+    def _open_node(self, name: str) -> Node:
+        node = self._nodes[name] = Node(
+            name,
+            self._directory,
+            began_s=self._run.began_s,
+            native=(LocalAgent, {"conductor": self._conductor, "run": self._run}),
+            computing=self._computing,
+            cache=self._run.cache,
+        )
+        node.observers = self._run.observers  # those added later as well
+        node.open_in(self._tasks)
+        return node
+
+    def _open_dormant(self, name: str) -> None:
+        agent = cast(LocalAgent, self._open_node(name).native.role)
+        try:
+            self._conductor.opened(name, agent.deploy_at_once())
+        except RolecallError as error:  # of the constructor of a role
+            self._run.end(not_deployed(name, error))
+            raise
 
     async def join(self, name: str) -> None:
         """Open a node that joins later; return when its roles are ready."""
+        self._directory.open_node(name)
         require_joiner(self._app, name, self._nodes)
         await self._open([name])
         await self._conductor.admitted(name)
@@ -162,6 +189,7 @@ class LocalEngine:
 
     def agent(self, node: str) -> Agent:
         """Return a proxy that calls the services of an agent in the name of its node."""
+        self._directory.open_node(node)
         native = self._nodes[node].native
         return cast(Agent, RoleProxy(native, native.id, Agent))
 

@@ -48,6 +48,8 @@ class RolePlaces:
         """Held while others learn of a change: one after the other."""
         self.join: Callable[[str], Coroutine[Any, Any, None]] | None = None
         """Starts a node that joins later."""
+        self.open_dormant: Callable[[str], None] = lambda node: None
+        """Opens a node if it is dormant."""
         self.later: dict[str, str | None] = {}
         """The nodes that may join later, with the engines that the application gives them."""
         self._lost: dict[str, list[RoleId]] = {}
@@ -62,8 +64,10 @@ class RolePlaces:
 
     def node_of(self, role: RoleId) -> str:
         """Return the node that a role is on; raise `UnknownRole` if it is on none."""
+        if role.name == NATIVE and role.home in self.roles:
+            return role.home
         for node, roles in self.roles.items():
-            if role in roles or role == RoleId.of(node, NATIVE):
+            if role in roles:
                 return node
         raise UnknownRole(role, [role for roles in self.roles.values() for role in roles])
 
@@ -87,7 +91,8 @@ class RolePlaces:
         moved = {role: spec for role, spec in specs.items() if spec is not None and role not in elsewhere}
         own = [RoleId.of(node, name) for name in app.roles.get(node, {})]
         self._coming[node] = [role for role in (*own, *moved) if role not in elsewhere]
-        return msgspec.structs.replace(request, elsewhere=[role for role in own if role in elsewhere], moved=moved)
+        left = [role for role in own if role in elsewhere]
+        return msgspec.structs.replace(request, elsewhere=left, moved=moved, is_late=True)
 
     def deployed(self, node: str, hosted: Iterable[HostedRole]) -> list[RoleId]:
         """Add the roles of a node; return those with a main routine."""
@@ -127,6 +132,7 @@ class RolePlaces:
 
     async def _require_node(self, to: str) -> None:
         """Start a node that joins later; raise `ConfigError` where there is no such node."""
+        self.open_dormant(to)
         async with self._moving[RoleId.of(to, NATIVE)]:
             if to in self.later and to not in self.roles and self.join is not None:
                 await self.join(to)

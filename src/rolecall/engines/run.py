@@ -188,6 +188,7 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
             raise out_of_descriptors(f"engine {engine}") from error
         raise
     finally:
+        state.cache.clear()
         if (training := sys.modules.get("rolecall.learn.pytorch.training")) is not None:
             training.give_back_threads()
 

@@ -13,7 +13,8 @@ import msgspec
 
 from rolecall.app.portable import Packed, apart
 from rolecall.app.resolution import Deployment
-from rolecall.app.spec import App, RoleSpec, StopAfter, Topology
+from rolecall.app.spec import App, StopAfter, Topology
+from rolecall.app.structure import role_ids
 from rolecall.core import errors
 from rolecall.core.channels import Unbound
 from rolecall.core.files import script_name
@@ -29,6 +30,7 @@ from rolecall.engines.node.reports import DeployRequest
 from rolecall.observe.events import printable
 from rolecall.runtime.hosting.context import facts_of
 from rolecall.runtime.hosting.role_host import ResolvedRole
+from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE
 
 DRAIN_S = 10.0
@@ -84,6 +86,11 @@ class RunState:
         self.sources: dict[str, str] = {}
         """Hashes of the application's own modules, for nodes that may have others."""
         self.addresses: Mapping[str, str] = {}
+        self._script = script_name()
+        self.cache = RunCache()
+        """What the nodes in this process share."""
+        self.process_of: dict[str, object] = {}
+        """For nodes that share a worker, the worker: it needs each object of the application once."""
         self.conductor = _free_name(deployed.app)
         """The id of the conductor."""
         self.began_s = anyio.current_time()
@@ -111,6 +118,7 @@ class RunState:
 
     def log(self, level: str, source: str, text: str) -> None:
         """Pass a line of the log to the observers."""
+        level, text = self.cache.collapse(level, text)
         self.observe(LogLine(self.elapsed_s, level, source, text))
         if self.is_script and level in ("warning", "error"):
             logger.log(logging.getLevelNamesMapping()[level.upper()], "%s: %s", source, printable(text))
@@ -138,17 +146,17 @@ class RunState:
             sources=self.sources,
             elapsed_s=self.elapsed_s,
             verify_messages=self.verify_messages,
-            script=script_name(),
+            script=self._script,
             arguments=sys.argv,
             hold_at=self.hold_at,
             is_asynchronous=self.is_asynchronous,
         )
 
     def objects(self, nodes: Collection[str]) -> Iterator[tuple[int, list[Any], set[str]]]:
-        """Yield the number and the table of each object that some nodes need, and which of them do."""
+        """Yield the number and the table of each object that some nodes need, and one such node of each process."""
         for number, packed in self._apart[1].items():
             if wanting := packed.nodes.intersection(nodes):
-                yield number, packed.table, wanting
+                yield number, packed.table, {*{self.process_of.get(node, node): node for node in wanting}.values()}
 
     @cached_property
     def _apart(self) -> tuple[dict[str, Any], dict[int, Packed]]:
@@ -164,30 +172,25 @@ class RunState:
         return {node: dict.fromkeys(roles, named) for node, roles in self._apart[0]["roles"].items()}
 
     @cached_property
-    def roles(self) -> dict[RoleId, ResolvedRole]:
+    def roles(self) -> Mapping[RoleId, ResolvedRole]:
         """The roles of the application; those that are assigned while it runs are not among them."""
-        return {hosting.id: hosting for hostings in self.deployed.hostings.values() for hosting in hostings}
+        return _RolesById(self.deployed)
 
     @cached_property
     def lockstep_mains(self) -> set[RoleId]:
         """The roles whose main routines depend on each other's rounds."""
-        classes = {role: hosted.role_class for role, hosted in self.roles.items()}
-        return {role for role, found in classes.items() if found.lockstep and found.main is not Role.main}
+        return self.deployed.roles_where(lambda found: found.lockstep and found.main is not Role.main)
 
     @property
     def is_asynchronous(self) -> bool:
         """Whether no routine counts rounds for all."""
         return not self.app.start and not self.lockstep_mains
 
-    @cached_property
-    def _specs(self) -> dict[RoleId, RoleSpec]:
-        return {RoleId.of(node, name): spec for node, of in self.app.roles.items() for name, spec in of.items()}
-
     # ------------------------------------------------------------------------------------------ failures
 
     def _configured(self, role: RoleId) -> str | None:
         """Return `on_failure` of a role, or else of the application."""
-        spec = self._specs.get(role)
+        spec = self.app.roles.get(role.home, {}).get(role.name)
         return (spec.on_failure if spec is not None else None) or self.app.on_failure
 
     def tolerates(self, role: RoleId, policy: str | None = None) -> bool:
@@ -288,6 +291,25 @@ class RunState:
         if self.routines:
             with anyio.move_on_after(DRAIN_S):
                 await self._quiet.wait()
+
+
+class _RolesById(Mapping[RoleId, ResolvedRole]):
+    """The roles of a deployment, resolved when they are asked for."""
+
+    def __init__(self, deployed: Deployment) -> None:
+        self._deployed = deployed
+
+    def __getitem__(self, role: RoleId) -> ResolvedRole:
+        hosting = self._deployed.find(role)
+        if hosting is None:
+            raise KeyError(role)
+        return hosting
+
+    def __iter__(self) -> Iterator[RoleId]:
+        return map(RoleId, role_ids(self._deployed.app))
+
+    def __len__(self) -> int:
+        return len(role_ids(self._deployed.app))
 
 
 def _free_name(app: App) -> RoleId:

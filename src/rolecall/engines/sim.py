@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -150,6 +150,10 @@ class WorldEngine(LocalEngine):
         world.failure = self._run.end
         return world
 
+    def _leave_dormant(self) -> Container[str]:
+        """Open every node, so that faults can hit it; its roles may still be dormant."""
+        return ()
+
     async def _open(self, names: Iterable[str]) -> None:
         for name in names:
             spec = SimulatedNodeSpec(
@@ -164,6 +168,7 @@ class WorldEngine(LocalEngine):
     def _opened(self, node: SimulatedNode) -> None:
         agent = cast(SimulatedAgent, node.runtime.native.role)
         agent.links, agent.simulated = node.links, node
+        node.runtime.cache = self._run.cache
         agent.address_of = lambda name: self.world.node(name).address
 
     async def join(self, name: str) -> None:
@@ -378,6 +383,7 @@ class _Aside:
             checkpoints=outer.checkpoints,
             is_script=outer.is_script,
         )
+        run.cache = outer.cache
         return await WorldEngine(run, self._on_control).run()
 
     def _observer(self, observer: Observer) -> Observer:

@@ -164,7 +164,7 @@ class Checkpointer:
         """Those whose main routines have begun since the last checkpoint, so that nobody waits for them at the next."""
         self.returned: set[RoleId] = set()
         """Those whose main routines have returned."""
-        self._asynchronous = {role for role, hosted in run.roles.items() if not hosted.role_class.lockstep}
+        self._asynchronous = run.deployed.roles_where(lambda found: not found.lockstep)
         self._is_asynchronous = run.is_asynchronous
         """Whether no routine counts rounds for all, or none is left that does."""
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()

@@ -203,6 +203,7 @@ class WorkerEngine(LinkedEngine):
     async def _start_worker(self, name: str, nodes: list[str], threads: int | None = None) -> None:
         worker = WorkerHost(name, nodes, self._launcher_of[nodes[0]])
         self._workers.update(dict.fromkeys(nodes, worker))
+        self._run.process_of.update(dict.fromkeys(nodes, worker))
         if self._tls is not None:
             for node in nodes:
                 await anyio.to_thread.run_sync(self._certify, node)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rolecall.core.randomness import seed_for
+from rolecall.core.running_mean import RunningMean
 from rolecall.learn.data.classes import renumber_classes
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, as_float
 from rolecall.learn.data.items import ItemDataset, dataset_of
@@ -103,6 +104,7 @@ __all__ = (
     "Resumable",
     "ResumableModel",
     "Rule",
+    "RunningMean",
     "Scorable",
     "Score",
     "ServerOptimizer",

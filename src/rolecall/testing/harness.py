@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, TypeAlias
+from typing import Any, Literal, Self, TypeAlias, cast
 
 import anyio
 
@@ -22,6 +23,7 @@ from rolecall.core.role import Role
 from rolecall.engines.run import History, history_of, prepare
 from rolecall.engines.run_state import RunState
 from rolecall.engines.sim import ConductedWorld, WorldEngine
+from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.endpoints import RoleProxy
 from rolecall.sim.faults.faults import Fault, Slow
 from rolecall.sim.faults.schedule import At, RandomFaults, Schedule, Timed, draw
@@ -266,7 +268,11 @@ class Simulation:
 
     def role(self, role: str) -> Any:
         """Return the role object itself; raise `RoleLost` or `UnknownRole` if there is none."""
-        return self.world.roles.find(RoleId(role)).role
+        instance = cast(RoleInstance, self.world.roles.find(RoleId(role)))
+        if instance.is_dormant:  # a test may look at its elements, which a simulation loads without waiting
+            with suppress(StopIteration):
+                instance.load_elements().send(None)
+        return instance.role
 
     def disk(self, node: str) -> Disk:
         """Return the disk of a node, which survives its crashes; `charge` it for writes outside of elements."""

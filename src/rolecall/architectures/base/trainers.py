@@ -144,6 +144,7 @@ class Trainer(Learner, LocalTester):
 
     model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
     training = rc.State(TrainerState)
+    activate_on_call: ClassVar[bool] = True
     mu = 0.0
     control: Tensors | None = None
     round = 1
@@ -224,6 +225,7 @@ class GradientTrainer(Worker):
     model: learn.Differentiable = rc.element()
     data: learn.Dataset = rc.element()
     computed = rc.Topic(learn.Gradient)
+    activate_on_call: ClassVar[bool] = True
 
     def __init__(self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1) -> None:
         check_ranges(self, batch_size=batch_size, lr=lr)

@@ -28,6 +28,8 @@ from rolecall.core.records import Status
 from rolecall.core.role import Role
 from rolecall.engines.node.relaying import RelayedFrames, Relays
 from rolecall.engines.node.reports import (
+    ACTIVATION,
+    ClassesFound,
     DeployRequest,
     HostedRole,
     Reported,
@@ -40,13 +42,14 @@ from rolecall.engines.node.reports import (
 )
 from rolecall.engines.node.saving import SavingAgent
 from rolecall.runtime.hosting.context import NodeOptions, Target
+from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import portable as portable_error
 from rolecall.runtime.messaging.failures import to_wire
 
 if TYPE_CHECKING:
-    from rolecall.runtime.hosting.role_host import RoleInstance
+    from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
     from rolecall.runtime.remote.network import NodeNetwork
 
 logger = logging.getLogger(__name__)
@@ -89,7 +92,6 @@ class Agent(SavingAgent):
         self._conductor, self._policy = conductor, policy
         self._deploying = asyncio.Lock()
         self._relays: Relays | None = None
-        self._objects: dict[int, list[Any]] = {}
 
     async def setup(self) -> None:
         self._records, self._reports = ReportQueue(), False
@@ -106,8 +108,8 @@ class Agent(SavingAgent):
 
     @service(allow="manager")
     async def hold(self, number: int, table: list[Any]) -> None:
-        """Keep the table of an object until `deploy` comes with an application that names it by this number."""
-        self._objects[number] = table
+        """Keep the table of an object, for the nodes of this process whose application names it by this number."""
+        self._node.cache.tables[number] = table
 
     @service(allow="manager")
     async def deploy(self, request: DeployRequest) -> list[HostedRole]:
@@ -123,25 +125,45 @@ class Agent(SavingAgent):
             if self._app is not None:
                 raise LifecycleError(f"node {self._node.name!r} has the application {self._app.name!r} already.")
             try:
-                deployed = await self._resolved(request)
-                self._app = deployed.app
-                self._node.configure(self._options(deployed, request.verify_messages))
-                self._keep_rounds(deployed.app, request)
-                with self._node.directory.bulk():
-                    for hosting in deployed.hostings[self._node.name]:
-                        if hosting.id not in request.elsewhere:
-                            self._node.host(hosting)
+                self._host_roles(await self._resolved(request), request)
             except BaseException:
                 with anyio.CancelScope(shield=True):
                     await self._clear()
                 raise
         return [HostedRole(instance.id, instance.has_main) for instance in self._roles]
 
+    def _host_roles(self, deployed: Deployment, request: DeployRequest) -> None:
+        self._app = deployed.app
+        self._node.configure(self._options(deployed, request.verify_messages))
+        self._keep_rounds(deployed.app, request)
+        with self._node.directory.bulk():
+            for hosting in deployed.hostings[self._node.name]:
+                if hosting.id not in request.elsewhere:
+                    instance = self._node.host(hosting)
+                    if hosting.may_be_dormant and not request.is_late and self._is_kind_started(hosting):
+                        instance.make_dormant(self._report_activation)
+
+    def _is_kind_started(self, hosting: ResolvedRole) -> bool:
+        """Return whether this process has started a role of that kind; the first shows errors of configuration."""
+        started, kind = self._node.cache.started_kinds, hosting.kind
+        is_known = kind in started
+        started.add(kind)
+        return is_known
+
+    async def _report_activation(self, instance: RoleInstance, error: Exception | None) -> None:
+        """Let the conductor judge a role that was dormant as it judges the others at the start."""
+        if error is not None:
+            self._routine_ended(instance.id, ACTIVATION, error)
+        elif (classes := _classes_of(instance)) is not None:
+            self.report(ClassesFound(instance.id, classes))
+        else:
+            return
+        await self._all_reported()  # before a caller can continue and finish the run
+
     async def _resolved(self, request: DeployRequest) -> Deployment:
         """Import the part of an application that is on this node, and have the links fit it."""
         began_s = anyio.current_time() - request.elapsed_s  # before the imports, which take time
-        objects, self._objects = self._objects, {}
-        tree = together(request.application, objects)
+        tree = together(request.application, self._node.cache.tables)
         await self._check(tree, "an application", request)
         app = received(tree)
         deployed = await anyio.to_thread.run_sync(deployment, app, (self._node.name,))
@@ -285,8 +307,7 @@ class Agent(SavingAgent):
                     tasks.start_soon(start, instance)
         await self._heard()
         await self._all_reported()
-        data = {str(each.id): vars(each.role).get("data") for each in roles}
-        return {role: found for role, of in data.items() if (found := getattr(of, "shared_classes", None))}
+        return {str(instance.id): found for instance in roles if (found := _classes_of(instance))}
 
     @service(allow="manager")
     async def start_mains(self) -> None:
@@ -331,6 +352,9 @@ class Agent(SavingAgent):
         self._set_closing(True)
         for instance in reversed(self._roles):
             await instance.stop()
+            instance.detach()
+        self._node.shared_elements.clear()
+        self._node.cache = RunCache()
         self._set_closing(False)
         self._app = self._specs = None
         self._forget_run()
@@ -384,6 +408,12 @@ class Agent(SavingAgent):
             await self._conductor_api.report(encoded)
         except RoleLost as error:  # this node ends, or waits for the next conductor
             logger.debug("%s: %d records are lost: %s", self._node.name, len(encoded), error)
+
+
+def _classes_of(instance: RoleInstance) -> tuple[dict[str, int], bool] | None:
+    """Return the `shared_classes` of a role's data, if they are loaded and have any."""
+    data = vars(instance.role).get("data") if "data" in instance.declared.elements else None
+    return getattr(data, "shared_classes", None)
 
 
 def managed_by(conductor: str, configured: Mapping[str, Target]) -> Target:

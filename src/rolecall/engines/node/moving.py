@@ -119,6 +119,7 @@ class MovingAgent(NodeRole):
         found = {name: target for name, target in targets.items() if target}
         if not type(instance.role).movable:
             raise ConfigError(str(role), "its class says `movable = False`, so it stays on its node")
+        await instance.activate()
         if not self._is_local:
             await each_element(instance, await own_elements(instance, elements), require_portable)
         await target.prepare_role(role, self._spec_of(role), found)

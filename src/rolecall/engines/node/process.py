@@ -26,6 +26,7 @@ from rolecall.runtime.hosting.computing import ComputeBackend, Threads
 from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.event_loop import Blockage, Watchdog, run_on_loop
 from rolecall.runtime.hosting.node import Node
+from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.remote.network import NodeNetwork
 from rolecall.wire.link.limits import LinkLimits
@@ -113,9 +114,10 @@ async def _run_in_container(config: WorkerConfig) -> None:
 async def _run(config: WorkerConfig) -> None:
     nodes: dict[str, Node] = {}
     computing = Threads(config.compute_threads) if config.compute_threads is not None else None
+    cache = RunCache()
 
     async def serve(name: str) -> None:
-        async with joined(config, name, computing) as (node, over):
+        async with joined(config, name, computing, cache) as (node, over):
             nodes[name] = node
             await over.wait()
 
@@ -147,7 +149,7 @@ async def _run(config: WorkerConfig) -> None:
 
 @asynccontextmanager
 async def joined(
-    config: WorkerConfig, name: str, computing: ComputeBackend | None = None
+    config: WorkerConfig, name: str, computing: ComputeBackend | None = None, cache: RunCache | None = None
 ) -> AsyncIterator[tuple[Node, anyio.Event]]:
     """Open a node with an agent and join the conductor; the event is set when the conductor is gone."""
     conductor = RoleId(config.conductor)
@@ -160,7 +162,7 @@ async def joined(
         if peer == conductor.home:
             over.set()
 
-    async with Node(name, options=options, native=native, computing=computing) as node:
+    async with Node(name, options=options, native=native, computing=computing, cache=cache) as node:
         agent = cast(Agent, node.native.role)
         async with NodeNetwork(
             node, secret=config.secret, tls=tls, on_lost=lost, limits=config.limits, on_unknown=agent.reach

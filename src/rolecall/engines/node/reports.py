@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 WAITING_RECORDS = 100_000
 BATCH_RECORDS = 1_000
+ACTIVATION = "activation"
+"""The phase in which a dormant role loads its elements."""
 
 
 class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +51,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     moved: dict[RoleId, RoleSpec] = {}
     is_asynchronous: bool = False
     hold_at: int | None = None
+    is_late: bool = False
+    """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""
 
 
 @encodable.register
@@ -124,6 +128,13 @@ class RoutineWaits(msgspec.Struct, frozen=True, tag="waits"):
     rounds: int
 
 
+class ClassesFound(msgspec.Struct, frozen=True, tag="classes"):
+    """A role that was dormant has loaded data with these `shared_classes`."""
+
+    role: RoleId
+    classes: tuple[dict[str, int], bool]
+
+
 class Logged(msgspec.Struct, frozen=True, tag="logged"):
     """A record of Python's own logging in the process of the node, with the name of the logger."""
 
@@ -140,7 +151,16 @@ class Logged(msgspec.Struct, frozen=True, tag="logged"):
 
 
 Reported: TypeAlias = (
-    Metric | StatusChange | DeadLetter | LogLine | Audited | RoleEnded | RoutineEnded | RoutineWaits | Logged
+    Metric
+    | StatusChange
+    | DeadLetter
+    | LogLine
+    | Audited
+    | RoleEnded
+    | RoutineEnded
+    | RoutineWaits
+    | ClassesFound
+    | Logged
 )
 
 

@@ -129,6 +129,8 @@ class SavingAgent(MovingAgent):
         """Return what the roles would go on from, as far as there is anything, when the conductor has all records."""
         found: dict[RoleId, TypedValue] = {}
         for instance in self._roles:
+            if instance.is_dormant and instance.hosting.snapshot is None:  # it is as it would start
+                continue
             snapshot = instance.snapshot()
             if snapshot.state is not None or snapshot.extra is not None or snapshot.draws:
                 made_of = snapshot_type(type(instance.role))

@@ -24,6 +24,7 @@ from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Audited, DeadLetter, LogLine, Observer, Record, StatusChange
 from rolecall.runtime.hosting.computing import ComputeBackend, Threads
 from rolecall.runtime.hosting.rounds import RoundGate, RoundWatcher
+from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.directory import NATIVE, Directory
 from rolecall.wire.transport.identity import printable
@@ -83,7 +84,7 @@ class NodeContext(ABC):
     """The half of a node that its roles use: directory, options, clock, tasks, log and dead letters."""
 
     __slots__ = (
-        "_computing", "_last_call_id", "_tasks", "_thread", "auditor", "began_s", "checker", "computing",
+        "_computing", "_last_call_id", "_tasks", "_thread", "auditor", "began_s", "cache", "checker", "computing",
         "dead_letter_count", "dead_letters", "directory", "errors", "gate", "incarnation", "logger", "loop", "name",
         "observers", "opened_s", "options", "round_watcher", "shared_elements",
     )  # fmt: skip
@@ -92,7 +93,7 @@ class NodeContext(ABC):
 
     def __init__(
         self, name: str, directory: Directory | None, options: NodeOptions | None, observers: Sequence[Observer],
-        began_s: float | None, computing: ComputeBackend | None,
+        began_s: float | None, computing: ComputeBackend | None, cache: RunCache | None = None,
     ) -> None:  # fmt: skip
         self.name = name
         self.directory = directory or Directory()
@@ -114,6 +115,7 @@ class NodeContext(ABC):
         self._tasks = anyio.create_task_group()
         self._last_call_id = 0
         self.shared_elements: dict[str, Any] = {}
+        self.cache = cache or RunCache()
         self.errors: dict[str, int] = {}
         """Errors of handlers, by channel."""
         self.dead_letters: list[DeadLetter] = []
@@ -195,6 +197,7 @@ class NodeContext(ABC):
 
     def log(self, level: str, source: str, text: str) -> None:
         """Log a line, for observers and for the standard logging alike."""
+        level, text = self.cache.collapse(level, text)
         self.logger.log(logging.getLevelName(level.upper()), "%s: %s", source, text)
         self.observe(LogLine(self.time_s, level, source, text))
 
@@ -205,7 +208,8 @@ class NodeContext(ABC):
         self.dead_letters.append(letter)
         del self.dead_letters[:-DEAD_LETTERS]
         self.dead_letter_count += 1
-        self.logger.warning("dead letter: %s to %s.%s: %s", kind, role, channel, reason)
+        level, text = self.cache.collapse("warning", f"dead letter: {kind} to {role}.{channel}: {reason}")
+        self.logger.log(logging.getLevelName(level.upper()), "%s", text)
         self.observe(letter)
 
     def count_error(self, label: str, error: Exception) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import lru_cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, TypeAlias, TypeVar
@@ -32,7 +32,7 @@ class ElementSource(msgspec.Struct, frozen=True, kw_only=True):
 
     `shared` is a key under which all roles of a node get the same object; None for an object of its own.
     `save` and `restore` are files the element's content is written to when the role ends and read from when
-    it starts.
+    it starts. `identity` returns a text that is equal for equal specifications, whose elements may share memory.
     """
 
     make: Callable[..., Any]
@@ -41,11 +41,21 @@ class ElementSource(msgspec.Struct, frozen=True, kw_only=True):
     shared: str | None = None
     save: str | None = None
     restore: str | None = None
+    identity: Callable[[], str] | None = None
+
+
+class EncodedOption(msgspec.Struct, frozen=True):
+    """An option of an element that came from another process; it is decoded only if the element is built."""
+
+    table: list[Any]
+    decode: Callable[[], Any]
 
 
 def built(source: ElementSource, seed: int) -> Any:
     """Return a new element outside any role, with the seed that roles get; what it restores from is left alone."""
-    options = dict(source.options)
+    options = {
+        name: given.decode() if isinstance(given, EncodedOption) else given for name, given in source.options.items()
+    }
     if "seed" not in options and _takes_seed(source.make):
         options["seed"] = seed
     with _drawing(source, seed):
@@ -170,7 +180,7 @@ def _default(instance: RoleLifecycle, declared: ElementDeclaration) -> ElementSo
     )
 
 
-class _Once:
+class LoadedOnce:
     """A value that is loaded once for all callers; a failure is raised to all who wait, and the next call retries."""
 
     def __init__(self, load: Callable[[], Coroutine[Any, Any, Any]], spawn: Spawn, name: str) -> None:
@@ -209,7 +219,7 @@ class _Lazy:
     """What fills an element declared `rc.Lazy[...]`."""
 
     def __init__(self, builder: _Builder, spawn: Spawn) -> None:
-        self._once = _Once(builder.load, spawn, builder.where)
+        self._once = LoadedOnce(builder.load, spawn, builder.where)
 
     @property
     def loaded(self) -> bool:
@@ -248,7 +258,7 @@ class _Builder:
         if key is None:
             return await self._build(self._seed)
         if key not in node.shared_elements:
-            node.shared_elements[key] = _Once(partial(self._build, self._seed), node.spawn, self.where)
+            node.shared_elements[key] = LoadedOnce(partial(self._build, self._seed), node.spawn, self.where)
         value = await node.shared_elements[key].get()
         check_element(self._instance.id, self._declared, value)
         return value
@@ -258,8 +268,28 @@ class _Builder:
         return await self._instance.node.computing.load(self._instance.id, self._make, (seed, given))
 
     def _make(self, seed: int, options: dict[str, Any]) -> Any:
-        """Make, initialise, restore and check; runs in a worker thread."""
+        """Replicate an equal element of another role, or else make a new one; runs in a worker thread."""
+        cache, slot, identity = self._instance.node.cache, self._declared.name, self._source.identity
+        if identity is None or self._declared.load == "fresh":
+            return self._make_new(seed, options)
+        if (replica := cache.replica(slot, identity)) is not None:
+            check_element(self._instance.id, self._declared, replica)
+            return replica
+        value = self._make_new(seed, options)
+        cache.offer(slot, identity, value, self._source)
+        return value
+
+    def _decoded(self, option: Any) -> Any:
+        if not isinstance(option, EncodedOption):
+            return option
+        if is_packaged(self._source.make):  # it leaves its arguments as they are, so all nodes can have the same
+            return self._instance.node.cache.decoded(option.table, option.decode)
+        return option.decode()
+
+    def _make_new(self, seed: int, options: dict[str, Any]) -> Any:
+        """Make, initialise, restore and check."""
         source, files = self._source, self._instance.node.options.files
+        options = {name: self._decoded(option) for name, option in options.items()}
         with _drawing(source, seed):
             value = self._called(source.make, **self._with_seed(options))
             if source.initialize is not None:
@@ -298,8 +328,13 @@ class _Builder:
         return ElementError(self._instance.id, self._declared.name, problem)
 
 
+@lru_cache(maxsize=64)  # thousands of clients have the same factory
+def _has_seed(make: Callable[..., Any]) -> bool:
+    return "seed" in signature_of(make).parameters
+
+
 def _takes_seed(make: Callable[..., Any]) -> bool:
     try:
-        return "seed" in signature_of(make).parameters
+        return _has_seed(make) if is_packaged(make) and inspect.isfunction(make) else _has_seed.__wrapped__(make)
     except (TypeError, ValueError):  # some builtins have no signature to look at
         return False

@@ -237,6 +237,9 @@ class Interrupts(AbstractContextManager["Interrupts"]):
 
 BLOCKED_S = 0.5
 LONG_S = 5.0
+_LIBRARIES: Final = frozenset(
+    {"rolecall", "anyio", "sniffio", "grpclib", "h2", "hpack", "hyperframe", "msgspec", "numpy", "torch", "rich"}
+)
 
 
 class Blockage(msgspec.Struct, frozen=True):
@@ -308,7 +311,21 @@ class Watchdog:
     def _blockage(self, blocked_s: float) -> Blockage | None:
         task = asyncio.current_task(self._loop)
         frame = sys._current_frames().get(self._loop_thread)
-        return Blockage(task.get_name(), _place(frame), blocked_s) if task is not None and frame is not None else None
+        if task is None or frame is None or not _runs_user_code(task, frame):
+            return None  # the runtime is busy with many roles, or the machine with other programs
+        return Blockage(task.get_name(), _place(frame), blocked_s)
+
+
+def _runs_user_code(task: asyncio.Task[Any], innermost: FrameType) -> bool:
+    """Return whether a frame of the running task belongs to neither Python, rolecall nor a library that it uses."""
+    outermost = getattr(task.get_coro(), "cr_frame", None)
+    for frame, _ in traceback.walk_stack(innermost):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in _LIBRARIES and package not in sys.stdlib_module_names:
+            return True
+        if frame is outermost:
+            break
+    return False
 
 
 def _place(frame: FrameType) -> str:

@@ -24,7 +24,7 @@ from rolecall.core.role import Role
 from rolecall.runtime.hosting.context import NodeContext
 from rolecall.runtime.hosting.lazy_event import LazyEvent
 from rolecall.runtime.messaging.failures import failure_of
-from rolecall.runtime.messaging.invocation import CANCEL_WAIT_S, ENDED, RUNNING, Invocation
+from rolecall.runtime.messaging.invocation import CANCEL_WAIT_S, ENDED, RUNNING, Invocation, soon
 from rolecall.runtime.messaging.mailbox import Mailbox
 
 # -------------------------------------------------------------------------------------------------------------- life
@@ -163,6 +163,12 @@ class RoleLifecycle(ABC):
             self._starting = None
         if self._end.is_set():
             raise self.lost_error("none")
+        self._enter(Status.READY)
+        self._take_work()
+
+    def start_at_once(self) -> None:
+        """Start a role that has nothing to load, restore or set up."""
+        self._enter(Status.STARTING)
         self._enter(Status.READY)
         self._take_work()
 
@@ -332,7 +338,7 @@ class RoleLifecycle(ABC):
             self._ended.set()
         with anyio.move_on_after(CANCEL_WAIT_S):
             await self._ended.wait()
-        if not self._ended.is_set():
+        if not await soon(self._ended.is_set):
             busy = ", ".join(dict.fromkeys(call.label for call in self.running)) or "a task of its own"
             self.node.log("warning", self.id, f"does not stop before {busy} does, which was cancelled")
             await self._ended.wait()

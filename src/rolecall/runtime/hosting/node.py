@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import anyio
 import msgspec
+from anyio.abc import TaskGroup
 
 from rolecall.core.channels import service, stream
 from rolecall.core.context import CURRENT, chain, set_library
@@ -30,6 +31,7 @@ from rolecall.runtime.hosting.computing import ComputeBackend
 from rolecall.runtime.hosting.context import How, NodeContext, NodeOptions, Target, check_target, merged
 from rolecall.runtime.hosting.lazy_event import LazyEvent
 from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
+from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE, Directory
 from rolecall.runtime.messaging.endpoints import CallEndpoint, ReadEndpoint
 from rolecall.runtime.remote.network import RemoteNodes
@@ -55,6 +57,8 @@ class RoleInfo(msgspec.Struct, frozen=True):
     status: str
     since_s: float
     why: str = ""
+    dormant: bool = False
+    """Whether its elements will be loaded at its first call."""
 
 
 class Related(msgspec.Struct, frozen=True):
@@ -267,8 +271,8 @@ class ManagementRole(Role):
         """Return the roles there are."""
         now = self._node.time_s
         return [
-            RoleInfo(instance.id, _class_name(instance), instance.status.value, now - instance.since_s)
-            for instance in self._node.instances
+            RoleInfo(role.id, _class_name(role), role.status.value, now - role.since_s, dormant=role.is_dormant)
+            for role in self._node.instances
         ]
 
     def _ended_infos(self) -> list[RoleInfo]:
@@ -304,8 +308,9 @@ class Node(NodeContext):
         began_s: float | None = None,
         native: tuple[type[ManagementRole], Mapping[str, Any]] = (ManagementRole, {}),
         computing: ComputeBackend | None = None,
+        cache: RunCache | None = None,
     ) -> None:  # fmt: skip
-        super().__init__(name, directory, options, observers, began_s, computing)
+        super().__init__(name, directory, options, observers, began_s, computing, cache)
         self.native_id = RoleId(f"{name}/{NATIVE}")
         self.closing = LazyEvent()
         self.network: RemoteNodes | None = None
@@ -317,14 +322,26 @@ class Node(NodeContext):
             raise ConfigError(f"node {self.name!r}", "there is already a node of this name", hint="Choose another")
         set_library()  # for the connections that are made from here
         await self._tasks.__aenter__()
-        role_class, options = self._native
-        self.native = self.host(ResolvedRole(id=self.native_id, role_class=role_class, options=options))
+        self._host_native()
         try:
             await self.native.start()
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
         return self
+
+    def open_in(self, tasks: TaskGroup) -> None:
+        """Open the node without waiting, in place of `async with`; its native role must need no setup.
+
+        Its tasks run in the given group. The caller awaits `stop()` at the end, and then cancels that group.
+        """
+        self._tasks = tasks
+        self._host_native()
+        self.native.start_at_once()
+
+    def _host_native(self) -> None:
+        role_class, options = self._native
+        self.native = self.host(ResolvedRole(id=self.native_id, role_class=role_class, options=options))
 
     async def __aexit__(self, *error: Any) -> bool | None:
         with anyio.CancelScope(shield=True):

@@ -6,8 +6,8 @@ import copy
 import inspect
 import logging
 import os
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import lru_cache, partial
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar
@@ -37,7 +37,7 @@ from rolecall.core.records import Metric, MetricValue, Status
 from rolecall.core.role import Role, State
 from rolecall.core.topics import Topic
 from rolecall.runtime.hosting.context import NodeContext
-from rolecall.runtime.hosting.elements import ElementSource, load_elements, save_elements
+from rolecall.runtime.hosting.elements import ElementSource, LoadedOnce, load_elements, save_elements
 from rolecall.runtime.hosting.group_calls import LateAnswers, LocalGroupCall
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.relationships import Relations
@@ -112,6 +112,7 @@ def _extra_type(role_class: type[Role]) -> Any:
 
 
 _CONSTRUCTOR_WAIT_S: Final = 0.1
+_ACTIVE_HOOKS: Final = ("setup", "main", "teardown", "snapshot", "restore")
 _NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})  # one for all
 
 
@@ -131,6 +132,22 @@ class ResolvedRole(msgspec.Struct, frozen=True, kw_only=True):
     elements: Mapping[str, ElementSource] = _NOTHING
     snapshot: RoleSnapshot[Any, Any] | None = None
 
+    @property
+    def may_be_dormant(self) -> bool:
+        """Whether nothing would notice if the elements were loaded only at the first call."""
+        made = self.role_class
+        if not made.activate_on_call or declarations(made).handlers:
+            return False
+        if any(getattr(made, hook) is not getattr(Role, hook) for hook in _ACTIVE_HOOKS):
+            return False
+        return not any(source.save or source.restore or source.shared for source in self.elements.values())
+
+    @property
+    def kind(self) -> Hashable:
+        """What roles have in common whose configuration errors are likely to be the same."""
+        makers = ((slot, getattr(source.make, "__qualname__", None)) for slot, source in self.elements.items())
+        return self.id.name, self.role_class, tuple(makers)
+
 
 class _Mailboxes(dict[str, Mailbox]):
     """The mailboxes of a role; that of a channel is made when it is first asked for."""
@@ -149,7 +166,7 @@ class _Mailboxes(dict[str, Mailbox]):
 class RoleInstance(RoleLifecycle):
     """One incarnation of a role on a node; implements `core.groups.Host` for it."""
 
-    __slots__ = ("_groups", "_inboxes", "_topics", "arrived", "hosting", "late_", "relations", "started")
+    __slots__ = ("_activation", "_groups", "_inboxes", "_topics", "arrived", "hosting", "late_", "relations", "started")
 
     late = OnUse(LateAnswers)
 
@@ -161,6 +178,7 @@ class RoleInstance(RoleLifecycle):
         self.started: dict[Invocation, None] = {}
         self.arrived = False
         """Whether the role has come from another node."""
+        self._activation: LoadedOnce | None = None
         self._groups: dict[str, Group[Any]] = {}
         self._topics: dict[str, LocalTopic[Any]] = {}
         self._inboxes: dict[str, LocalInbox[Any]] = {}
@@ -203,6 +221,8 @@ class RoleInstance(RoleLifecycle):
         """Return a new mailbox for a channel."""
         channel = self.declared.channels[name]
         signature, handler = channel.signature(self.declared.role_class), channel.handler.__get__(self.role)
+        if self.is_dormant:
+            handler = partial(self._stream_when_active if channel.kind == "stream" else self._call_when_active, handler)
         return Mailbox(self, name, channel.kind, signature, handler, self._options(channel.options))
 
     def _options(self, options: ChannelOptions) -> ChannelOptions:
@@ -214,15 +234,69 @@ class RoleInstance(RoleLifecycle):
             changes["mailbox_bytes"] = limits.mailbox_bytes
         return msgspec.structs.replace(options, **changes) if changes else options
 
+    # ------------------------------------------------------------------------------------------ dormancy
+
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the elements are still to be loaded, at the first call."""
+        return self._activation is not None
+
+    def make_dormant(self, on_loaded: Callable[[RoleInstance, Exception | None], Awaitable[None]]) -> None:
+        """Load the elements at the first call instead of at the start; call it before the role is started.
+
+        `on_loaded` is awaited before the first call is handled, or with the error before the role fails.
+        """
+
+        async def load() -> None:
+            try:
+                await self.load_elements()
+            except Exception as error:
+                await on_loaded(self, error)
+                self.node.spawn(partial(self.fail, f"setup failed: {error}"), f"fail {self.id}")
+                await anyio.sleep_forever()  # the callers end with the role
+            await on_loaded(self, None)
+
+        self._activation = LoadedOnce(load, self.spawn, f"{self.id}: activation")
+
+    async def load_elements(self) -> None:
+        """Load the elements, after which the role is not dormant."""
+        await load_elements(self, self.hosting.elements)
+        self._activation = None
+
+    async def activate(self) -> None:
+        """Return when the elements are loaded; callers that arrive meanwhile share one loading."""
+        if self._activation is not None:
+            await self._activation.get()
+
+    async def _call_when_active(self, handler: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        await self.activate()
+        return await handler(*args, **kwargs)
+
+    async def _stream_when_active(
+        self, handler: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> AsyncIterator[Any]:
+        await self.activate()
+        async with aclosing(handler(*args, **kwargs)) as items:
+            async for item in items:
+                yield item
+
     # ------------------------------------------------------------------------------------------ its life
 
     async def _prepare(self) -> None:
         if self.arrived:
             return
-        await load_elements(self, self.hosting.elements)
+        if not self.is_dormant:
+            await self.load_elements()
         if self.hosting.snapshot is not None:
             self.restore(self.hosting.snapshot)
         self.relations.subscribe({})
+
+    def detach(self) -> None:
+        """Forget the role object after its end: reference cycles would keep its models until a full collection."""
+        self.role = Role()
+        self.late.take_all()
+        for mailbox in self.mailboxes.values():
+            mailbox.handler = self.role.main
 
     async def _save(self) -> None:
         await save_elements(self, self.hosting.elements)

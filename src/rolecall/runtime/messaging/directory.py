@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
+
+import msgspec
 
 from rolecall.core.channels import Channel, Inbox
 from rolecall.core.declarations import Declarations
 from rolecall.core.errors import ConfigError, NotAChannel, RoleLost, RoleMoved, UnknownRole
-from rolecall.core.ids import RoleId, is_pattern, matches, natural_key
+from rolecall.core.ids import RoleId, is_pattern, matches, select
 from rolecall.core.topics import Topic
 from rolecall.runtime.messaging.invocation import CallTarget, Invocation, NodeServices, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
@@ -86,10 +88,30 @@ class RemoteBinding(Protocol):
         """Return an inbox of the role."""
 
 
+class DormantNodes(msgspec.Struct):
+    """Nodes of this process that are opened when one of their roles is first needed.
+
+    `roles` has the names of the roles of each; `open` hosts and starts them without waiting.
+    """
+
+    roles: dict[str, tuple[str, ...]]
+    open: Callable[[str], None]
+
+    def __contains__(self, role: RoleId) -> bool:
+        names = self.roles.get(role.home)
+        return names is not None and (role.name in names or role.name == NATIVE)
+
+    def ids(self, *, native: bool) -> Iterator[RoleId]:
+        """Yield the ids of their roles; those of the native roles only if `native` is set."""
+        for node, names in self.roles.items():
+            for name in (NATIVE, *names) if native else names:
+                yield RoleId(f"{node}/{name}")
+
+
 class Directory:
     """The bindings of role ids: to the roles of this process, and to those on other nodes."""
 
-    __slots__ = ("_arriving", "_bulk", "_gone", "_instances", "_remotes", "_selected", "closing")
+    __slots__ = ("_arriving", "_bulk", "_gone", "_instances", "_opening", "_remotes", "_selected", "closing", "dormant")
 
     def __init__(self) -> None:
         self._instances: dict[RoleId, LocalRole] = {}
@@ -98,6 +120,8 @@ class Directory:
         self._gone: dict[RoleId, RoleLost] = {}
         self._selected: dict[str, tuple[RoleId, ...]] = {}
         self._bulk = 0
+        self._opening = False
+        self.dormant: DormantNodes | None = None
         self.closing = False
         """Whether all roles end together, so that none needs to know of the others."""
 
@@ -151,7 +175,21 @@ class Directory:
 
     def get(self, role: RoleId) -> LocalRole | None:
         """Return the instance, or None."""
+        if role not in self._instances and self._is_dormant(role):
+            self.open_node(RoleId(role).home)
         return self._instances.get(role)
+
+    def open_node(self, node: str) -> None:
+        """Open a node if it is dormant. Patterns match its roles before and after, so no relationship changes."""
+        if self.dormant is not None and not self.closing and self.dormant.roles.pop(node, None) is not None:
+            self._opening = True
+            try:
+                self.dormant.open(node)
+            finally:
+                self._opening = False
+
+    def _is_dormant(self, role: RoleId) -> bool:
+        return self.dormant is not None and RoleId(role) in self.dormant
 
     def find(self, role: RoleId) -> LocalRole:
         """Return the instance.
@@ -161,9 +199,11 @@ class Directory:
             RoleLost: there was one, and it has ended.
             UnknownRole: there never was one.
         """
-        instance = self._instances.get(role)
+        instance = self._instances.get(role) or self.get(role)
         if instance is not None:
             return instance
+        if self._is_dormant(role):
+            raise RoleLost(role, "it has stopped", "none")
         if self.remote(role) is not None:
             raise RoleMoved(role, "it is on another node now", "none")
         gone = self._gone.get(role)
@@ -174,8 +214,12 @@ class Directory:
     @property
     def roles(self) -> list[RoleId]:
         """The living roles, here and on other nodes."""
+        return self._living(native=True)
+
+    def _living(self, *, native: bool) -> list[RoleId]:
         remotes = (role for role, remote in self._remotes.items() if remote.listed and role not in self._instances)
-        return [*self._instances, *remotes]
+        found = [role for role in (*self._instances, *remotes) if native or role.name != NATIVE]
+        return found if self.dormant is None else [*found, *self.dormant.ids(native=native)]
 
     def remote(self, role: RoleId) -> RemoteBinding | None:
         """Return the binding of a role on another node, None for any other."""
@@ -268,6 +312,8 @@ class Directory:
 
     def select(self, patterns: Sequence[str]) -> tuple[RoleId, ...]:
         """Return the living roles that match, each once: patterns in natural order, names as given."""
+        if len(patterns) == 1:
+            return self._matching(patterns[0])
         chosen: dict[RoleId, None] = {}
         for pattern in patterns:
             chosen.update(dict.fromkeys(self._matching(pattern)))
@@ -287,18 +333,18 @@ class Directory:
         if not is_pattern(pattern):
             role = RoleId(pattern)
             known = self._instances.get(role) or self.remote(role)
-            return (known.id,) if known is not None else ()
+            return (known.id,) if known is not None else (role,) if self._is_dormant(role) else ()
         found = self._selected.get(pattern)
         if found is None:
-            native = pattern.endswith(f"/{NATIVE}")
-            names = [r for r in self.roles if (r.name != NATIVE or native) and matches(pattern, r)]
-            found = self._selected[pattern] = tuple(sorted(names, key=natural_key))
+            found = self._selected[pattern] = tuple(select(pattern, self._living(native=pattern.endswith(f"/{NATIVE}"))))
         return found
 
     def _alive(self, role: RoleId) -> bool:
-        return role in self._instances or role in self._remotes
+        return role in self._instances or role in self._remotes or self._is_dormant(role)
 
     def _changed(self) -> None:
+        if self._opening:
+            return
         self._selected.clear()
         if not self._bulk and not self.closing:
             for instance in self:

@@ -9,6 +9,7 @@ from math import inf
 from typing import Any, Protocol
 
 import anyio
+import anyio.lowlevel
 
 from rolecall.core.annotations import type_name
 from rolecall.core.channels import ChannelOptions
@@ -23,6 +24,7 @@ from rolecall.wire import Segment
 
 CANCEL_WAIT_S = 1.0
 GRACE_S = 0.05
+PATIENT_TURNS = 20
 PROGRESS_REPORTS = 256
 
 NEW, BLOCKED, WAITING, ASSIGNED, RUNNING, ENDED = range(6)
@@ -370,10 +372,23 @@ async def stopped(*invocations: Invocation) -> None:
         return
     with anyio.CancelScope(shield=True), anyio.move_on_after(CANCEL_WAIT_S):
         await asyncio.wait([invocation.released() for invocation in left])
+    await soon(lambda: all(invocation.state == ENDED for invocation in left))
     for invocation in left:
         if invocation.state != ENDED:
             text = f"has not stopped {CANCEL_WAIT_S:g} s after it was cancelled; the channel is busy until it has"
             invocation.target.node.log("warning", invocation.label, text)
+
+
+async def soon(condition: Callable[[], bool]) -> bool:
+    """Return whether a condition holds within a few turns of the event loop.
+
+    With thousands of roles one turn can outlast a time limit, although nothing is stuck.
+    """
+    for _ in range(PATIENT_TURNS):
+        if condition():
+            return True
+        await anyio.lowlevel.cancel_shielded_checkpoint()
+    return condition()
 
 
 async def yield_to_deadline(deadline: float) -> None:

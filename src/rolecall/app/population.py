@@ -1,0 +1,68 @@
+"""Large populations: nodes that differ only in their names are expanded when they are asked for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, Generic, TypeVar
+
+from rolecall.app.spec import App, RoleSpec
+
+V = TypeVar("V")
+
+LARGE: Final = 1_000
+"""An application with more nodes than this is expanded on demand."""
+
+
+class OnDemand(Mapping[str, V], Generic[V]):
+    """A mapping with the keys of another, whose values are computed when they are first read."""
+
+    def __init__(self, keys: Mapping[str, object], compute: Callable[[str], V]) -> None:
+        self._keys = keys
+        self._compute = compute
+        self._values: dict[str, V] = {}
+
+    def __getitem__(self, key: str) -> V:
+        if key not in self._values:
+            if key not in self._keys:
+                raise KeyError(key)
+            self._values[key] = self._compute(key)
+        return self._values[key]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._keys
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._keys)
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __repr__(self) -> str:
+        return f"<{len(self):,} nodes>"
+
+
+class Population(OnDemand[Mapping[str, RoleSpec]]):
+    """The roles of each node of a large application.
+
+    Attributes:
+        samples: for each node, the first node whose roles are equal but for `$ordinal`, `$node`, `$role` and the
+            objects of a `$cycle`. Checking that one checks them all.
+        written: the application that this was expanded from, with its seed.
+    """
+
+    def __init__(
+        self, samples: Mapping[str, str], compute: Callable[[str], Mapping[str, RoleSpec]], written: App
+    ) -> None:
+        super().__init__(samples, compute)
+        self.samples = samples
+        self.written = written
+
+
+def samples_of(app: App) -> Mapping[str, str]:
+    """Return, for each node that has roles, the node that stands for it in checks: in a small application, itself."""
+    return app.roles.samples if isinstance(app.roles, Population) else {node: node for node in app.roles}
+
+
+def sample_roles(app: App) -> dict[str, Mapping[str, RoleSpec]]:
+    """Return the roles of the nodes that stand for all others."""
+    return {node: app.roles[node] for node in dict.fromkeys(samples_of(app).values())}

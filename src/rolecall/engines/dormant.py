@@ -1,0 +1,58 @@
+"""Which nodes of a run in one process stay closed until they are needed, and what their roles leave at the end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from rolecall.app.population import sample_roles, samples_of
+from rolecall.app.structure import calls
+from rolecall.core.declarations import declarations
+from rolecall.core.ids import RoleId, select
+from rolecall.engines.node.reports import DeclaredState
+from rolecall.engines.run_state import RunResult, RunState
+
+
+def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:
+    """Return the nodes that need not be opened at the start, with the names of their roles.
+
+    All their roles may be dormant, none is started by a call or resumed, and an earlier node has roles of their kinds.
+    """
+    resumed = run.checkpoints.resumed if run.checkpoints is not None else None
+    needed = {RoleId(call.role).home for call in calls(run.app)}
+    needed.update(role.home for role in (resumed.roles if resumed is not None else ()))
+    kinds = {}
+    for node in sample_roles(run.app):
+        hostings = run.deployed.hostings[node]
+        if all(hosting.may_be_dormant for hosting in hostings):
+            kinds[node] = tuple(hosting.id.name for hosting in hostings), tuple(hosting.kind for hosting in hostings)
+    numbers = {kind: number for number, (_, kind) in enumerate(kinds.values())}
+    numbered = {node: (names, numbers[kind]) for node, (names, kind) in kinds.items()}
+    found: dict[str, tuple[str, ...]] = {}
+    opened: set[int] = set()
+    nodes = run.app.nodes
+    for node, sample in samples_of(run.app).items():
+        if sample in numbered and nodes[node].join == "start":
+            names, kind = numbered[sample]
+            if kind in opened and node not in needed:
+                found[node] = names
+            opened.add(kind)
+    return found
+
+
+def add_initial_states(run: RunState, dormant: Mapping[str, Iterable[str]], result: RunResult) -> None:
+    """Add to a result the states of the roles of nodes that were never opened: those that they start with."""
+    samples = samples_of(run.app)
+    by_sample: dict[str, list[str]] = {}
+    for node in dormant:
+        by_sample.setdefault(samples[node], []).append(node)
+    for sample, nodes in by_sample.items():
+        for hosting in run.deployed.hostings[sample]:
+            declared = declarations(hosting.role_class).state
+            if declared is None:
+                continue
+            state = DeclaredState(declared.fresh(hosting.role_class), declared.type, has_main=False)
+            roles = [RoleId(f"{node}/{hosting.id.name}") for node in nodes]
+            if digests := state.summary().digests:
+                result.digests |= dict.fromkeys(roles, digests)
+            for pattern in run.states:
+                result.states |= dict.fromkeys(roles if pattern == "*/*" else select(pattern, roles), state.value)

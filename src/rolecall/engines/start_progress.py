@@ -1,0 +1,44 @@
+"""Progress messages for a run whose start takes long."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Final
+
+from rolecall.core.records import DEPLOYMENT, Record, Status, StatusChange
+from rolecall.engines.run_state import RunState
+
+EVERY_S: Final = 3.0
+
+
+class StartProgress:
+    """Counts the nodes that have joined and the roles that are ready, and logs the counts every few seconds.
+
+    It reads the real clock, since a simulation of many nodes takes real time to start and no virtual time.
+    """
+
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        self._shown_s = time.monotonic()
+        self._ready = 0
+        self.roles = 0
+        """How many roles have to become ready."""
+
+    def joined(self, nodes: int, total: int) -> None:
+        """Note how many nodes have joined."""
+        self._show(f"starting: {nodes:,} of {total:,} nodes have joined")
+
+    def __call__(self, record: Record) -> None:
+        """Observe the records of the run."""
+        if isinstance(record, StatusChange) and record.status == Status.READY.value:
+            self._ready += 1
+            self._show(f"starting: {self._ready:,} of {self.roles:,} roles are ready")
+
+    def _show(self, text: str) -> None:
+        if time.monotonic() - self._shown_s < EVERY_S:
+            return
+        self._shown_s = time.monotonic()
+        self._run.log("info", DEPLOYMENT, text)
+        if self._run.is_script and sys.stderr.isatty():  # a command shows its log itself
+            sys.stderr.write(f"{self._run.app.name}: {text}\n")

@@ -1,0 +1,89 @@
+"""What the nodes of one run share within a process, so that memory does not grow with their number."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections import Counter
+from collections.abc import Callable, Hashable
+from typing import Any, Final, Protocol, Self
+
+REPEATS: Final = 5
+"""How often a warning is shown that differs from earlier ones only in its numbers."""
+_KINDS_OF_WARNINGS: Final = 1_000
+
+
+class Replicable(Protocol):
+    """An element whose copies can share their memory, as `TorchModel` does."""
+
+    def replicate(self) -> Self:
+        """Return an independent element that shares memory with this one until either is changed."""
+
+    def share_with(self, other: Self) -> bool:
+        """Use the memory of `other` where both are equal; return whether a replica of it could replace this one."""
+
+
+class _Template:
+    """The first element that was built from a specification; `keep_alive` holds the objects that its key names."""
+
+    def __init__(self, first: Replicable, keep_alive: object) -> None:
+        self.first = first
+        self.value = first.replicate()  # the role that has the first one may change it
+        self.keep_alive = keep_alive
+        self.is_verified = False
+
+
+class RunCache:
+    """Holds element templates, objects from the conductor, the kinds of roles that were started, and warnings."""
+
+    def __init__(self) -> None:
+        self.tables: dict[int, list[Any]] = {}
+        """The encoded objects of the application, by number."""
+        self.started_kinds: set[Hashable] = set()
+        self._templates: dict[str, dict[str, _Template]] = {}
+        self._objects: dict[int, Any] = {}
+        self._decoding = threading.Lock()
+        self._warnings = Counter[str]()
+
+    def replica(self, slot: str, key: Callable[[], str]) -> Any | None:
+        """Return a replica of the element with this specification, or None if it has to be built."""
+        template = self._templates[slot].get(key()) if slot in self._templates else None
+        return template.value.replicate() if template is not None and template.is_verified else None
+
+    def offer(self, slot: str, key: Callable[[], str], value: Any, keep_alive: object) -> None:
+        """Remember an element that has just been built, or let it share the memory of an equal one.
+
+        A factory may return something different each time, so it is skipped only after two of its results were equal.
+        """
+        if not (hasattr(type(value), "replicate") and hasattr(type(value), "share_with")):
+            return
+        templates = self._templates.setdefault(slot, {})
+        template = templates.get(key())
+        if template is None:
+            templates[key()] = _Template(value, keep_alive)
+        elif value is not template.first and value.share_with(template.value):
+            template.is_verified = True
+
+    def decoded(self, table: list[Any], decode: Callable[[], Any]) -> Any:
+        """Return the object that one of `tables` encodes; it is decoded once."""
+        if not any(table is known for known in self.tables.values()):
+            return decode()
+        with self._decoding:
+            if id(table) not in self._objects:
+                self._objects[id(table)] = decode()
+            return self._objects[id(table)]
+
+    def collapse(self, level: str, text: str) -> tuple[str, str]:
+        """Return the level and text with which to log a line: a warning that keeps repeating becomes `info`."""
+        kind = re.sub(r"[0-9]+", "", text[:200]) if level == "warning" else None
+        if kind is None or (kind not in self._warnings and len(self._warnings) >= _KINDS_OF_WARNINGS):
+            return level, text
+        self._warnings[kind] += 1
+        if self._warnings[kind] == REPEATS:
+            return level, f"{text} (further warnings like this one are logged at level info)"
+        return level if self._warnings[kind] < REPEATS else "info", text
+
+    def clear(self) -> None:
+        """Release everything; the run has ended."""
+        for held in (self.tables, self.started_kinds, self._templates, self._objects):
+            held.clear()

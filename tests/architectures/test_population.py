@@ -1,0 +1,301 @@
+"""Time and memory follow the clients that train: shown by counting modules, updates and reads, never by timing."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import logging
+import weakref
+
+import anyio
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.architectures.base import CollectiveAggregator, Coordinator, Trainer
+from rolecall.learn import ArrayDataset, Median, TorchModel, WeightedMean
+
+X = np.random.default_rng(0).standard_normal((6_000, 4), dtype=np.float32)
+DATA = ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))
+TEST = DATA.subset(range(50))
+MODULES = weakref.WeakSet()
+
+
+class Net(nn.Module):
+    made = 0
+
+    def __init__(self, width=4):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, width), nn.Tanh(), nn.Linear(width, 2))
+        Net.made += 1
+        MODULES.add(self)
+
+    def __setstate__(self, state):
+        super().__setstate__(state)
+        MODULES.add(self)
+
+    def forward(self, x):
+        return self.layers(x)
+
+
+def make_model():
+    return TorchModel(Net, optimizer=lambda parameters, lr: torch.optim.SGD(parameters, lr), seed=1)
+
+
+def read(index):
+    return DATA.subset(range(index * 3, index * 3 + 3 + index % 4))
+
+
+def with_threads(app, threads=2):
+    return rc.App(
+        **{name: getattr(app, name) for name in app.__struct_fields__}
+        | {"limits": rc.config.Limits(compute_threads=threads)}
+    )
+
+
+MODELS = {
+    "module": lambda: Net(),
+    "class": lambda: Net,
+    "function": lambda: lambda: Net(),
+    "TorchModel": lambda: TorchModel(Net(), momentum=0.9),
+    "TorchModel of a class": lambda: TorchModel(Net, loss=nn.CrossEntropyLoss()),
+    "class in a spec": lambda: rc.ElementSpec(TorchModel, options={"module": Net}),
+    "factory in a spec": lambda: rc.ElementSpec(factory=make_model),
+}
+
+
+# ------------------------------------------------------------------------------------------------------------- models
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+@pytest.mark.parametrize("given", MODELS)
+def test_clients_share_one_model(given, engine):
+    gc.collect()
+    before, made, alive = len(MODULES), Net.made, []
+
+    def count(record):
+        if "accuracy" in getattr(record, "values", ()):
+            gc.collect()
+            alive.append(len(MODULES) - before)
+
+    app = with_threads(fedavg.app(MODELS[given](), read, test=TEST, clients=40, rounds=1))
+    rc.run_sync(app, engine=engine, observers=[count], seed=1)
+    assert alive[0] <= 7  # the user's, the run's, the template, and a working copy for each thread
+    assert Net.made - made <= 6
+
+
+def test_a_factory_that_returns_different_models_is_called_for_each():
+    widths, seen = itertools.count(1), []
+
+    class Reporting(Trainer):
+        async def fitted(self, params, step, seed):
+            seen.append(float(self.model.parameters()["layers.2.bias"][0]))
+            return await super().fitted(params, step, seed)
+
+    def make():
+        net = Net()
+        nn.init.constant_(net.layers[2].bias, next(widths))
+        return net
+
+    rc.run_sync(fedavg.app(make, read, test=TEST, clients=8, rounds=1, trainer=Reporting), seed=1)
+    assert len(set(seen)) == 8
+
+
+def test_state_in_the_closure_of_a_factory_stays_with_its_client():
+    calls = []
+
+    def make():
+        own = []
+        calls.append(own)
+
+        def optimizer(parameters, lr):
+            own.append(lr)
+            return torch.optim.SGD(parameters, lr)
+
+        return TorchModel(Net, optimizer=optimizer, seed=1)
+
+    rc.run_sync(fedavg.app(make, read, test=TEST, clients=8, rounds=2, lr=0.5), seed=1)
+    assert sorted(own.count(0.5) for own in calls) == [0] + [2] * 8
+
+
+def test_a_replica_is_changed_alone():
+    model = TorchModel(Net, seed=1)
+    first = model.parameters()
+    loaded, written = model.replicate(), model.replicate()
+    loaded.load(first * 2)
+    with torch.no_grad():
+        written.module.layers[0].bias.zero_()
+    assert loaded.parameters() == loaded.snapshot() == rc.Tensors(loaded.module.state_dict()) == first * 2
+    assert not written.parameters()["layers.0.bias"].any()
+    assert model.parameters() == rc.Tensors(model.module.state_dict()) == first
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_a_finished_run_frees_its_models_without_a_collection(engine):
+    gc.collect()
+    gc.disable()
+    try:
+        before = len(MODULES)
+        history = rc.run_sync(fedavg.app(Net, read, test=TEST, clients=6, rounds=2), engine=engine, seed=1)
+        assert history.status == "ok" and len(MODULES) == before
+    finally:
+        gc.enable()
+
+
+# ---------------------------------------------------------------------------------------------------- dormant clients
+
+
+class Eager(Trainer):
+    activate_on_call = False
+
+
+def trained_clients(history):
+    return {int(metric.role.home[6:]) - 1 for metric in history.metrics if "trained" in metric.values}
+
+
+@pytest.mark.parametrize(("engine", "clients"), [("local", 60), ("local", 1_500), ("sim", 60)])
+def test_only_the_first_client_and_those_that_train_read_their_data(engine, clients, caplog):
+    indices = []
+
+    def counted(index):
+        indices.append(index)
+        return read(index)
+
+    app = fedavg.app(Net, counted, test=TEST, clients=clients, fraction=3 / clients, rounds=2)
+    history = rc.run_sync(app, engine=engine, seed=1)
+    assert sorted(indices) == sorted({0, *trained_clients(history)})
+    assert len(history.states) == clients + 2 and history.states[f"client{clients}/trainer"].memory is None
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_a_large_population_gives_the_digest_of_a_small_application(tmp_path):
+    def run(rounds, **options):
+        model = TorchModel(Net, optimizer="adam", seed=1)
+        app = fedavg.app(model, DATA, test=TEST, clients=1_200, fraction=0.01, rounds=rounds, keep_optimizer=True)
+        return rc.run_sync(app, seed=1, **options)
+
+    whole = run(4)
+    fields = {name: getattr(whole.app, name) for name in whole.app.__struct_fields__}
+    written_out = rc.App(**fields | {"roles": dict(whole.app.roles)})
+    assert written_out.roles["client1200"]["trainer"].elements["data"].options["index"] == 1_199
+    assert rc.run_sync(written_out).digest == whole.digest
+    run(2, checkpoints=tmp_path)
+    assert run(4, checkpoints=tmp_path, resume="last").digest == whole.digest
+
+
+@pytest.mark.timeout(120)
+def test_dormant_clients_give_the_digest_of_eager_ones_on_every_engine():
+    def run(engine, trainer=None):
+        app = fedavg.app(Net(), read, test=TEST, clients=12, fraction=0.25, rounds=3, trainer=trainer)
+        return rc.run_sync(app, engine=engine, seed=1).digest
+
+    assert run("local", Eager) == run("local") == run("sim") == run("processes")
+
+
+def unreadable_fourth(index):
+    if index == 3:
+        raise FileNotFoundError("site4.csv")
+    return read(index)
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("engine", ["local", "sim", "processes"])
+def test_a_client_that_cannot_load_its_data_ends_the_run(engine):
+    app = fedavg.app(Net, unreadable_fourth, test=TEST, clients=6, rounds=1)
+    with pytest.raises(rc.errors.ElementError, match=r"client4/trainer.*site4\.csv"):
+        rc.run_sync(app, engine=engine, seed=1)
+
+
+def test_an_error_that_all_clients_share_shows_before_the_first_round():
+    records = []
+    app = fedavg.app(Net, lambda index: 1 / 0, test=TEST, clients=5_000, fraction=0.001)
+    with pytest.raises(rc.errors.ElementError, match="ZeroDivisionError"):
+        rc.run_sync(app, observers=[records.append])
+    assert not any(hasattr(record, "values") for record in records)
+
+
+def test_a_trainer_with_a_setup_of_its_own_starts_with_the_run():
+    sizes = []
+
+    class Prepared(Trainer):
+        async def setup(self):
+            sizes.append(len(self.data))
+
+    rc.run_sync(fedavg.app(Net, read, test=TEST, clients=20, fraction=0.05, rounds=1, trainer=Prepared), seed=1)
+    assert len(sizes) == 20
+
+
+# -------------------------------------------------------------------------------------------------------- aggregation
+
+UPDATES = weakref.WeakSet()
+LIVE = []
+
+
+class Counted(Trainer):
+    async def fitted(self, params, step, seed):
+        update = await super().fitted(params, step, seed)
+        UPDATES.add(update.params)
+        LIVE.append(len(UPDATES))
+        return update
+
+
+class Collecting(CollectiveAggregator):
+    async def aggregate(self, updates, params):
+        self.log(received=len(updates))
+        return await super().aggregate(updates, params)
+
+
+class Watching(Coordinator):
+    async def merged(self, sent, params):
+        self.log(received=sum(len(update.params) > 0 for update in sent.values()))
+        return await super().merged(sent, params)
+
+
+@pytest.mark.parametrize("width", [4, 200_000], ids=["added on the loop", "added in a thread"])
+def test_updates_are_released_as_they_arrive(width):
+    LIVE.clear()
+    app = fedavg.app(lambda: Net(width), read, test=TEST, clients=30, rounds=2, trainer=Counted)
+    rc.run_sync(with_threads(app, 1), seed=1)
+    assert len(LIVE) == 60 and max(LIVE) <= 6
+
+
+@pytest.mark.parametrize("weighting", ["samples", "equal", "loss"])
+def test_streaming_changes_neither_result_nor_virtual_time(weighting):
+    def run(**options):
+        app = fedavg.app(Net, read, test=TEST, clients=7, rounds=2, rule=WeightedMean(weighting), **options)
+        nodes = {key: rc.NodeSpec(device="phone") for key in app.nodes}
+        fields = {name: getattr(app, name) for name in app.__struct_fields__}
+        return rc.run_sync(rc.App(**fields | {"nodes": nodes}), engine="sim", seed=1)
+
+    streamed, collected = run(), run(aggregator=Collecting)
+    assert collected.last("received") == 7
+    assert streamed.digest == collected.digest
+    assert streamed.metrics[-1].time_s == collected.metrics[-1].time_s
+
+
+def test_an_overridden_hook_and_a_robust_rule_get_all_updates():
+    app = fedavg.app(Net, read, test=TEST, clients=5, rounds=1)
+    assert rc.run_sync(rc.replace(app, "server/coordinator", Watching), seed=1).last("received") == 5
+    LIVE.clear()
+    rc.run_sync(fedavg.app(Net, read, test=TEST, clients=5, rounds=1, rule=Median(), trainer=Counted), seed=1)
+    assert max(LIVE) == 5
+
+
+def test_a_straggler_holds_no_other_client_back():
+    done = []
+
+    class FirstIsLast(Trainer):
+        async def fitted(self, params, step, seed):
+            while self.id.home == "client1" and len(done) < 19:
+                await anyio.sleep(0.01)
+            update = await super().fitted(params, step, seed)
+            done.append(self.id.home)
+            return update
+
+    def run(trainer):
+        return rc.run_sync(fedavg.app(Net, read, test=TEST, clients=20, rounds=1, trainer=trainer), seed=1).digest
+
+    assert run(FirstIsLast) == run(None) and done[-1] == "client1"
