@@ -188,8 +188,10 @@ def test_a_large_population_gives_the_digest_of_a_small_application(tmp_path):
 
 @pytest.mark.timeout(120)
 def test_dormant_clients_give_the_digest_of_eager_ones_on_every_engine():
+    net = Net()
+
     def run(engine, trainer=None):
-        app = fedavg.app(Net(), read, test=TEST, clients=12, fraction=0.25, rounds=3, trainer=trainer)
+        app = fedavg.app(net, read, test=TEST, clients=12, fraction=0.25, rounds=3, trainer=trainer)
         return rc.run_sync(app, engine=engine, seed=1).digest
 
     assert run("local", Eager) == run("local") == run("sim") == run("processes")

@@ -33,8 +33,9 @@ class Batching:
 
     def __init__(self, module: nn.Module, uses_rng: bool | None, own: Collection[bool], device: Device) -> None:
         self._module, self._order, self._device = module, BatchOrder(), device
+        self.settings = (uses_rng, tuple(own))
         self._draws: dict[bool, tuple[str, ...]] = dict.fromkeys(own, GENERATORS)
-        if uses_rng is None and _has_hooks(module):  # they often write to globals, so copies take turns as for draws
+        if uses_rng is None and has_hooks(module):  # they often write to globals, so copies take turns as for draws
             uses_rng = True
         if uses_rng is not None:
             self._draws = dict.fromkeys((True, False), GENERATORS if uses_rng else ())
@@ -107,7 +108,7 @@ class Batching:
             yield duplicate(self._module).to(device)
 
 
-def _has_hooks(module: nn.Module) -> bool:
+def has_hooks(module: nn.Module) -> bool:
     """Return whether a module has forward hooks other than torch's own, such as those of `weight_norm`."""
     tables = (table for part in module.modules() for table in (part._forward_hooks, part._forward_pre_hooks))
     return any(not str(getattr(hook, "__module__", "")).startswith("torch.") for of in tables for hook in of.values())

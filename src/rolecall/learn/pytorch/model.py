@@ -86,6 +86,11 @@ class TorchModel:
     A subclass that changes training, such as by noise for privacy, overrides `train`, which `fit` and all roles call.
     """
 
+    _is_shared = False
+    """Whether replicas use the same module, which then stays as it is."""
+    _loaded: Tensors | None = None
+    """The parameters that were loaded since the module is shared."""
+
     def __init_subclass__(cls, **options: Any) -> None:
         """Refuse a `fit` that no role would call."""
         super().__init_subclass__(**options)
@@ -166,6 +171,7 @@ class TorchModel:
     @property
     def module(self) -> nn.Module:
         """The module with the current parameters; it is the model's own, so read it only."""
+        self._unshare()
         return self._module
 
     @property
@@ -193,6 +199,8 @@ class TorchModel:
 
     def parameters(self) -> Tensors:
         """Return a copy of what travels of the module's current state."""
+        if self._is_shared:
+            return self._loaded or self._copies.initial_parameters()
         return self._entries.state(self._module)
 
     def load(self, params: Tensors) -> None:
@@ -202,6 +210,10 @@ class TorchModel:
         """
         self._checked(params, "params")
         self._make = None
+        if self._is_shared and params.spec == self._spec:
+            self._loaded = params
+            return
+        self._unshare()
         self._write(params.torch())
 
     def _write(self, values: Mapping[str, torch.Tensor]) -> None:
@@ -236,6 +248,8 @@ class TorchModel:
 
     def snapshot(self) -> Tensors:
         """Return a copy of the module's whole state, with all that does not travel."""
+        if self._loaded is not None:
+            return self.whole(self._loaded)
         return self._entries.state(self._module, self._entries.whole)
 
     def restore(self, state: Tensors) -> None:
@@ -511,11 +525,52 @@ class TorchModel:
         values = sum(entry.size for entry in self._spec)
         return f"{type(self).__name__}({type(self._module).__name__}, {values:,} values)"
 
+    def replicate(self) -> Self:
+        """Return a model that shares the module, its working copies and the results of its trial pass with this one.
+
+        Loading parameters into either leaves the other as it is. A run does this for the roles of a process.
+        """
+        self._is_shared = True
+        replica = type(self).__new__(type(self))
+        vars(replica).update(vars(self))
+        return replica
+
+    def share_with(self, other: Self) -> bool:
+        """Use the module of a replica in place of an equal one; return whether all other settings are equal, too."""
+        from rolecall.learn.pytorch.sharing import are_equal_modules, are_interchangeable_models
+
+        if type(other) is not type(self) or (self._entries, self._device) != (other._entries, other._device):
+            return False
+        if self._batching.settings != other._batching.settings or self._loaded is not other._loaded:
+            return False
+        if not are_equal_modules(self._module, other._module):
+            return False
+        shared = ("_module", "_copies", "_batching", "_entries", "_spec", "_is_shared")
+        vars(self).update({name: getattr(other, name) for name in shared})
+        return are_interchangeable_models(vars(self), vars(other))
+
+    def _unshare(self) -> None:
+        """Take a copy of a shared module, before it is changed or handed out."""
+        from rolecall.learn.pytorch.module_pool import in_common
+        from rolecall.learn.pytorch.modules import duplicate
+
+        if not self._is_shared:
+            return
+        memo = in_common(self._module, self._entries.changing)
+        self._module = duplicate(self._module, memo)
+        self._batching = copy.deepcopy(self._batching, memo)
+        if self._loaded is not None:
+            self._module.load_state_dict(self._loaded.torch(), strict=False)
+        self._is_shared = False
+        self._loaded = None
+        self._reset()
+
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Return a model of its own, which shares frozen parameters, and the copies that compute."""
         from rolecall.learn.pytorch.module_pool import in_common
         from rolecall.learn.pytorch.modules import duplicate
 
+        self._unshare()
         made = memo[id(self)] = type(self).__new__(type(self))
         memo.update(in_common(self._module, self._entries.changing))
         memo[id(self._make)] = self._make

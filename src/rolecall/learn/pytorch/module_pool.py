@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Container, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum
@@ -78,12 +79,22 @@ class ModulePool:
         self._own = entries.state(module, {**entries.local, **entries.own})
         self._idle = dict[torch.device, list[_Copy]]()
         self._elsewhere = dict[torch.device, nn.Module]()
+        self._entries = entries
+        self._initial: weakref.ref[Tensors] | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_idle": {}, "_elsewhere": {}}  # copies are made again where they are needed
+        return {**vars(self), "_idle": {}, "_elsewhere": {}, "_initial": None}  # made again where they are needed
 
     def __deepcopy__(self, memo: object) -> Self:
         return self
+
+    def initial_parameters(self) -> Tensors:
+        """Return what travels of a module that no longer changes: one copy for all who hold it at a time."""
+        params = self._initial() if self._initial is not None else None
+        if params is None:
+            params = self._entries.state(self._module)
+            self._initial = weakref.ref(params)
+        return params
 
     def completed(self, params: Tensors) -> Tensors:
         """Return `params` with the first values of the other entries that training may change."""
@@ -138,7 +149,7 @@ class _Copy:
     """A copy of a module, what it kept beside its state when it was new, and how its state is written."""
 
     def __init__(self, module: nn.Module, changing: Container[str], device: torch.device) -> None:
-        self.module, self._changing, self._kept, self._device = module, changing, _beside_state(module), device
+        self.module, self._changing, self._kept, self._device = module, changing, beside_state(module), device
         self._modes = [(part, part.training) for part in module.modules()]
         self._places = list[_Place]()
         frozen = ((name, value) for name, value in module.named_parameters() if name not in changing)
@@ -186,7 +197,7 @@ class _Copy:
             return
 
     def is_as_new(self) -> bool:
-        return self._kept is not None and _beside_state(self.module) == self._kept
+        return self._kept is not None and beside_state(self.module) == self._kept
 
 
 def _checksum(value: torch.Tensor) -> int:
@@ -226,14 +237,14 @@ def _places(module: nn.Module) -> Iterator[_Place]:
 
 def memories(module: nn.Module) -> list[Any] | None:
     """Return all that a forward pass may change in a module, to be compared; None where that cannot be told."""
-    kept = _beside_state(module)
+    kept = beside_state(module)
     if kept is None or any(getattr(part, "max_norm", None) for part in module.modules()):  # nn.Embedding rescales rows
         return None
     persistent = module.state_dict()
     return [*kept, Tensors({name: value for name, value in module.named_buffers() if name in persistent})]
 
 
-def _beside_state(module: nn.Module) -> list[Any] | None:
+def beside_state(module: nn.Module) -> list[Any] | None:
     """Return what the module keeps beside its state, to be compared; None where that cannot be told."""
     found: list[Any] = []
     seen = set(map(id, module.modules()))

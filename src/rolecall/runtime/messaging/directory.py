@@ -336,7 +336,9 @@ class Directory:
             return (known.id,) if known is not None else (role,) if self._is_dormant(role) else ()
         found = self._selected.get(pattern)
         if found is None:
-            found = self._selected[pattern] = tuple(select(pattern, self._living(native=pattern.endswith(f"/{NATIVE}"))))
+            found = self._selected[pattern] = tuple(
+                select(pattern, self._living(native=pattern.endswith(f"/{NATIVE}")))
+            )
         return found
 
     def _alive(self, role: RoleId) -> bool:
