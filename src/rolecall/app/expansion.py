@@ -58,7 +58,7 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
     overrides = (overrides,) if isinstance(overrides, str) else overrides
     if not app.is_expanded:
         written = with_presets(_substituted(app, overrides))
-        result = _Expansion(written, _seed(written, seed)).app()
+        result = _Expansion(written, _seed(written, seed), with_fields(app, parameters=written.parameters)).app()
     elif override := next(iter(overrides), None):
         problem = f"it is expanded already, so `--set {override}` has no effect"
         raise app.source.error((), problem, "Run what it was made from")
@@ -119,7 +119,8 @@ def with_presets(app: App) -> App:
 class _Expansion:
     """One expansion of an application, whose parameters and presets are replaced already."""
 
-    def __init__(self, app: App, seed: int) -> None:
+    def __init__(self, app: App, seed: int, origin: App) -> None:
+        self.origin = origin
         self.written, self.seed, self.source = app, seed, app.source
         self.origins: dict[KeyPath, KeyPath] = {}
         self.ranges: dict[str, list[str]] = {}
@@ -218,8 +219,7 @@ class _Expansion:
         varying = {key for key, specs in self.written.roles.items() if _varies(tree_of(specs))}
         first: dict[tuple[str, ...], str] = {}
         samples = {node: first.setdefault(of, node) if varying.isdisjoint(of) else node for node, of in keys.items()}
-        written = with_fields(self.written, seed=self.seed)
-        population = Population(samples, lambda node: self.roles_of(node, keys), written)
+        population = Population(samples, lambda node: self.roles_of(node, keys), self.origin)
         for node in dict.fromkeys(samples.values()):
             _ = population[node]  # raises what is wrong with any of them
         return population
@@ -355,8 +355,9 @@ def _varies(value: Any) -> bool:
         return not is_numbers(value) and any(map(_varies, value))
     if not isinstance(value, dict):
         return False
-    if isinstance(cycle := value.get("$cycle"), list):  # objects, such as the data sets of clients, pass as they are
-        return any(item is None or isinstance(item, str | int | float | list | tuple | dict) for item in cycle)
+    if isinstance(cycle := value.get("$cycle"), list):  # data sets of clients, and other objects, pass as they are
+        is_plain = (item is None or isinstance(item, str | int | float | list | tuple | dict) for item in cycle)
+        return any(is_plain) or any(hasattr(item, "for_run") for item in cycle)
     return not value.keys().isdisjoint(("$cycle", "$random", "$range")) or any(map(_varies, value.values()))
 
 

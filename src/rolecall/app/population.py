@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Generic, TypeVar
 
-from rolecall.app.spec import App, RoleSpec
+from rolecall.app.spec import App, RoleSpec, Topology, with_fields
 
 V = TypeVar("V")
 
@@ -47,15 +47,15 @@ class Population(OnDemand[Mapping[str, RoleSpec]]):
     Attributes:
         samples: for each node, the first node whose roles are equal but for `$ordinal`, `$node`, `$role` and the
             objects of a `$cycle`. Checking that one checks them all.
-        written: the application that this was expanded from, with its seed.
+        origin: the application before it was expanded, with the parameters that were used.
     """
 
     def __init__(
-        self, samples: Mapping[str, str], compute: Callable[[str], Mapping[str, RoleSpec]], written: App
+        self, samples: Mapping[str, str], compute: Callable[[str], Mapping[str, RoleSpec]], origin: App
     ) -> None:
         super().__init__(samples, compute)
+        self.origin = origin
         self.samples = samples
-        self.written = written
 
 
 def samples_of(app: App) -> Mapping[str, str]:
@@ -66,3 +66,14 @@ def samples_of(app: App) -> Mapping[str, str]:
 def sample_roles(app: App) -> dict[str, Mapping[str, RoleSpec]]:
     """Return the roles of the nodes that stand for all others."""
     return {node: app.roles[node] for node in dict.fromkeys(samples_of(app).values())}
+
+
+def compact(app: App) -> App:
+    """Return an application that expands to the given one, and lists no large population node by node."""
+    if not isinstance(app.roles, Population):
+        return app
+    targets = (target for of in app.relationships.values() for target in of.values())
+    if any(isinstance(target, Topology) and target.topology.startswith("file(") for target in targets):
+        return app  # only the expanded application has the absolute path
+    located = {"import_from": app.import_from, "containers": app.containers}
+    return with_fields(app.roles.origin, seed=app.seed, heartbeat_timeout_s=app.heartbeat_timeout_s, **located)

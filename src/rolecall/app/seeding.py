@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec import structs
 
+from rolecall.app.population import Population, sample_roles
 from rolecall.app.spec import App, ElementSpec, RoleSpec, with_fields
 from rolecall.core.randomness import seed_for
 
@@ -31,5 +32,10 @@ def seed_models(app: App) -> App:
     def seed_role(spec: RoleSpec) -> RoleSpec:
         return structs.replace(spec, elements={name: seed_element(name, each) for name, each in spec.elements.items()})
 
-    roles = {node: {name: seed_role(spec) for name, spec in specs.items()} for node, specs in app.roles.items()}
+    def seed_roles(node: str) -> dict[str, RoleSpec]:
+        return {name: seed_role(spec) for name, spec in app.roles[node].items()}
+
+    roles = {node: seed_roles(node) for node in sample_roles(app)}
+    if isinstance(app.roles, Population) and seeded:
+        return with_fields(app, roles=Population(app.roles.samples, seed_roles, app.roles.origin))
     return with_fields(app, roles=roles) if seeded else app

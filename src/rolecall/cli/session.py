@@ -324,6 +324,8 @@ class _RunLog:
 
 
 def _run_info(app: App, engine: str, run_dir: Path) -> RunInfo:
+    from rolecall.app.structure import role_ids
+
     rounds = app.parameters.get("rounds")
     return RunInfo(
         name=app.name,
@@ -331,7 +333,7 @@ def _run_info(app: App, engine: str, run_dir: Path) -> RunInfo:
         engine=engine,
         seed=app.seed,
         nodes=len(app.nodes),
-        roles=sum(len(roles) for roles in app.roles.values()),
+        roles=len(role_ids(app)),
         rounds=rounds if isinstance(rounds, int) and not isinstance(rounds, bool) else None,
         run_dir=str(run_dir),
     )
@@ -339,11 +341,12 @@ def _run_info(app: App, engine: str, run_dir: Path) -> RunInfo:
 
 def _architecture(app: App) -> str:
     """Return the name of the packaged architecture, by the application's name or its roles; else the application's."""
+    from rolecall.app.population import sample_roles
     from rolecall.architectures import CATALOGUE
 
     if app.name in CATALOGUE:
         return app.name
-    for roles in app.roles.values():
+    for roles in sample_roles(app).values():
         for spec in roles.values():
             named = spec.class_ if isinstance(spec.class_, str) else spec.class_.__module__
             if found := _PACKAGED.match(named):

@@ -32,6 +32,7 @@ from typing import Protocol, TextIO
 import msgspec
 
 from rolecall.app.files import save
+from rolecall.app.population import compact
 from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import into_place, new_directory
@@ -136,8 +137,8 @@ class RunDirectory:
             ) from error
 
     def save_app(self, app: App) -> None:
-        """Write the expanded application."""
-        self._keep("app.yaml", partial(save, app))
+        """Write the expanded application; one of thousands of nodes keeps its ranges."""
+        self._keep("app.yaml", partial(save, compact(app)))
 
     def save_options(self, options: RunOptions) -> None:
         """Write the format version and the options of the command."""

@@ -16,7 +16,7 @@ import numpy as np
 from rolecall.core.errors import ConfigError, DataError, nearest
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices
 from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
-from rolecall.learn.data.partitioning import Partition, feature_noise, own_partition, partition
+from rolecall.learn.data.partitioning import Partition, feature_noise, own_partition, unsorted_parts
 from rolecall.learn.data.sources import (
     ENVIRONMENT,
     cifar10,
@@ -139,7 +139,8 @@ def shard(
     if not 0 <= index < of:
         raise ConfigError("shard", f"index is {index}, of is {of}", hint="The index runs from 0 to of - 1")
     whole = load(dataset, "train", data_dir) if isinstance(dataset, str) else _plain(dataset)
-    found: Dataset = part_of(whole, _shares(whole, partition, of, seed)[index])
+    indices = _shares(whole, partition, of, seed)[index]
+    found: Dataset = part_of(whole, indices if callable(partition) else np.sort(indices))
     return feature_noise(found, partition, index, of, seed)
 
 
@@ -167,7 +168,7 @@ def _partitioned(data: ref[Any], given: Any, parts: int, seed: int) -> Sequence[
     if callable(scheme):
         return own_partition(scheme, whole, parts, seed)
     users = whole.users if isinstance(whole, ArrayDataset) else whole.named
-    return partition(scheme, whole.y, parts, seed, users=users)
+    return unsorted_parts(scheme, whole.y, parts, seed, users)
 
 
 def _plain(dataset: object) -> ArrayDataset | ItemDataset:

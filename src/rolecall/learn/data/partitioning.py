@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -43,15 +44,18 @@ def partition(scheme: str, labels: npt.ArrayLike, parts: int, seed: int = 0, *, 
 
     Raises `ConfigError` for another scheme, for arguments that cannot be, and for fewer samples than parts.
     """
+    return [np.sort(part) for part in unsorted_parts(scheme, labels, parts, seed, users)]
+
+
+def unsorted_parts(scheme: str, labels: npt.ArrayLike, parts: int, seed: int, users: Users) -> Sequence[Indices]:
+    """Return the parts of `partition` unsorted, so that a client that never trains costs no sorting."""
     where = f"partition {scheme!r}"
     name, arguments = _parsed(where, scheme)
     _require_enough(where, len(labels), parts)  # type: ignore[arg-type]  # an array, or a column that is read if need be
     rng = np.random.default_rng([seed % 2**64, parts])
     if name == "users":
-        found = _by_user(where, arguments, len(labels), parts, rng, users)  # type: ignore[arg-type]
-    else:
-        found = _SCHEMES[name](where, arguments, labels, parts, rng)
-    return [np.sort(part) for part in found]
+        return _by_user(where, arguments, len(labels), parts, rng, users)  # type: ignore[arg-type]
+    return _SCHEMES[name](where, arguments, labels, parts, rng)
 
 
 def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: int, seed: int) -> list[Indices]:
@@ -107,9 +111,26 @@ def _parsed(where: str, scheme: str) -> tuple[str, list[str]]:
 # ------------------------------------------------------------------------------------------------------------- schemes
 
 
-def _iid(where: str, arguments: list[str], labels: Any, parts: int, rng: np.random.Generator) -> list[Indices]:
+class _EvenParts(Sequence[Indices]):
+    """The parts of `np.array_split`, each cut out when it is asked for."""
+
+    def __init__(self, samples: Indices, parts: int) -> None:
+        self._samples = samples
+        self._parts = parts
+
+    def __len__(self) -> int:
+        return self._parts
+
+    def __getitem__(self, index: Any) -> Any:
+        at = range(self._parts)[index]
+        size, larger = divmod(len(self._samples), self._parts)
+        start = at * size + min(at, larger)
+        return self._samples[start : start + size + (at < larger)]
+
+
+def _iid(where: str, arguments: list[str], labels: Any, parts: int, rng: np.random.Generator) -> Sequence[Indices]:
     _expect(where, arguments, "iid", 0)
-    return np.array_split(rng.permutation(len(labels)), parts)
+    return _EvenParts(rng.permutation(len(labels)), parts)
 
 
 def _noise(where: str, arguments: list[str], labels: Any, parts: int, rng: np.random.Generator) -> list[Indices]:
@@ -177,9 +198,13 @@ def _topped_up(parts: list[Indices], least: int, rng: np.random.Generator) -> li
     if min(map(len, parts)) >= least:
         return parts
     held = [rng.permutation(part).tolist() for part in parts]  # they come sorted by label
+    largest = [(-len(part), at) for at, part in enumerate(held)]  # a search for each sample would be quadratic
+    heapq.heapify(largest)
     for mine in held:
         while len(mine) < least:
-            mine.append(max(held, key=len).pop())
+            size, at = largest[0]
+            heapq.heapreplace(largest, (size + 1, at))
+            mine.append(held[at].pop())
     return [np.array(mine, np.int64) for mine in held]
 
 
@@ -207,10 +232,14 @@ def _by_user(
     known, numbers = np.unique(np.asarray(of), return_inverse=True)
     if len(known) < parts:
         raise ConfigError(where, f"{len(known)} users are too few for {parts} parts")
-    return [np.flatnonzero(np.isin(numbers, dealt)) for dealt in np.array_split(rng.permutation(len(known)), parts)]
+    part_of_user = np.empty(len(known), np.int64)
+    sizes = len(known) // parts + (np.arange(parts) < len(known) % parts)
+    part_of_user[rng.permutation(len(known))] = np.repeat(np.arange(parts), sizes)
+    owners = part_of_user[numbers]
+    return np.split(np.argsort(owners, kind="stable"), np.cumsum(np.bincount(owners))[:-1])
 
 
-_Scheme: TypeAlias = Callable[[str, list[str], Any, int, np.random.Generator], list[Indices]]
+_Scheme: TypeAlias = Callable[[str, list[str], Any, int, np.random.Generator], Sequence[Indices]]
 _SCHEMES: Final[Mapping[str, _Scheme]] = {
     "iid": _iid,
     "dirichlet": _dirichlet,
