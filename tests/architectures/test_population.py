@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import itertools
 import logging
+import threading
 import weakref
 
-import anyio
 import numpy as np
 import pytest
 import torch
@@ -287,17 +288,55 @@ def test_an_overridden_hook_and_a_robust_rule_get_all_updates():
 
 
 def test_a_straggler_holds_no_other_client_back():
-    done = []
+    done, others_done = [], asyncio.Event()
 
     class FirstIsLast(Trainer):
         async def fitted(self, params, step, seed):
-            while self.id.home == "client1" and len(done) < 19:
-                await anyio.sleep(0.01)
+            if self.id.home == "client1":
+                await others_done.wait()
             update = await super().fitted(params, step, seed)
             done.append(self.id.home)
+            if len(done) == 19:
+                others_done.set()
             return update
 
     def run(trainer):
         return rc.run_sync(fedavg.app(Net, read, test=TEST, clients=20, rounds=1, trainer=trainer), seed=1).digest
 
     assert run(FirstIsLast) == run(None) and done[-1] == "client1"
+
+
+# ------------------------------------------------------------------------------------------------- the overlapped test
+
+
+class Overlapping(Net):
+    """Its first test ends only when the next round trains."""
+
+    steps = 0
+    second_round = threading.Event()
+
+    def forward(self, x):
+        if self.training and torch.is_grad_enabled():
+            Overlapping.steps += 1
+            if Overlapping.steps == 2:
+                self.second_round.set()
+        elif len(x) == len(TEST):
+            assert self.second_round.wait(20)
+        return super().forward(x)
+
+
+def test_the_next_round_starts_while_the_server_tests():
+    app = fedavg.app(Overlapping, [read(0)], test=TEST, rounds=2)
+    assert len(rc.run_sync(with_threads(app), seed=1).curve("accuracy")) == 2
+
+
+@pytest.mark.parametrize("every", [None, 2])
+def test_an_overlapped_test_changes_no_result(every, tmp_path):
+    def run(**options):
+        app = fedavg.app(Net, DATA.subset(range(40)), test=TEST, clients=4, rounds=7, lr=6.0, batch_size=2)
+        history = rc.run_sync(app, seed=1, **options)
+        return history.curve("loss"), history.digest, history.best_round, history.best.digest()
+
+    observed = run(observers=[lambda record: None])
+    assert observed[2] < 7
+    assert run(**({"checkpoints": tmp_path, "checkpoint_every": every} if every else {})) == observed

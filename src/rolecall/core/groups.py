@@ -367,3 +367,6 @@ class Host(Protocol):
 
     def safe_point(self) -> Coroutine[Any, Any, None]:
         """End the current resumable task here if the role is being paused."""
+
+    def may_work_ahead(self) -> bool:
+        """Return whether the current routine may pass its next safe point with work of the last round unfinished."""

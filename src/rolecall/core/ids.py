@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 
 from rolecall.core.errors import InvalidName
 
-Name = TypeVar("Name", bound=str)
+_Name = TypeVar("_Name", bound=str)
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,99}\Z")
 
@@ -205,7 +205,7 @@ def matches(pattern: str, name: str) -> bool:
     return _compiled(pattern).match(name) is not None
 
 
-def select(pattern: str, names: Iterable[Name]) -> list[Name]:
+def select(pattern: str, names: Iterable[_Name]) -> list[_Name]:
     """Return those of `names` that `pattern` stands for, in natural order."""
     found = list(filter(_compiled(pattern).match, names))
     if found and (numbered := _LAST_NUMBER.fullmatch(found[0])):

@@ -138,6 +138,7 @@ async def run(
 
     async def body(trackers: list[Observer]) -> History:
         state.observers.extend(trackers)
+        state.may_work_ahead = engine != "sim" and not state.observers and on_control is None
         return await _run(state, engine, on_control, options)
 
     return await tracked(deployed.app, places, body)

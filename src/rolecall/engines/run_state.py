@@ -87,6 +87,8 @@ class RunState:
         """Hashes of the application's own modules, for nodes that may have others."""
         self.addresses: Mapping[str, str] = {}
         self._script = script_name()
+        self.may_work_ahead = False
+        """See `NodeOptions`."""
         self.cache = RunCache()
         """What the nodes in this process share."""
         self.process_of: dict[str, object] = {}
@@ -150,6 +152,7 @@ class RunState:
             arguments=sys.argv,
             hold_at=self.hold_at,
             is_asynchronous=self.is_asynchronous,
+            may_work_ahead=self.may_work_ahead,
         )
 
     def objects(self, nodes: Collection[str]) -> Iterator[tuple[int, list[Any], set[str]]]:

@@ -103,12 +103,12 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
         samples, means = 0, dict[str, float]()
         with self.busy():
             for step in range(self.steps):
-                updates = await self._collect(params, (round - 1) * self.steps + step + 1)
+                updates = await self._collect_updates(params, (round - 1) * self.steps + step + 1)
                 params = await self.merged(updates, params)
                 samples, means = sum(update.samples for update in updates.values()), mean_metrics(updates.values())
         return learn.Update(params, samples, means.pop("loss", None), means)
 
-    async def _collect(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
+    async def _collect_updates(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
         """Return the updates of the children, or their running mean alone where nothing needs them all."""
         rule = self._streamed_rule()
         if rule is None or overrides(self, LayeredCollectiveAggregator, ("gathered", *UPDATE_HOOKS)):

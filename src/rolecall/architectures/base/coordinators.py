@@ -9,10 +9,12 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.aggregators import CollectiveAggregator
+from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, overrides
 from rolecall.architectures.base.trainers import Learner, Worker
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Parametric, Update, WeightedMean
 from rolecall.learn.stopping import StoppingState
@@ -42,10 +44,21 @@ class RoundCoordinator(RoundHooks):
     async def run(self) -> None:
         """Run the rounds that are left."""
         params = self.state.params or self.model.parameters()
+        self._deferred = DeferredWork(self._host.may_work_ahead) if self._is_packaged() else None
         while self.state.round < self.rounds:
+            if self._deferred is not None and not self._host.may_work_ahead():
+                await self._deferred.finish()  # before a checkpoint, a pause or a move
             await self.safe_point()
-            params = await self.round(self.state.round + 1, params)
+            next_round = self.round(self.state.round + 1, params)
+            params = await (next_round if self._deferred is None else self._deferred.beside(next_round))
             self.state = msgspec.structs.replace(self.state, round=self.state.round + 1, params=params)
+        if self._deferred is not None:
+            await self._deferred.finish()
+
+    def _is_packaged(self) -> bool:
+        """Return whether the role has no class of the user's, and none that reads what it logs."""
+        bases = [base for base in type(self).__mro__ if issubclass(base, rc.Role)]
+        return all(map(is_packaged, bases)) and not overrides(self, rc.Role, ("log",))
 
     async def teardown(self) -> None:
         """Leave the element `model` with the parameters of the last round, as which it is saved."""
@@ -75,6 +88,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         """Select, call, merge."""
         chosen = await self.selector.select(round, list(self.clients))
         present = [who for who in chosen if who in self.clients]  # some may have left
+        self._selected = present
         params = await self._train_round(present, round, params)
         await self.after_round(round, params)
         return params

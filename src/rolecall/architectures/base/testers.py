@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from functools import partial
 
 import anyio
 import msgspec
@@ -32,6 +33,7 @@ __all__ = (
     "LeafTester",
     "LeafValidator",
     "Monitor",
+    "OnDemandValidator",
     "Stalled",
     "Tester",
     "invert",
@@ -40,7 +42,10 @@ __all__ = (
 
 
 class Tester(RoundHooks):
-    """Extends a role with rounds: tests the model of each round on test data of its own."""
+    """Extends a role with rounds: tests the model of each round on test data of its own.
+
+    Where nothing can depend on the result, a coordinator starts its next round while the test runs.
+    """
 
     model: Scorable = rc.element()
     test_data: Dataset = rc.element()
@@ -53,9 +58,24 @@ class Tester(RoundHooks):
             raise ConfigError(
                 f"{self.id}: test_data", "the model has personal layers, which only clients have", hint=hint
             )
-        score = await self.compute(self.model.evaluate, own, self.test_data)
-        self.log(**{**score.metrics, "round": round, "accuracy": score.accuracy, "loss": score.loss})
+        deferred = self._deferred if self._may_defer_test() else None
+        if deferred is not None and deferred.defer(partial(self._test_earlier_round, round, own)):
+            return
+        self._log_score(round, await self.compute(self.model.evaluate, own, self.test_data))
         await super().after_round(round, params)
+
+    def _may_defer_test(self) -> bool:
+        hooks = [base for base in type(self).__mro__ if "after_round" in vars(base)]
+        return hooks == [Tester, RoundHooks] and not getattr(self.model, "has_own_test", True)
+
+    async def _test_earlier_round(self, round: int, params: Tensors) -> None:
+        score = await self.compute(self.model.evaluate, params, self.test_data)
+        self.tested_params = params  # the role's state may be that of the next round already
+        self._log_score(round, score)
+        del self.tested_params
+
+    def _log_score(self, round: int, score: Score) -> None:
+        self.log(**{**score.metrics, "round": round, "accuracy": score.accuracy, "loss": score.loss})
 
 
 class ClientTester(RoundHooks):
@@ -119,11 +139,25 @@ class ClientValidator(ClientTester):
     _holds_out: Mapping[rc.RoleId, bool] = {}
 
     async def select_testers(self) -> rc.Group[LocalTester]:
-        if unknown := [who for who in self.testers if who not in self._holds_out]:
+        await self._ask_who_holds_out(self.testers)
+        return self.testers.only(who for who in self.testers if self._holds_out.get(who))
+
+    async def _ask_who_holds_out(self, clients: Iterable[rc.RoleId]) -> None:
+        if unknown := [who for who in clients if who not in self._holds_out and who in self.testers]:
             deadline_s = self.test_limits.deadline_s if self.test_limits else self.deadline_s
             asked = self.testers.only(unknown).within(quorum=0, deadline_s=deadline_s)
             self._holds_out = {**self._holds_out, **await answered(self, asked.call(LocalTester.has_held_out))}
-        return self.testers.only(who for who in self.testers if self._holds_out.get(who))
+
+
+class OnDemandValidator(ClientValidator):
+    """A `ClientValidator` for data that clients read when they are first called.
+
+    It asks only the first client and those that train, until one of them holds data out; from then on it asks all.
+    """
+
+    async def select_testers(self) -> rc.Group[LocalTester]:
+        await self._ask_who_holds_out((*self.testers.ids[:1], *self._selected))
+        return await super().select_testers() if any(self._holds_out.values()) else self.testers.only(())
 
 
 class LeafValidator(ClientValidator):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, TypeVarTuple
 
 import rolecall as rc
+from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import summary_of, traceback_of
@@ -202,6 +203,10 @@ def _trace(error: BaseException) -> str:
 
 class RoundHooks(Tolerant):
     """A role with rounds: a routine after each, which extensions add to with `super()`."""
+
+    _deferred: DeferredWork | None = None
+    _selected: Sequence[rc.RoleId] = ()
+    """The members that were selected for the last round, where a role selects some."""
 
     async def after_round(self, round: int, params: Tensors) -> None: ...
 

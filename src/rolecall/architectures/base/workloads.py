@@ -17,7 +17,14 @@ import rolecall as rc
 from rolecall.app import importing
 from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
 from rolecall.architectures.base.stoppers import EarlyStopper
-from rolecall.architectures.base.testers import ClientTester, ClientValidator, LeafValidator, Tester, limit_tests
+from rolecall.architectures.base.testers import (
+    ClientTester,
+    ClientValidator,
+    LeafValidator,
+    OnDemandValidator,
+    Tester,
+    limit_tests,
+)
 from rolecall.architectures.base.trainers import GradientTrainer, LocalTester
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import PrivateRandom
@@ -382,7 +389,8 @@ def with_validation(
             if _known_data(share) is not None:
                 logger.warning("trainer: held-out data are not tested on; add the extension LocalTester to test them")
             return role
-    return structs.replace(role, extensions=[*role.extensions, LeafValidator if in_tree else ClientValidator])
+    flat = OnDemandValidator if _known_data(share) is None else ClientValidator
+    return structs.replace(role, extensions=[*role.extensions, LeafValidator if in_tree else flat])
 
 
 def clients_test(coordinator: rc.RoleSpec) -> bool:

@@ -134,7 +134,7 @@ class Agent(SavingAgent):
 
     def _host_roles(self, deployed: Deployment, request: DeployRequest) -> None:
         self._app = deployed.app
-        self._node.configure(self._options(deployed, request.verify_messages))
+        self._node.configure(self._options(deployed, request))
         self._keep_rounds(deployed.app, request)
         with self._node.directory.bulk():
             for hosting in deployed.hostings[self._node.name]:
@@ -192,12 +192,13 @@ class Agent(SavingAgent):
             self._audit("deny", what=what, why=str(error))
             raise
 
-    def _options(self, deployed: Deployment, verify_messages: bool) -> NodeOptions:
+    def _options(self, deployed: Deployment, request: DeployRequest) -> NodeOptions:
         limits, relationships = deployed.app.limits, deployed.relationships[self._node.name]
         own = relationships.get(NATIVE, {})
         return NodeOptions(
             seed=deployed.app.seed or 0,
-            verify_messages=verify_messages,
+            verify_messages=request.verify_messages,
+            may_work_ahead=request.may_work_ahead,
             compute_threads=limits.compute_threads,
             mailbox=limits.mailbox_messages,
             mailbox_bytes=limits.mailbox_bytes,

@@ -51,6 +51,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     moved: dict[RoleId, RoleSpec] = {}
     is_asynchronous: bool = False
     hold_at: int | None = None
+    may_work_ahead: bool = False
     is_late: bool = False
     """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 
 from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
-from rolecall.core.randomness import ELEMENT_SEED
+from rolecall.core.randomness import ELEMENT_SEED, is_packaged
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
@@ -183,6 +183,12 @@ class TorchModel:
     def has_own_training(self) -> bool:
         """Whether a function of the user's, or Lightning, trains the module, so that there are no gradients."""
         return self._train is not None or self._is_lightning
+
+    @property
+    def has_own_test(self) -> bool:
+        """Whether a test calls code of the user's beside the module and its loss, which may act on the result."""
+        is_overridden = not is_packaged(type(self)) or "evaluate" in vars(self)
+        return is_overridden or self._test is not None or self._is_lightning or bool(self._metrics)
 
     @property
     def can_keep_optimizer(self) -> bool:

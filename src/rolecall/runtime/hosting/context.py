@@ -67,7 +67,8 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options of all roles of a node.
 
     `mailbox` and `mailbox_bytes` replace the defaults of channels that set none of their own. Elements are saved to and
-    restored from files in the directory `files` alone, where that is set.
+    restored from files in the directory `files` alone, where that is set. With `may_work_ahead`, nobody follows the
+    records as they come, so a role may start a round before it has logged all of the last.
     """
 
     seed: int = 0
@@ -76,6 +77,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     mailbox: int | None = None
     mailbox_bytes: int | None = None
     files: str | None = None
+    may_work_ahead: bool = False
     relationships: Mapping[str, Target] = MappingProxyType({})
     role_relationships: Mapping[str, Mapping[str, Target]] = MappingProxyType({})
 

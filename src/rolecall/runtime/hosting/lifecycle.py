@@ -423,6 +423,13 @@ class RoleLifecycle(ABC):
             gate.begin(routine)
         await anyio.lowlevel.checkpoint()  # a routine may await nothing else
 
+    def may_work_ahead(self) -> bool:
+        """Return whether the run allows it, and the current routine would pass a safe point without stopping."""
+        handling, gate = CURRENT.get(), self.node.gate
+        if gate is not None and gate.holds(f"{self.id}.main" if handling is None else handling.label):
+            return False
+        return self.node.options.may_work_ahead and self.status is Status.READY and not (self.draining or self.leaving)
+
     def drain(self) -> None:
         """End the main routine and the resumable tasks at their next safe point, for good."""
         self.draining = True
