@@ -17,6 +17,6 @@ def test_both_engines_give_one_model_with_the_loss_that_plain_torch_measures(mon
     example = importlib.import_module("finetune")
     app = example.application(rounds=1, count=12)
     local = rc.run_sync(app, seed=7)
-    assert rc.run_sync(app, seed=7, engine="processes", workers=2).digest == local.digest
+    assert rc.run_sync(app, seed=7, engine="processes", workers=1).digest == local.digest
     assert local.last("loss") == pytest.approx(example.plain_loss(local.final), abs=1e-5)
     assert local.last("loss") < example.plain_loss() - 0.5

@@ -146,6 +146,12 @@ def test_a_batch_size_that_is_given_wins_over_the_loaders(architecture, nodes, o
         assert sizes == {size}
 
 
+def test_batch_norm_trains_on_a_loader_that_was_given_no_batch_size(caplog):
+    model = TorchModel(type("Normed", (nn.Sequential,), {})(nn.Linear(1, 2), nn.BatchNorm1d(2)))
+    found, wanted = (model.fit(model.parameters(), DataLoader(Own(), size)) for size in (1, 32))
+    assert found == wanted and "Normed trains on batches of 32" in caplog.text
+
+
 def test_the_seed_of_the_context_seeds_numpy_and_differs_between_steps():
     seeds = [given(Own(), seed=2**63 - 1, steps=range(step, step + 1))[1].seed for step in range(3)]
     assert len({np.random.RandomState(seed).rand() for seed in seeds}) == 3

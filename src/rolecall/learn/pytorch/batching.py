@@ -10,10 +10,12 @@ from torch import nn
 
 from rolecall.core.randomness import GENERATORS, PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
-from rolecall.learn.data.items import ItemDataset
+from rolecall.learn.data.items import ItemDataset, loader_batch_size
+from rolecall.learn.model import batch_size_for
 from rolecall.learn.pytorch.devices import Device, device_here, exclusive
 from rolecall.learn.pytorch.module_pool import DrawStream, draws
 from rolecall.learn.pytorch.modules import duplicate
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
 
 Epoch: TypeAlias = Callable[[int], Sequence[Indices]]
@@ -40,6 +42,18 @@ class Batching:
         if uses_rng is not None:
             self._draws = dict.fromkeys((True, False), GENERATORS if uses_rng else ())
         self._needs_pairs = has_batch_norm(module) if True in own else None
+
+    def batch_size(self, data: Dataset, given: int | None) -> int:
+        """Return the batch size of rolecall's own loop.
+
+        A `DataLoader` that was given no batch size says 1, with which batch normalisation cannot train.
+        """
+        size = batch_size_for(data, given)
+        if size == 1 == loader_batch_size(data) and has_batch_norm(self._module):
+            problem = "the DataLoader's batch size is 1, and batch normalisation needs more"
+            warn_once(f"{type(self._module).__name__} trains on batches of 32: {problem}. Give it a batch_size.")
+            return 32
+        return size
 
     def batches(
         self, data: Dataset, epochs: int, steps: int | range | None, batch_size: int, seed: int

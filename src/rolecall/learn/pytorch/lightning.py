@@ -9,7 +9,6 @@ import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cache
 from importlib import import_module
 from types import MethodType
 from typing import Any, Final, NamedTuple, cast
@@ -22,10 +21,9 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import as_number
 from rolecall.learn.model import NO_TENSORS, TrainingContext
 from rolecall.learn.pytorch.loaders import EpochSampler
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.optimizers import SGD, Optimizer, OptimizerFactory, Resumed
 from rolecall.learn.pytorch.technique import Technique
-
-logger = logging.getLogger(__name__)
 
 _PACKAGES: Final = ("lightning.pytorch", "pytorch_lightning")
 _DEFAULT_LR: Final = 0.1
@@ -64,7 +62,7 @@ def uses_lightning(module: nn.Module) -> bool:
     hint = "Give train= a function that calls it, or give loss= to train on the outputs of `forward`"
     if defines(module, "configure_optimizers"):
         raise ConfigError("TorchModel", f"{name} has a `training_step`, and is no LightningModule", hint=hint)
-    _warn_once(f"{name}.training_step is not called: the module is trained with cross-entropy. {hint}.")
+    warn_once(f"{name}.training_step is not called: the module is trained with cross-entropy. {hint}.")
     return False
 
 
@@ -95,7 +93,7 @@ class Training:
                 *(each.defaults.get("lr") for each in trainer.optimizers),
             ):
                 cure = "Give TorchModel optimizer= to use lr="
-                _warn_once(f"lr= has no effect: {type(module).__name__}.configure_optimizers sets the rate. {cure}.")
+                warn_once(f"lr= has no effect: {type(module).__name__}.configure_optimizers sets the rate. {cure}.")
             for scheduler in trainer.lr_scheduler_configs:
                 scheduler.strict = False  # one that monitors a validation metric is skipped, with Lightning's warning
             if self._keep_optimizer:
@@ -217,8 +215,3 @@ def _quietly() -> Iterator[None]:
 
 def _is_shown(record: logging.LogRecord) -> bool:
     return record.levelno > logging.INFO or not _quiet.get()
-
-
-@cache
-def _warn_once(message: str) -> None:
-    logger.warning("%s", message)

@@ -332,7 +332,6 @@ class TorchModel:
         `control` is added to each gradient; see `rolecall.learn.train`.
         """
         data = dataset_of(data)
-        batch_size = batch_size_for(data, batch_size)
         if self.has_own_training:
             from rolecall.learn.pytorch.lightning import Training
 
@@ -349,6 +348,7 @@ class TorchModel:
         from rolecall.learn.pytorch.optimizers import Resumed, Steering, Stepper
         from rolecall.learn.pytorch.reading import explain_failure
 
+        batch_size = self._batching.batch_size(data, batch_size)
         metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
         with self._borrowed(personal(params, memory), data) as module, explain_failure(module):
             optimizer = self._optimizer([*module.parameters()], lr)
@@ -408,7 +408,7 @@ class TorchModel:
         from rolecall.learn.pytorch.reading import explain_failure
 
         data = dataset_of(data)
-        batch_size = batch_size_for(data, batch_size)
+        batch_size = self._batching.batch_size(data, batch_size)
         if self._entries.local:
             problem = f"local: {next(iter(self._entries.local))!r} would never be trained where gradients are exchanged"
             hint = "Use an architecture whose nodes make steps, such as fedavg, etree, gossip or dpsgd, or leave it out"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import re
 from collections.abc import Callable, Iterator
@@ -21,10 +20,10 @@ from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
 from rolecall.learn.data.items import LABELS, ItemDataset
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.language import is_seq2seq
+from rolecall.learn.pytorch.notices import warn_once
 
 Inputs: TypeAlias = torch.Tensor | tuple[torch.Tensor, ...] | dict[str, torch.Tensor]
 
-logger = logging.getLogger(__name__)
 
 _REFUSED_COLUMN: Final = re.compile(
     r"(?:unexpected keyword argument|multiple values for (?:keyword )?argument) '(\w+)'"
@@ -168,7 +167,7 @@ class BatchReader:
             problem = f"rows of {width} uint8 values up to {most} may be a table or flattened images"
             raise CallerError(f"data set {self._name!r}: {problem}. {cure}.")
         if width < 64:
-            _warn_once(f"data set {self._name!r}: rows of {width} uint8 values are scaled as images are. {cure}.")
+            warn_once(f"data set {self._name!r}: rows of {width} uint8 values are scaled as images are. {cure}.")
         return True
 
     def _part(self, value: torch.Tensor) -> torch.Tensor:
@@ -215,11 +214,6 @@ class BatchReader:
         by = "or have the `collate_fn` of a DataLoader do it"
         problem = f"{type(self._module).__name__}.forward takes {taken}; the data set {self._name!r} has {found}"
         return CallerError(f"{problem}. {cure}, {by}.")
-
-
-@cache
-def _warn_once(message: str) -> None:
-    logger.warning("%s", message)
 
 
 def _trouble(values: Any) -> str:

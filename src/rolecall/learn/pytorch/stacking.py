@@ -22,7 +22,7 @@ from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.data.items import ItemDataset
-from rolecall.learn.model import NO_TENSORS, Trained, Update, batch_size_for, personal, stop_if_cancelled
+from rolecall.learn.model import NO_TENSORS, Trained, Update, personal, stop_if_cancelled
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
 from rolecall.learn.pytorch.entries import Entries
@@ -83,7 +83,7 @@ class ClientTraining:
         self.control: Tensors | None = settings["control"]
         self.is_whole = not isinstance(settings["steps"], range)
         """Whether it trains for epochs, and not on a few batches."""
-        size = batch_size_for(data, settings["batch_size"])
+        size = model.batching.batch_size(data, settings["batch_size"])
         self.batches = [*model.batching.batches(data, settings["epochs"], settings["steps"], size, settings["seed"])]
 
     def key(self) -> Hashable:
