@@ -77,8 +77,7 @@ class Apart(Worker):
         self.state.x = np.full(3, self.model.center)
 
     async def average(self) -> None:
-        for _ in range(int(self.rng("rest", self.state.averaged + self.state.refused).integers(20))):
-            await anyio.sleep(0.0)
+        await anyio.sleep(self.rng("rest", self.state.averaged + self.state.refused).uniform(0, 0.5))
         await super().average()
 
 

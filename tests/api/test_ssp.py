@@ -80,8 +80,7 @@ class Worker(rc.Role):
         for step in range(self.steps):
             params = await self.server.pull()
             gradient = await self.compute(self.model.gradient, params)
-            for _ in range(self.pace):
-                await anyio.sleep(0.0)
+            await anyio.sleep(self.pace / 1000)
             await self.server.push(-0.05 * gradient)
             self.log(step=step)
 
@@ -153,7 +152,7 @@ def managed(app: rc.App, who: str) -> rc.App:
 
 @pytest.mark.parametrize("slack", [0, 1, 3])
 async def test_nobody_runs_further_ahead_than_the_slack(slack: int) -> None:
-    history = await rc.run(application(slack, [0, 2, 7, 40]), engine="sim", verify_messages=True)
+    history = await rc.run(application(slack, [0, 20, 70, 400]), engine="sim", seed=1, verify_messages=True)
     state = history.states[rc.RoleId("ps/server")]
     assert state.widest == slack, "the fast workers did not use the slack"
     assert state.pushes == 4 * STEPS

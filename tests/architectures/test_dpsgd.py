@@ -15,6 +15,7 @@ import rolecall as rc
 from rolecall.app.topologies import neighbours
 from rolecall.architectures import dpsgd
 from rolecall.core.ids import RoleId
+from rolecall.learn import ArrayDataset
 
 from . import serial
 from .small import MODEL, SEED, assert_same, models, nodes, shares, start, with_class
@@ -116,7 +117,8 @@ def test_a_graph_from_a_file(tmp_path: Path) -> None:
 
 
 def test_a_model_that_is_not_finite_is_named() -> None:
-    app = dpsgd.app(MODEL, shares(1), topology="ring", rounds=3, lr=float("inf"), seed=SEED)
+    spoiled = [ArrayDataset(share.x * np.nan, share.y) for share in shares(1)]
+    app = dpsgd.app(MODEL, spoiled, topology="ring", rounds=3, seed=SEED)
     with pytest.raises(
         rc.errors.ApplicationFailed, match="node1/worker: the model after the steps of round 1 is not finite"
     ):

@@ -159,7 +159,7 @@ def test_a_builder_takes_roles_in_the_place_of_its_own(build: Any, places: tuple
     plain = rc.expand(build(MLP, "digits", seed=7))
     for kind, place in zip(("trainer", "aggregator", "selector"), places, strict=True):
         if place is None:
-            with pytest.raises(ConfigError, match=f"no role matches .*{kind}"):
+            with pytest.raises(ConfigError, match=f"{kind}: .* has no such role"):
                 build(MLP, "digits", **{kind: Dismissing})
             continue
         node, _, name = place.partition("/")
