@@ -34,7 +34,7 @@ from rolecall.app.spec import App, KeyPath, SourceLocation, SourceMap, dotted, w
 from rolecall.core.errors import ConfigError, nearest
 
 BYTES_LIMIT = 64 * 2**20
-YAML_LIMIT = 2 * 2**20  # characters; the parser reads about 100,000 a second
+YAML_LIMIT = 2 * 2**20  # characters; the parser reads about 50,000 a second
 JSON_FROM = 2**18  # a longer text that is JSON goes to the JSON parser, which is fast but knows no line numbers
 DEPTH_LIMIT = 40
 ALIASED_LIMIT = 100_000  # values that aliases repeat: ten lines can stand for a billion
