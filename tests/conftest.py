@@ -50,6 +50,7 @@ MAY_BLOCK = (
     ("<frozen importlib._bootstrap>", "_find_and_load"),  # a first import reads files; it happens once
     ("rolecall/runtime/hosting/event_loop.py", "__exit__"),  # joins a thread that has been told to end
     ("rolecall/wire/transport/identity.py", "_status"),  # reads /proc, which is no disk
+    ("rolecall/runtime/hosting/computing.py", "_has_runnable_thread"),  # likewise
 )
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from time import process_time, thread_time
@@ -199,9 +201,23 @@ class Threads:
         self._look_timer = None
         waiting, idle = self._in_threads > self._limiter.total_tokens, process_time() - self._computed_s < LOOK_S / 2
         more = min(2 * self._limiter.total_tokens, max(THREADS_MAX, self._least))
-        self._limiter.total_tokens = more if waiting and idle else self._least
+        self._limiter.total_tokens = more if waiting and idle and not _has_runnable_thread() else self._least
         if waiting:
             self._look_later()
+
+
+def _has_runnable_thread() -> bool:
+    """Return whether another thread of this process wants a core, as far as the system tells.
+
+    On a busy machine, threads that compute get little processor time, too; more of them would only take memory.
+    """
+    own = str(threading.get_native_id())
+    with suppress(OSError):
+        for thread in os.listdir("/proc/self/task"):
+            with suppress(OSError), open(f"/proc/self/task/{thread}/stat", "rb") as stat:
+                if thread != own and stat.read().rpartition(b") ")[2].startswith(b"R"):
+                    return True
+    return False
 
 
 def usable_cores() -> int:
