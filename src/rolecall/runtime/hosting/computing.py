@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import threading
 from collections.abc import Callable
@@ -78,9 +77,8 @@ class Threads:
         self._may_grow = threads is None
         self._limiter = anyio.CapacityLimiter(self._least)
         self._first = anyio.CapacityLimiter(self._least)  # for those with priority, which must not queue behind others
-        self._unlimited = anyio.CapacityLimiter(math.inf)
         self._exclusive = 0
-        self._released = asyncio.Event()
+        self._released = threading.Event()
         self._in_threads = 0  # functions that have a thread or wait for one
         self._look_timer: asyncio.TimerHandle | None = None
         self._computed_s = 0.0
@@ -102,7 +100,9 @@ class Threads:
         return await self._in_thread(self._measured, (key, cost, function, args))
 
     async def load(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-        """Run the function in a worker thread."""
+        """Run the function in a worker thread, unless it is a `Computation`: such a one only copies references."""
+        if isinstance(function, Computation):
+            return function(*args)
         return await self._in_thread(function, args)
 
     async def save(self, role: RoleId, function: Callable[..., None], args: tuple[Any, ...]) -> None:
@@ -169,13 +169,14 @@ class Threads:
         if self._may_grow and self._look_timer is None and self._in_threads > self._limiter.total_tokens:
             self._look_later()
         try:
-            async with self._limiter:
-                if self._exclusive:
-                    with anyio.move_on_after(HOLD_S):
-                        await self._released.wait()
-                return await anyio.to_thread.run_sync(function, *args, limiter=self._unlimited)
+            return await anyio.to_thread.run_sync(self._when_released, function, args, limiter=self._limiter)
         finally:
             self._in_threads -= 1
+
+    def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+        if self._exclusive:
+            self._released.wait(HOLD_S)
+        return function(*args)
 
     async def _ahead(self, function: Callable[..., Any], args: tuple[Any, ...], priority: Priority) -> Any:
         if priority is Priority.EXCLUSIVE:
@@ -201,9 +202,12 @@ class Threads:
         self._look_timer = None
         waiting, idle = self._in_threads > self._limiter.total_tokens, process_time() - self._computed_s < LOOK_S / 2
         more = min(2 * self._limiter.total_tokens, max(THREADS_MAX, self._least))
-        self._limiter.total_tokens = more if waiting and idle and not _has_runnable_thread() else self._least
+        self._limiter.total_tokens = more if waiting and idle and not self._is_held_up() else self._least
         if waiting:
             self._look_later()
+
+    def _is_held_up(self) -> bool:
+        return self._exclusive > 0 or _has_runnable_thread()
 
 
 def _has_runnable_thread() -> bool:

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from rolecall.core.annotations import signature_of
+from rolecall.core.context import Computation
 from rolecall.core.elements import ElementDeclaration, check_element
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
 from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
@@ -264,19 +265,28 @@ class _Builder:
         return value
 
     async def _build(self, seed: int, /, **options: Any) -> Any:
-        given = {**self._source.options, **options}
-        return await self._instance.node.computing.load(self._instance.id, self._make, (seed, given))
+        load = partial(self._instance.node.computing.load, self._instance.id)
+        if (replica := self._replica()) is not None:
+            return await load(Computation(lambda: replica), ())  # a simulated device counts its memory
+        return await load(self._make, (seed, {**self._source.options, **options}))
+
+    def _replica(self) -> Any | None:
+        """Return a replica of an equal element of another role, if this process has one."""
+        identity, cache = self._source.identity, self._instance.node.cache
+        if identity is None or self._declared.load == "fresh":
+            return None
+        replica = cache.replica(self._declared.name, identity)
+        if replica is not None:
+            check_element(self._instance.id, self._declared, replica)
+        return replica
 
     def _make(self, seed: int, options: dict[str, Any]) -> Any:
-        """Replicate an equal element of another role, or else make a new one; runs in a worker thread."""
-        cache, slot, identity = self._instance.node.cache, self._declared.name, self._source.identity
-        if identity is None or self._declared.load == "fresh":
-            return self._make_new(seed, options)
-        if (replica := cache.replica(slot, identity)) is not None:
-            check_element(self._instance.id, self._declared, replica)
+        """Make the element, and offer it to other roles; runs in a worker thread."""
+        if (replica := self._replica()) is not None:  # others were built while this one waited for a thread
             return replica
         value = self._make_new(seed, options)
-        cache.offer(slot, identity, value, self._source)
+        if self._source.identity is not None and self._declared.load != "fresh":
+            self._instance.node.cache.offer(self._declared.name, self._source.identity, value, self._source)
         return value
 
     def _decoded(self, option: Any) -> Any:
