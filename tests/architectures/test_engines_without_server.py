@@ -185,11 +185,11 @@ async def test_a_partition_that_heals_holds_nobody_up_for_good(sim_seed: int, mo
 @pytest.mark.parametrize(
     ("build", "problem"),
     [
-        (lambda: dpsgd.app(MODEL, shares(3), topology="ring", local_steps=0), "DPSGDNode: local_steps is 0"),
+        (lambda: dpsgd.app(MODEL, shares(3), topology="ring", local_steps=0), "dpsgd: local_steps is 0"),
         (lambda: ring_allreduce.app(MODEL, shares(3), test_every=0), "test_every is 0"),
-        (lambda: gossip.app(MODEL, shares(3), topology="ring", fanout=0), "PushAggregator: fanout is 0"),
-        (lambda: wagma.app(MODEL, shares(3), tau=0), "WAGMAWorker: tau is 0"),
-        (lambda: etree.app(MODEL, shares(3), steps=(0,)), "Cluster: steps is 0"),
+        (lambda: gossip.app(MODEL, shares(3), topology="ring", fanout=0), "gossip: fanout is 0"),
+        (lambda: wagma.app(MODEL, shares(3), tau=0), "wagma: tau is 0"),
+        (lambda: etree.app(MODEL, shares(3), steps=(0,)), "etree: steps is 0"),
         (lambda: etree.app(MODEL, shares(3), clusters=(2,), steps=(2, 2)), r"steps=\(2, 2\) of clusters=\(2,\)"),
         (lambda: etree.app(MODEL, shares(5), clusters=(4, 2)), r"steps=\(2,\) of clusters=\(4, 2\)"),
         (lambda: etree.app(MODEL, shares(3), clusters=(4,)), r"clusters=\(4,\) of 3 nodes"),

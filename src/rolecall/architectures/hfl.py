@@ -108,8 +108,10 @@ def app(
     }
     own = parameters.refer_to(common, "lr") | limits
     training = refer_to_batch_size(batch_size, share, parameters) | {"lr": own["lr"]}
-    if callable(own["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
-        training["lr"] = partial(lr_of_step, own["lr"], steps)
+    if callable(
+        lr := common.get("lr")
+    ):  # the schedule of the devices is made for this number of steps, so it is no parameter
+        training["lr"] = partial(lr_of_step, lr, steps)
         own["steps"] = steps
     else:
         own |= parameters.refer(steps=steps)

@@ -53,16 +53,19 @@ class EarlyStopping:
 
     def __post_init__(self) -> None:
         where = "early_stopping"
-        if isinstance(self.patience, bool) or not isinstance(self.patience, Integral) or self.patience < 1:
+        patience: object = self.patience
+        min_delta: object = self.min_delta
+        metric: object = self.metric
+        if isinstance(patience, bool) or not isinstance(patience, Integral) or self.patience < 1:
             raise ConfigError(where, f"patience is {self.patience!r}", hint="Give a whole number of tests, 1 or more")
-        if not isinstance(self.min_delta, Real) or not 0 <= self.min_delta < math.inf:
+        if not isinstance(min_delta, Real) or not 0 <= self.min_delta < math.inf:
             raise ConfigError(where, f"min_delta is {self.min_delta!r}", hint="Give a finite number, 0 or more")
         if self.mode not in (None, "min", "max"):
             raise ConfigError(where, f"mode is {self.mode!r}", hint="Give 'min' or 'max'")
         if self.metric is None:
             if self.mode is not None:
                 raise ConfigError(where, f"mode is {self.mode!r}, but no metric is named", hint="Give metric= too")
-        elif not isinstance(self.metric, str) or not self.metric:
+        elif not isinstance(metric, str) or not metric:
             raise ConfigError(where, f"metric is {self.metric!r}", hint="Give the name of a logged metric")
         elif self.mode is None and not self.metric.endswith(("accuracy", "loss")):
             problem = f"it is not known whether {self.metric!r} should rise or fall"

@@ -184,7 +184,7 @@ class EpochsByData(ClientConfigurator):
             reports = await answered(self, self.loaders.only(new).within(quorum=0).call(DataReporter.describe))
             self._sizes.update({client: report.samples for client, report in reports.items()})
         names: tuple[Literal["batch_size", "lr"], ...] = ("batch_size", "lr")
-        inherits = tuple(name for name in names if getattr(self, name) is None)
+        inherits: tuple[Literal["batch_size", "lr"], ...] = tuple(name for name in names if getattr(self, name) is None)
         lr = 0.1 if self.lr is None else lr_at(self.lr, round)
         return {client: PlanStep(self._epochs(client), self.batch_size or 32, lr, inherits) for client in clients}
 

@@ -50,7 +50,7 @@ class _Stopper(rc.Extension, Tolerant):
     def log(self, **values: Loggable) -> None:
         super().log(**values)
         if (round := as_number(values.get("round"))) is not None and round >= self._logged[0]:
-            before = self._logged[1] if round == self._logged[0] else {}
+            before = self._values_of(int(round))
             found = {name: number for name, value in values.items() if (number := as_number(value)) is not None}
             del found["round"]
             self._logged = int(round), {**before, **found}
@@ -85,7 +85,7 @@ class EarlyStopper(_Stopper, RoundCoordinator):
     """Extends a coordinator: ends its rounds as the element `early_stopping` says, by the metrics that it logs."""
 
     async def round(self, round: int, params: Tensors) -> Tensors:
-        params = await super().round(round, params)  # type: ignore[safe-super]  # pyright: ignore[reportAbstractUsage]
+        params = await super().round(round, params)  # type: ignore[safe-super]
         self._judge(round, self._values_of(round))
         return params
 

@@ -64,7 +64,7 @@ class Tolerant(rc.Role):
             self.leave_out(missed.failures, round)
             raise
         # An override of `ask` may return any mapping.
-        return replies if isinstance(replies, rc.Replies) else rc.Replies(dict(replies), {}, {})
+        return replies if isinstance(replies, rc.Replies) else rc.Replies[Answer](dict(replies), {}, {})  # pyright: ignore[reportUnnecessaryIsInstance]
 
     async def usable(self, call: Awaitable[rc.Replies[Sent]], like: Tensors, round: int) -> dict[rc.RoleId, Sent]:
         """Return the replies that can be averaged with `like`; report the members that failed, and their number.
