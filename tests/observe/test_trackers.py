@@ -100,7 +100,7 @@ def test_wandb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("WANDB_MODE", "offline")
     rc.run_sync(APP, wandb="tests")
-    [file] = tmp_path.glob("wandb/offline-run-*/*.wandb")  # only its server reads them, and keys and values are text
+    file = find_last_wandb_file()  # only its server reads them, and keys and values are text
     found = re.findall(rb"n/learner/accuracy.{1,4}?(0\.\d+)", file.read_bytes(), re.DOTALL)
     assert list(dict.fromkeys(found)) == [b"0.25", b"0.5"]
 
@@ -125,9 +125,11 @@ def _stay_on_this_machine(monkeypatch):
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
-    yield
-    if teardown := getattr(sys.modules.get("wandb"), "teardown", None):
-        teardown()  # it remembers the directory of its first run
+
+
+def find_last_wandb_file():
+    root = Path(pytest.importorskip("wandb").setup().settings.root_dir)  # that of the first run of this process
+    return max(root.glob("wandb/offline-run-*/*.wandb"), key=lambda file: file.stat().st_mtime_ns)
 
 
 def logging_app(*rows, **parameters):
@@ -171,7 +173,7 @@ def test_every_kind_of_value_reaches_the_trackers(tmp_path, monkeypatch):
     events = EventAccumulator(str(next((tmp_path / "board").iterdir()))).Reload()
     assert {tag: events.Scalars(tag)[0].value for tag in events.Tags()["scalars"]} == expected
     assert events.Tensors("n/r/note/text_summary")[0].tensor_proto.string_val == ["größer".encode()]
-    [file] = tmp_path.glob("wandb/offline-run-*/*.wandb")
+    file = find_last_wandb_file()
     assert all(text in file.read_bytes() for text in (b"n/r/note", b"n/r/nan", b"\x04team", b"\x07project"))
 
 
