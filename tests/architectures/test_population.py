@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import fedavg, fedprox, scaffold
 from rolecall.architectures.base import CollectiveAggregator, Coordinator, Trainer
 from rolecall.learn import ArrayDataset, Median, TorchModel, WeightedMean
 
@@ -340,3 +340,13 @@ def test_an_overlapped_test_changes_no_result(every, tmp_path):
     observed = run(observers=[lambda record: None])
     assert observed[2] < 7
     assert run(**({"checkpoints": tmp_path, "checkpoint_every": every} if every else {})) == observed
+
+
+@pytest.mark.parametrize("builder", [fedprox.app, scaffold.app])
+def test_roles_of_a_large_population_can_be_replaced(builder):
+    app = builder(Net, DATA, test=TEST, clients=1_500, fraction=0.002, rounds=1)
+    expanded = rc.expand(rc.replace(app, "client1400/trainer", epochs=3))
+    epochs = [expanded.roles[f"client{number}"]["trainer"].options["epochs"] for number in (1_399, 1_400, 1_401)]
+    assert epochs == [1, 3, 1]
+    assert expanded.roles["client1400"]["trainer"].elements["data"].options["index"] == 1_399
+    assert rc.run_sync(app, seed=1).last("clients") == 3

@@ -8,6 +8,7 @@ from typing import Any
 from rolecall.app import importing, structure
 from rolecall.app.conversion import leaves, tree_of
 from rolecall.app.expansion import expand, with_presets
+from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.resolution import checked_alone, final_role
 from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.core.annotations import signature_of
@@ -36,9 +37,13 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
     ids = structure.role_ids(whole)
     chosen = set(structure.matching(roles, ids, "role", app.source, ()))
     written: dict[tuple[str, str], list[RoleId]] = {}
-    for id in map(RoleId, ids):
-        key = id.home if app.is_expanded else str(whole.source.origin(("roles", id.home, id.name))[1])
-        written.setdefault((key, id.name), []).append(id)
+    keys = {
+        node: {name: str(whole.source.origin(("roles", node, name))[1]) for name in roles}
+        for node, roles in sample_roles(whole).items()
+    }
+    for node, sample in samples_of(whole).items():
+        for name, key in keys[sample].items():
+            written.setdefault((node if app.is_expanded else key, name), []).append(RoleId(f"{node}/{name}"))
     changed = {key: dict(specs) for key, specs in app.roles.items()}
     for (key, name), all_of_key in written.items():
         if some := [id for id in all_of_key if id in chosen]:

@@ -21,12 +21,13 @@ from rolecall.app.conversion import (
     is_form,
     is_numbers,
     is_packed,
+    leaves,
     read,
     shown,
     tree_of,
 )
 from rolecall.app.spec import App, KeyPath, SourceMap, with_source
-from rolecall.app.values import plain
+from rolecall.app.values import ReferenceWithDefault, plain
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.files import write_whole
@@ -204,6 +205,9 @@ def _live(value: Any) -> dict[str, Any]:
 def written(app: App, marker: Marker = _live) -> dict[str, Any]:
     """Return an application as the tree of its file, each live object replaced by its `marker`."""
     tree = tree_of(app)
+    for _, value in () if app.is_expanded else leaves(tree.get("roles", {}), ()):
+        if isinstance(value, ReferenceWithDefault) and value[2:-1] not in tree.get("parameters", {}):
+            tree["parameters"] = {**tree.get("parameters", {}), value[2:-1]: value.default}  # a file has no defaults
     for spec in (
         *(spec for roles in tree.get("roles", {}).values() for spec in roles.values()),
         *tree.get("presets", {}).values(),

@@ -122,6 +122,19 @@ def _missing(tree: Mapping[str, Any], name: str) -> tuple[str, str]:
     return f"there is no parameter {name!r}", nearest(name, _names(tree)) + _listed(tree)
 
 
+class ReferenceWithDefault(str):
+    """`${name}`, as a builder writes it: it stands for `default` in an application that has no such parameter."""
+
+    default: Any
+
+    @classmethod
+    def to(cls, name: str, default: Any) -> ReferenceWithDefault:
+        """Return a reference to a parameter."""
+        reference = cls(f"${{{name}}}")
+        reference.default = default
+        return reference
+
+
 class Substitution:
     """Replaces references to parameters, which may refer to each other.
 
@@ -179,6 +192,8 @@ class Substitution:
     def _text(self, text: str, path: KeyPath) -> Any:
         if "${" not in text:
             return text
+        if isinstance(text, ReferenceWithDefault) and text[2:-1] not in self._parameters:
+            return text.default
         whole = _REFERENCE.fullmatch(text)
         if whole and whole[1] is not None:
             return self._parameter(whole[1].strip(), path)

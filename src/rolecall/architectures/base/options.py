@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from numbers import Integral, Real
 from typing import Any
 
-from rolecall.app.values import plain
+from rolecall.app.values import ReferenceWithDefault, plain
 from rolecall.core.errors import ConfigError
 
 _Range = tuple[Callable[[Any], bool], str]
@@ -76,7 +76,7 @@ class BuilderParameters:
         for name, value in options.items():
             if not callable(value) and _is_plain(plain(value)):
                 self.values[name] = plain(value)
-                found[name] = f"${{{name}}}"
+                found[name] = ReferenceWithDefault.to(name, plain(value))
         return found
 
     def refer_to(self, given: Mapping[str, Any], *names: str) -> dict[str, Any]:
