@@ -44,6 +44,7 @@ DTYPES: Mapping[str, np.dtype[Any]] = {
 
 _CHUNK = 1 << 14  # values handled at a time where float64 is needed: 128 KiB, which stay in a core's own cache
 _SUMMED = 1 << 16  # values summed at a time: more are no faster
+_CHECKED = 1 << 18  # values checked at a time
 _IN_FLOAT32 = ("float32", "float16", "bfloat16")  # dtypes whose values float32 holds
 
 Part: TypeAlias = Literal["trained", "frozen", "statistics", "counter"]
@@ -188,10 +189,9 @@ def _torch_source(torch: Any, name: str, value: torch.Tensor) -> tuple[str, Arra
     dtype = str(value.dtype).removeprefix("torch.")
     if dtype not in DTYPES or value.layout != torch.strided:
         raise WrongType(f"tensor {name!r}", f"a dense tensor of {', '.join(DTYPES)}", f"{dtype}, {value.layout}")
-    value = value.detach().cpu()
     if dtype == "bfloat16":
-        return dtype, value.contiguous().view(torch.int16).numpy().view(np.uint16)
-    return dtype, value.numpy()
+        return dtype, value.detach().cpu().contiguous().view(torch.int16).numpy().view(np.uint16)
+    return dtype, value.numpy(force=True)
 
 
 # ---------------------------------------------------------------------------------------------------------- arithmetic
@@ -273,6 +273,25 @@ def _weighted_sum(terms: Sequence[tuple[Array, float]], summed: Array, weighted:
         if weight != 1:
             array = np.multiply(array, weight, out=weighted, dtype=summed.dtype)
         so_far = np.add(so_far, array, out=summed, dtype=summed.dtype)
+
+
+def add_difference(dtype: str, base: Array, after: Array, before: Array) -> Array:
+    """Return `base + (after - before)` of the buffers of one dtype, without a temporary array of their size."""
+    result = np.empty_like(base)
+    for part in chunks(slice(0, result.size), _SUMMED):
+        if result.dtype.kind == "f":
+            np.add(base[part], np.subtract(after[part], before[part], out=result[part]), out=result[part])
+        else:
+            difference = narrow(dtype, widen(dtype, after[part]) - widen(dtype, before[part]))
+            result[part] = narrow(dtype, widen(dtype, base[part]) + widen(dtype, difference))
+    return result
+
+
+def is_finite(dtype: str, array: Array) -> bool:
+    """Return whether a buffer has no infinite value and no NaN, without a temporary array of its size."""
+    if "float" not in dtype:
+        return True
+    return all(np.isfinite(widen(dtype, array[part])).all() for part in chunks(slice(0, array.size), _CHECKED))
 
 
 def reduced(dtype: str, arrays: Sequence[Array], function: Callable[[Array], Array]) -> Array:

@@ -27,9 +27,11 @@ from rolecall.core.tensor_buffers import (
     Part,
     Spec,
     TensorSpec,
+    add_difference,
     check_compatible,
     checked_weights,
     chunks,
+    is_finite,
     layout_of,
     mean_of,
     narrow,
@@ -340,6 +342,13 @@ class Tensors(Mapping[str, Array]):
         results = map(narrow, self._layout.sizes, map(op, left, right))
         return self._of(self._layout, tuple(results))
 
+    def add_difference(self, after: Tensors, before: Tensors) -> Self:
+        """Return `self + (after - before)`, bit for bit, without the memory for the difference."""
+        self._require_equal_spec(after, "Tensors.add_difference")
+        self._require_equal_spec(before, "Tensors.add_difference")
+        buffers = map(add_difference, self._layout.sizes, self._buffers, after._buffers, before._buffers)
+        return self._of(self._layout, tuple(buffers))
+
     def norm(self) -> float:
         """Return the Euclidean norm of the trained tensors, summed in float64."""
         return math.sqrt(sum(float(np.sum(np.square(part))) for part in self._float64_chunks("trained")))
@@ -354,8 +363,7 @@ class Tensors(Mapping[str, Array]):
     def isfinite(self) -> bool:
         """Return whether no value is infinite or NaN; the answer is cached."""
         if self._finite is None:
-            wide = map(widen, self._layout.sizes, self._buffers)
-            self._finite = all(array.dtype.kind != "f" or bool(np.isfinite(array).all()) for array in wide)
+            self._finite = all(map(is_finite, self._layout.sizes, self._buffers))
         return self._finite
 
     def allclose(self, other: Tensors, *, rtol: float = 1e-5, atol: float = 1e-8) -> bool:

@@ -142,8 +142,8 @@ def carried(current: Tensors, before: Tensors, after: Tensors) -> Tensors:
 
     Running statistics stay between those of `current` and `after`: else a variance could fall below zero.
     """
-    moved = current + (after - before)
-    if not current.only("statistics", "counter"):
+    moved = current.add_difference(after, before)
+    if not any(entry.part in ("statistics", "counter") for entry in current.spec):
         return moved
     return moved.replace(median([model.only("statistics", "counter") for model in (moved, current, after)]))
 

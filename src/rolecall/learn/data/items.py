@@ -348,9 +348,9 @@ def dataset_of(given: object) -> Dataset:
         return _with_held_out(_convert(given[0]), _convert(given[1]))
     data = _convert(given)
     held_out = getattr(given, "held_out", None)
-    if held_out is None and is_of_torch(given, "DataLoader"):
+    if held_out is None and given is not data and is_of_torch(given, "DataLoader"):
         held_out = getattr(cast(Any, given).dataset, "held_out", None)
-    if not _is_data(held_out):  # a class of the user's may have a flag or indices under this name
+    if held_out is None or not _is_data(held_out):  # a class of the user's may have a flag or indices under this name
         return data
     tested = _convert(held_out)
     return data if tested is getattr(data, "held_out", None) else _with_held_out(data, tested)

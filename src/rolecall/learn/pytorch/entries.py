@@ -37,7 +37,8 @@ class Entries(NamedTuple):
 
     def state(self, module: nn.Module, parts: Mapping[str, Part] | None = None) -> Tensors:
         """Return a copy of what travels of the module's state, or of the entries that `parts` names."""
-        values, parts = module.state_dict(), self.shared if parts is None else parts
+        values = module.state_dict(keep_vars=True)  # they are copied, so detaching each would be in vain
+        parts = self.shared if parts is None else parts
         return Tensors(values if len(parts) == len(values) else {name: values[name] for name in parts}, parts)
 
     def personal(self, module: nn.Module) -> Tensors:

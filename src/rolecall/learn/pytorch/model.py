@@ -351,7 +351,8 @@ class TorchModel:
         batch_size = self._batching.batch_size(data, batch_size)
         metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
         with self._borrowed(personal(params, memory), data) as module, explain_failure(module):
-            optimizer = self._optimizer([*module.parameters()], lr)
+            parameters = [*module.parameters()]
+            optimizer = self._optimizer(parameters.copy(), lr)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
             steering = Steering(module, self._entries.shared, mu, control) if mu or control is not None else None
             made, samples, loss, measured = training.train(
@@ -359,7 +360,7 @@ class TorchModel:
                 data,
                 self._batching.batches(data, epochs, steps, batch_size * self._technique.accumulate, seed),
                 loss=self._loss.on(self._device_here),
-                optimizer=Stepper(optimizer, module),
+                optimizer=Stepper(optimizer, module, parameters),
                 measure=partial(Measurement, metrics, self._loss),
                 technique=self._technique._replace(part_size=batch_size),
                 steering=steering,

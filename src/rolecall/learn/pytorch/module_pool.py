@@ -126,7 +126,7 @@ class ModulePool:
         yield lent.module
         lent.require_frozen(checksums)
         if reuse and lent.is_as_new():
-            lent.module.zero_grad()
+            lent.release_gradients()
             idle.append(lent)
 
     def _on(self, device: torch.device) -> nn.Module:
@@ -196,6 +196,16 @@ class _Copy:
             logger.warning("%s: the clients of this process share it, and it is not sent. %s.", problem, cure)
             return
 
+    def release_gradients(self) -> None:
+        """Do what `zero_grad()` does, without its search for the parameters."""
+        if type(self.module).zero_grad is not nn.Module.zero_grad:
+            self.module.zero_grad()
+            return
+        for part, _ in self._modes:
+            for parameter in part._parameters.values():
+                if parameter is not None:
+                    parameter.grad = None
+
     def is_as_new(self) -> bool:
         return self._kept is not None and beside_state(self.module) == self._kept
 
@@ -247,12 +257,14 @@ def memories(module: nn.Module) -> list[Any] | None:
 def beside_state(module: nn.Module) -> list[Any] | None:
     """Return what the module keeps beside its state, to be compared; None where that cannot be told."""
     found: list[Any] = []
-    seen = set(map(id, module.modules()))
-    for part in module.modules():
+    parts = [*module.modules()]
+    seen = set(map(id, parts))
+    for part in parts:
         kept = [part._buffers[name] for name in part._non_persistent_buffers_set]
         kept += [value for name, value in vars(part).items() if name not in _OWN]
-        if not all(_add(value, found, seen) for value in kept):
-            return None
+        for value in kept:
+            if not _add(value, found, seen):
+                return None
     return found
 
 

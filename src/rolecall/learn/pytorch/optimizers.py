@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensors import Tensors
+from rolecall.learn.model import NO_TENSORS
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
 _MEMORY, _GROUP = "optimizer.", "group "
@@ -135,8 +136,10 @@ class Stepper:
     `is_custom` says that it is not torch's: it may draw random numbers, and keep per-sample gradients, as Opacus does.
     """
 
-    def __init__(self, optimizer: Optimizer, module: nn.Module) -> None:
-        self._optimizer, self._parameters = optimizer, [*module.parameters()]
+    def __init__(self, optimizer: Optimizer, module: nn.Module, parameters: Parameters | None = None) -> None:
+        """`parameters` are those of the module, if the caller has listed them already."""
+        self._optimizer = optimizer
+        self._parameters = [*(module.parameters() if parameters is None else parameters)]
         self._module = None if type(module).zero_grad is nn.Module.zero_grad else module
         self.is_custom = not type(optimizer).__module__.startswith(("torch.", "rolecall."))
 
@@ -319,4 +322,4 @@ class Resumed:
         for at, (group, before) in enumerate(zip(now["param_groups"], self._settings, strict=True)):
             changed = {key: value for key, value in group.items() if key != "lr" and isinstance(value, int | float)}
             found |= {f"{_GROUP}{at}.{key}=": value for key, value in changed.items() if value != before.get(key)}
-        return Tensors({f"{self._prefix}{name}": value for name, value in found.items()})
+        return Tensors({f"{self._prefix}{name}": value for name, value in found.items()}) if found else NO_TENSORS

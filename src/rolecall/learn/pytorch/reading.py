@@ -99,14 +99,15 @@ class BatchReader:
 
     def __init__(self, data: Dataset, module: nn.Module, device: torch.device | None = None) -> None:
         """Read batches onto a device, by default that of the module."""
-        self._device = device or next((value.device for value in module.parameters()), CPU)
+        first = next(iter(module.parameters()), None)
+        self._device = device or (CPU if first is None else first.device)
         self._data, self._name, self._module = data, getattr(data, "name", type(data).__name__), module
         if isinstance(data, ItemDataset):
             self._read = data.reader()
         else:
             self._x = as_numbers(data.x, f"data set {self._name!r}: samples")
             self._y = as_numbers(data.y, f"data set {self._name!r}: labels")
-        self._dtype = _dtype_of(module)
+        self._dtype = first.dtype if first is not None and first.is_floating_point() else _dtype_of(module)
         self._scales: bool | None = None
 
     def too_few(self) -> CallerError:

@@ -107,8 +107,9 @@ def train(
 
     These are of the outputs that training has computed anyway, while the module changed.
     """
-    module.train()
-    reader, parameters = BatchReader(data, module), [*module.parameters()]
+    _set_training_mode(module)
+    reader = BatchReader(data, module)
+    parameters = [] if steering is None else [*module.parameters()]
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
     for epoch, batch, stream in batches:
         stop_if_cancelled()
@@ -126,6 +127,12 @@ def train(
     return steps, samples, mean.value, measurement.values()
 
 
+def _set_training_mode(module: nn.Module) -> None:
+    """Call `module.train()`, unless that would do nothing: it takes as long as a small forward pass."""
+    if not all(part.training and getattr(part.train, "__func__", None) is nn.Module.train for part in module.modules()):
+        module.train()
+
+
 def gradients(
     module: nn.Module,
     data: Dataset,
@@ -137,7 +144,7 @@ def gradients(
     parts: Mapping[str, Part],
 ) -> tuple[Tensors, float]:
     """Return the batch's mean gradient, by the names of `state` (zeros for what has none), and loss."""
-    module.train()
+    _set_training_mode(module)
     value, _ = _backward(module, BatchReader(data, module), batch, loss, stream, technique)
     found = {name: parameter.grad for name, parameter in module.named_parameters(remove_duplicate=False)}
     values = {name: _or_zeros(found.get(name), like) for name, like in module.state_dict().items() if name in parts}
