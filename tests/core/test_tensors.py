@@ -450,3 +450,24 @@ def test_reduce_gives_a_function_of_the_values_in_each_place() -> None:
     models = [Tensors({"w": np.array([at, 2.0 * at]), "n": np.array([at])}) for at in (1, 2, 9)]
     found = Tensors.reduce(models, lambda rows: np.median(rows, axis=0))
     assert found["w"].tolist() == [2.0, 4.0] and found["n"].tolist() == [2]
+
+
+def of_dtype(values, dtype):
+    return Tensors({"w": torch.from_numpy(values).to(getattr(torch, dtype)), "none": np.zeros(0, np.float16)})
+
+
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64", "int64", "uint8", "bool"])
+def test_adding_a_difference_gives_the_bits_of_the_operators(dtype):
+    rows = np.random.default_rng(0).uniform(0, 100, (3, 70_000))
+    base, after, before = (of_dtype(row > 50 if dtype == "bool" else row, dtype) for row in rows)
+    assert base.add_difference(after, before).digest() == (base + (after - before)).digest()
+    with pytest.raises(WrongType, match="add_difference"):
+        base.add_difference(after, example())
+
+
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64"])
+@pytest.mark.filterwarnings("error")
+def test_values_whose_sum_overflows_are_finite_and_one_that_is_not_is_found(dtype):
+    assert of_dtype(np.full(70_000, torch.finfo(getattr(torch, dtype)).max), dtype).isfinite()
+    for odd in ([np.nan], [np.inf], [-np.inf], [np.inf, -np.inf]):
+        assert not of_dtype(np.concatenate([np.ones(70_000), odd]), dtype).isfinite()

@@ -8,7 +8,7 @@ neighbours send; they are symmetric, so that mixing keeps the mean of all models
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Unpack
 
 import anyio
@@ -58,7 +58,7 @@ class DPSGDNode(Peer):
         """Send a model to the neighbours there are now, and return what was sent."""
         mine = SharedModel(round, params, len(self.neighbours.others))
         try:
-            with anyio.move_on_after(self.deadline_s):  # the inbox of one that hangs is full after a while
+            with self._until_deadline():  # the inbox of one that hangs is full after a while
                 await self.neighbours.others.put(DPSGDNode.models, mine)
         except rc.errors.RoleLost as lost:  # the others have it
             self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
@@ -72,7 +72,7 @@ class DPSGDNode(Peer):
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
         """Return the models of a round, at the deadline those that are there."""
-        with anyio.move_on_after(self.deadline_s):
+        with self._until_deadline():
             while True:
                 try:
                     return await self.models.collect(self.neighbours.others, key=round)
@@ -96,6 +96,10 @@ class DPSGDNode(Peer):
         with anyio.move_on_after(0), suppress(rc.errors.RoleLost):
             return await self.models.take(round, source=source)
         return None
+
+    def _until_deadline(self) -> AbstractContextManager[object]:
+        """Return a scope that is left at the deadline; without one, spare a small round the cost of a cancel scope."""
+        return nullcontext() if self.deadline_s is None else anyio.move_on_after(self.deadline_s)
 
 
 class AdaptThenCombine(DPSGDNode):

@@ -44,7 +44,6 @@ DTYPES: Mapping[str, np.dtype[Any]] = {
 
 _CHUNK = 1 << 14  # values handled at a time where float64 is needed: 128 KiB, which stay in a core's own cache
 _SUMMED = 1 << 16  # values summed at a time: more are no faster
-_CHECKED = 1 << 18  # values checked at a time
 _IN_FLOAT32 = ("float32", "float16", "bfloat16")  # dtypes whose values float32 holds
 
 Part: TypeAlias = Literal["trained", "frozen", "statistics", "counter"]
@@ -291,7 +290,9 @@ def is_finite(dtype: str, array: Array) -> bool:
     """Return whether a buffer has no infinite value and no NaN, without a temporary array of its size."""
     if "float" not in dtype:
         return True
-    return all(np.isfinite(widen(dtype, array[part])).all() for part in chunks(slice(0, array.size), _CHECKED))
+    if dtype in ("float32", "float64") and math.isfinite(np.einsum("i->", array)):
+        return True  # in half the time; a sum that is not finite proves nothing, since it may have overflowed
+    return all(np.isfinite(widen(dtype, array[part])).all() for part in chunks(slice(0, array.size), _SUMMED))
 
 
 def reduced(dtype: str, arrays: Sequence[Array], function: Callable[[Array], Array]) -> Array:
