@@ -8,6 +8,9 @@
 loop makes the same steps and the same means in torch, with a module for each node. `peers-batched`: the same with
 `batched=True`.
 
+`peers-memory`: the same ring with an MLP 64-3300-3300-10 (45 MB). It is not timed: the result is the peak resident
+memory above that of the process with torch, the data and the user's module, in models for each node.
+
 `batched`: federated averaging, 128 clients, an MLP 64-64-10, 40 steps of batch 8 a round, with `batched=True`. Its
 "loop" is the same run without.
 
@@ -23,6 +26,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import resource
 import statistics
 import subprocess
 import sys
@@ -37,6 +41,8 @@ from rich.console import Console
 
 NODES, HIDDEN, BATCH_SIZE, LR = 16, 1000, 8, 0.1
 CLIENTS, FRACTION, CLIENT_BATCH_SIZE = 100, 0.5, 32
+LARGE_WIDTH, MEMORY_ROUNDS, MODELS_PER_NODE_MAX = 3300, 5, 3
+MEMORY = "peers-memory"
 SEED = 1
 
 Body: TypeAlias = Callable[[int, Callable[[], None]], None]
@@ -104,6 +110,34 @@ def peers_loop(rounds: int, ended: Callable[[], None]) -> None:
         ended()
 
 
+def peers_memory(rounds: int) -> dict[str, float]:
+    """Run D-PSGD with a large model; return its size, and the peak memory of this process before and after, in MB."""
+    from torch import nn
+
+    import rolecall as rc
+    from rolecall.architectures import dpsgd
+    from rolecall.learn import shard
+
+    shares = [shard("digits", "iid", index, NODES) for index in range(NODES)]
+    module = nn.Sequential(
+        nn.Flatten(),
+        nn.Linear(64, LARGE_WIDTH),
+        nn.ReLU(),
+        nn.Linear(LARGE_WIDTH, LARGE_WIDTH),
+        nn.ReLU(),
+        nn.Linear(LARGE_WIDTH, 10),
+    )
+    before_mb = peak_memory_mb()
+    rc.run_sync(dpsgd.app(module, shares, topology="ring", rounds=rounds, batch_size=BATCH_SIZE, lr=LR, seed=SEED))
+    model_mb = sum(parameter.nbytes for parameter in module.parameters()) / 1e6
+    return {"model": model_mb, "before": before_mb, "peak": peak_memory_mb()}
+
+
+def peak_memory_mb() -> float:
+    """Return the largest resident memory that this process has had; macOS counts it in bytes, Linux in KiB."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / 1e6
+
+
 def clients(rounds: int, ended: Callable[[], None]) -> None:
     """Run federated averaging; a round ends with the test of its model."""
     import rolecall as rc
@@ -160,20 +194,29 @@ WORKLOADS = {
 def main() -> None:
     """Measure, and print."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"{' or '.join(WORKLOADS)}; default: all")
+    names = [*WORKLOADS, MEMORY]
+    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"{' or '.join(names)}; default: all")
     parser.add_argument("--turns", type=int, default=3, help="how often each is measured")
     parser.add_argument("--rounds", type=int, help="rounds of each turn, after one that does not count")
     parser.add_argument("--beside", metavar="PYTHON", help="the interpreter of another version to compare with")
     parser.add_argument("--quick", action="store_true", help="a look: one turn, a tenth of the rounds")
     parser.add_argument("--take-turn", choices=["loop", "rolecall"], help=argparse.SUPPRESS)
     options = parser.parse_args()
-    for name in options.workloads or WORKLOADS:
+    turns = 1 if options.quick else options.turns
+    for name in options.workloads or names:
+        if name == MEMORY:
+            rounds = options.rounds or (2 if options.quick else MEMORY_ROUNDS)
+            if options.take_turn:
+                json.dump(peers_memory(rounds), sys.stdout)
+            else:
+                report_memory(rounds, turns)
+            continue
         workload = WORKLOADS[name]
         rounds = options.rounds or (max(workload.rounds // 10, 1) if options.quick else workload.rounds)
         if options.take_turn:
             take_turn(getattr(workload, options.take_turn), rounds)
         else:
-            compare(name, workload.ratio_max, rounds, 1 if options.quick else options.turns, options.beside)
+            compare(name, workload.ratio_max, rounds, turns, options.beside)
 
 
 def take_turn(body: Body, rounds: int) -> None:
@@ -201,6 +244,18 @@ def compare(name: str, ratio_max: float, rounds: int, turns: int, beside: str | 
     say(f"{name}: rolecall takes {ratios(spent_s, 'loop')} the loop; at most {ratio_max:.2f} wanted")
     if beside:
         say(f"{name}: rolecall takes {ratios(spent_s, 'other version')} the other version")
+
+
+def report_memory(rounds: int, turns: int) -> None:
+    """Measure the memory of D-PSGD in a process for each turn, and print the median, the least and the largest."""
+    command = [sys.executable, __file__, MEMORY, "--rounds", str(rounds), "--take-turn", "rolecall"]
+    runs = [json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout) for _ in range(turns)]
+    models = sorted((run["peak"] - run["before"]) / run["model"] / NODES for run in runs)
+    peak_mb, before_mb = (statistics.median(run[key] for run in runs) for key in ("peak", "before"))
+    say = Console(highlight=False, soft_wrap=True).print
+    say(f"{MEMORY}, rolecall: {peak_mb:,.0f} MB at the peak, {before_mb:,.0f} MB before the run")
+    found = f"{statistics.median(models):.2f} ({models[0]:.2f} to {models[-1]:.2f})"
+    say(f"{MEMORY}: {found} models of {runs[0]['model']:.0f} MB for each node; at most {MODELS_PER_NODE_MAX} wanted")
 
 
 def ratios(spent_s: dict[str, list[tuple[float, float]]], other: str) -> str:
