@@ -12,6 +12,7 @@ from typing import Unpack
 import rolecall as rc
 from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer, RandomSelector
 from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
@@ -27,7 +28,11 @@ from rolecall.learn import FULL_BATCH_SIZE, Gradient
 
 
 class GradientCoordinator(ClientCoordinator[Gradient]):
-    """Lets the selected clients compute gradients, and the aggregator apply their mean."""
+    """Lets the selected clients compute gradients, and the aggregator apply their mean.
+
+    Gradients are added to a running mean as they arrive, and released, unless a subclass of the coordinator or of the
+    aggregator overrides a method that receives them.
+    """
 
     aggregator: GradientAggregator = rc.one()
     trainers: rc.Group[GradientTrainer] = rc.many()
@@ -37,6 +42,16 @@ class GradientCoordinator(ClientCoordinator[Gradient]):
 
     async def merged(self, sent: dict[rc.RoleId, Gradient], params: Tensors) -> Tensors:
         return await self.aggregator.apply(sent, params, self.state.round + 1)
+
+    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
+        needs_all = overrides(self, GradientCoordinator, ("ask", "merged", *UPDATE_HOOKS))
+        if needs_all or not await self.aggregator.accepts_mean():
+            return await super()._train_round(chosen, round, params)
+        call = self.patient(self.trainers.only(chosen)).call(GradientTrainer.gradient, params, round)
+        mean, sent = await self.average_gradients(call, params, round)
+        params = await self.merged({self.id: mean}, params)
+        self.log_means(round, "train", sent.values(), clients=len(sent))
+        return params
 
 
 def app(

@@ -25,9 +25,9 @@ from rolecall.architectures.base import (
     RandomSelector,
     TrainingReport,
 )
-from rolecall.architectures.base.aggregators import GradientStepper
+from rolecall.architectures.base.aggregators import STEP_HOOKS, GradientStepper
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Tolerant, overrides
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
@@ -44,7 +44,7 @@ from rolecall.architectures.base.workloads import (
 )
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, WeightedMean, lr_at
+from rolecall.learn import DEFAULT_BATCH_SIZE, Gradient, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
 
 
@@ -68,14 +68,21 @@ class Cell(Learner, Tolerant, GradientStepper):
         began_s = anyio.current_time()
         with self.busy():
             for step in range((round - 1) * self.steps, round * self.steps):
-                computing = self.patient(self.devices).call(GradientTrainer.gradient, params, step + 1)
-                gradients = await self.usable(computing, params, round)
-                params = await self.stepped(gradients, params, round, equal=True)
+                params, gradients = await self._train_step(params, step + 1, round)
                 samples += sum(gradient.samples for gradient in gradients.values())
                 means = mean_metrics(gradients.values())
         report = TrainingReport(round, samples, means.get("loss"), anyio.current_time() - began_s, layer=1)
         await self.trained.emit(report)  # for selectors; the devices have logged their samples
         return Update(params, samples, means.get("loss"))
+
+    async def _train_step(self, params: Tensors, step: int, round: int) -> tuple[Tensors, dict[rc.RoleId, Gradient]]:
+        """Return the model after a step, and the devices' results; their tensors are kept only for overridden hooks."""
+        call = self.patient(self.devices).call(GradientTrainer.gradient, params, step)
+        if overrides(self, Cell, (*STEP_HOOKS, *UPDATE_HOOKS)):
+            gradients = await self.usable(call, params, round)
+            return await self.stepped(gradients, params, round, equal=True), gradients
+        mean, gradients = await self.average_gradients(call, params, round, equal=True)
+        return await self.stepped({self.id: mean}, params, round, equal=True), gradients
 
 
 def app(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 
@@ -192,6 +193,10 @@ class CumulativeAggregator(rc.Role):
             raise rc.Refused(f"{source} has sent an update made from version {version} or later before.")
 
 
+STEP_HOOKS: Final = ("stepped", "_step")
+"""The methods of `GradientStepper` that receive gradients. A role that overrides one gets them all."""
+
+
 class SteppingState(msgspec.Struct):
     """The memory of the optimizer of the model."""
 
@@ -230,3 +235,8 @@ class GradientAggregator(GradientStepper):
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
         """Return `params` after the step of a round, from 1."""
         return await self.stepped(gradients, params, round)
+
+    @rc.service
+    async def accepts_mean(self) -> bool:
+        """Return whether a caller may pass `apply` the mean of the gradients: not if a subclass overrides a method."""
+        return not overrides(self, GradientAggregator, ("apply", *STEP_HOOKS))

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from inspect import getattr_static
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 import rolecall as rc
 from rolecall.architectures.base.deferred import DeferredWork
@@ -92,21 +92,48 @@ class Tolerant(rc.Role):
             QuorumMissed: fewer updates are valid than the quorum needs.
         """
         mean = RunningMean()
-        good: dict[rc.RoleId, Update] = {}
-        invalid: dict[rc.RoleId, InvalidUpdate] = {}
 
-        def add(who: rc.RoleId, sent: Update) -> None:
-            valid, refused = split_updates({who: sent}, like)
-            invalid.update(refused)
-            for update in valid.values():
-                mean.add(update.params, rule.weight(update))
-                good[who] = Update(NO_TENSORS, update.samples, update.loss, update.metrics)
+        def add(update: Update) -> Update:
+            mean.add(update.params, rule.weight(update))
+            return Update(NO_TENSORS, update.samples, update.loss, update.metrics)
 
-        replies = await self.answers(call.fold(partial(merging, self, like, add)), round)
-        params = await self.compute(lambda: mean.result() if good else like)
-        self._close_round(good, {**replies.failures, **invalid}, round)
+        params, good = await self._fold(call, like, round, add, mean.result)
         means = mean_metrics(good.values())
         return Update(params, sum(update.samples for update in good.values()), means.pop("loss", None), means), good
+
+    async def average_gradients(
+        self, call: GroupCall[Gradient], like: Tensors, round: int, *, equal: bool = False
+    ) -> tuple[Gradient, dict[rc.RoleId, Gradient]]:
+        """Do for gradients what `average_updates` does; they are weighted by their samples, or all `equal`."""
+        values, buffers = RunningMean(), RunningMean()
+
+        def add(gradient: Gradient) -> Gradient:
+            weight = 1 if equal else gradient.samples
+            values.add(gradient.values, weight)
+            buffers.add(gradient.buffers, weight)
+            return Gradient(NO_TENSORS, gradient.samples, gradient.loss)
+
+        means, good = await self._fold(call, like, round, add, lambda: (values.result(), buffers.result()))
+        samples = sum(gradient.samples for gradient in good.values())
+        return Gradient(means[0], samples, mean_metrics(good.values()).get("loss"), means[1]), good
+
+    async def _fold(
+        self, call: GroupCall[Sent], like: Tensors, round: int, add: Callable[[Sent], Sent], finish: Callable[[], T]
+    ) -> tuple[T, dict[rc.RoleId, Sent]]:
+        """Pass each valid reply to `add`; return the result of `finish`, and what `add` has kept of each reply."""
+        good: dict[rc.RoleId, Sent] = {}
+        invalid: dict[rc.RoleId, InvalidUpdate] = {}
+
+        def receive(who: rc.RoleId, sent: Sent) -> None:
+            valid, refused = split_updates({who: sent}, like)
+            invalid.update(refused)
+            if valid:
+                good[who] = add(valid[who])
+
+        replies = await self.answers(call.fold(partial(merging, self, like, receive)), round)
+        result = await self.compute(lambda: finish() if good else None)
+        self._close_round(good, {**replies.failures, **invalid}, round)  # raises if none is good
+        return cast(T, result), good
 
     def _close_round(self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int) -> None:
         """Report the members that failed; raise `QuorumMissed` if too few are left."""

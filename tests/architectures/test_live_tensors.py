@@ -1,0 +1,109 @@
+"""How many models and gradients are in memory at a time: shown by counting `Tensors`, never by measuring."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+
+import numpy as np
+import pytest
+from msgspec import structs
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedsgd, hfl
+from rolecall.architectures.base import GradientAggregator, GradientTrainer
+from rolecall.learn import ArrayDataset
+
+X = np.random.default_rng(0).standard_normal((200, 4), dtype=np.float32)
+DATA = ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))
+SHARDS = [DATA.subset(range(index * 8, index * 8 + 3 + index % 4)) for index in range(20)]
+WIDE = 200_000  # such a model is merged in a thread
+
+
+def make_net(width=4):
+    return nn.Sequential(nn.Linear(4, width), nn.BatchNorm1d(width), nn.Tanh(), nn.Linear(width, 2))
+
+
+def with_threads(app, threads):
+    return structs.replace(app, limits=rc.config.Limits(compute_threads=threads))
+
+
+@pytest.fixture
+def live(monkeypatch):
+    """Give the number of live buffers of a model's size at each moment at which `Tensors` were made."""
+    buffers, counts, adopt = weakref.WeakValueDictionary(), [], rc.Tensors._adopt
+
+    def counting(self, layout, arrays):
+        adopt(self, layout, arrays)
+        if "0.weight" in self:
+            buffers[id(arrays[0])] = arrays[0]
+            counts.append(len(buffers))
+
+    monkeypatch.setattr(rc.Tensors, "_adopt", counting)
+    gc.disable()  # what only a collection frees stays in memory for long
+    yield counts
+    gc.enable()
+
+
+@pytest.mark.parametrize(("width", "adapt_first"), [(4, False), (4, True), (WIDE, False)])
+def test_a_peer_holds_fewer_than_three_models(live, width, adapt_first):
+    app = dpsgd.app(make_net(width), SHARDS[:16], topology="ring", rounds=4, lr=1e-6, adapt_first=adapt_first)
+    rc.run_sync(with_threads(app, 2), seed=1)
+    assert 16 <= max(live) <= 2.5 * 16 + 4  # a peer that is a round ahead has three; two threads mix, with two each
+
+
+@pytest.mark.parametrize("width", [4, WIDE], ids=["added on the loop", "added in a thread"])
+@pytest.mark.parametrize(("build", "options"), [(fedsgd.app, {}), (hfl.app, {"cells": 1, "steps": 1})])
+def test_gradients_are_released_as_they_arrive(live, build, options, width):
+    rc.run_sync(with_threads(build(make_net(width), SHARDS, rounds=2, lr=1e-6, **options), 1), seed=1)
+    assert len(live) > 40 and max(live) <= 10
+
+
+def count_whole(gradients):
+    return sum(len(gradient.values) > 0 for gradient in gradients.values())
+
+
+class Merging(fedsgd.GradientCoordinator):
+    async def merged(self, sent, params):
+        self.log(received=count_whole(sent))
+        return await super().merged(sent, params)
+
+
+class Applying(GradientAggregator):
+    async def apply(self, gradients, params, round):
+        self.log(received=count_whole(gradients))
+        return await super().apply(gradients, params, round)
+
+
+class SteppingCell(hfl.Cell):
+    async def stepped(self, gradients, params, round, *, equal=False):
+        self.log(received=count_whole(gradients))
+        return await super().stepped(gradients, params, round, equal=equal)
+
+
+class SecondDiverges(GradientTrainer):
+    async def gradient(self, params, round):
+        found = await super().gradient(params, round)
+        return structs.replace(found, values=found.values * np.nan) if self.id.home.endswith("2") else found
+
+
+@pytest.mark.parametrize(
+    ("build", "options", "role", "collecting"),
+    [
+        (fedsgd.app, {}, "server/coordinator", Merging),
+        (fedsgd.app, {}, "server/aggregator", Applying),
+        (hfl.app, {"cells": 1}, "cell*/cell", SteppingCell),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:invalid value")
+def test_an_overridden_hook_gets_all_gradients_with_the_same_result_and_virtual_time(build, options, role, collecting):
+    app = build(make_net(), SHARDS[:7], test=DATA, rounds=2, trainer=SecondDiverges, **options)
+    app = structs.replace(app, nodes={key: rc.NodeSpec(device="phone") for key in app.nodes})
+    streamed = rc.run_sync(app, engine="sim", seed=1)
+    collected = rc.run_sync(rc.replace(app, role, collecting), engine="sim", seed=1)
+    assert collected.last("received") == 6
+    assert streamed.last("left_out") == collected.last("left_out")
+    assert streamed.digest == collected.digest == rc.run_sync(app, seed=1).digest
+    assert streamed.curve("train_loss") == collected.curve("train_loss")
+    assert streamed.metrics[-1].time_s == collected.metrics[-1].time_s > 0
