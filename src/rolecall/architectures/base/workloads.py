@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import inspect
 import logging
 import typing
 from collections.abc import Callable, Mapping, Sequence
@@ -26,6 +25,7 @@ from rolecall.architectures.base.testers import (
     limit_tests,
 )
 from rolecall.architectures.base.trainers import GradientTrainer, LocalTester
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn import (
@@ -301,7 +301,7 @@ def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults:
     An option with its default value counts as not given.
     """
     before, after = app.roles[node][name], changed.roles[node][name]
-    signature = inspect.signature(cast("type[rc.Role]", before.class_)).parameters
+    signature = signature_of(cast("type[rc.Role]", before.class_)).parameters
     given = {key: app.parameters[key] if value == f"${{{key}}}" else value for key, value in before.options.items()}
     given = {key: value for key, value in given.items() if value != defaults.get(key, signature[key].default)}
     objects = [key for key, element in before.elements.items() if element.value is not UNSET and key != "model"]
