@@ -75,10 +75,12 @@ def test_a_loader_can_be_rebuilt_from_its_parts(kind, is_partition):
 
 def test_the_data_set_is_the_users_own_or_of_the_nearest_type():
     own = Own()
-    assert given(own)[0].dataset is own
+    assert type(given(own)[0].dataset) is Own and not hasattr(own, "targets")
     part = given(shard(own, "iid", 0, 3))[0].dataset
     assert isinstance(part, Subset) and part.dataset is own and part.classes == own.classes
     assert list(part.targets) == [index % 2 for index in part.indices]
+    own.targets = Y
+    assert given(own)[0].dataset is own
     for kind in ("tensors", "arrays"):
         part = given(shard(KINDS[kind](), "iid", 0, 3))[0].dataset
         x, y = part.tensors

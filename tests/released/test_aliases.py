@@ -84,7 +84,8 @@ def test_a_script_shows_the_warning_with_its_own_line_and_current_names_load_no_
     )
     done = subprocess.run([sys.executable, script], capture_output=True, text=True, check=True)
     assert "script.py:3: DeprecationWarning: rolecall.Node is deprecated: use rolecall.NodeSpec" in done.stderr
-    assert done.stdout.split() == [f"rolecall.compat.{name}" for name in ("importer", "members", "table")]
+    loaded = ("importer", "members", "services", "star_imports", "table")
+    assert done.stdout.split() == [f"rolecall.compat.{name}" for name in loaded]
 
 
 # ------------------------------------------------------------------------------------------------------------ arguments

@@ -17,11 +17,8 @@ from rolecall.cli import app
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob("*/surface.txt"))
 
-NOT_RESTORED = {
-    "rolecall.architectures.adpsgd:ExchangeAggregator.add(change=)",  # works by position, and as an override
-    "rolecall.architectures.fedavg:ClientTester.trainers",  # the coordinator that it extends has it
-    "rolecall.architectures.wagma:GroupAggregator.total",  # a call between group aggregators, now `mean`
-}
+ON_INSTANCES = {"rolecall.architectures.fedavg:ClientTester.trainers"}
+"""Attributes that the class itself lacks, since they would hide those of the role that it extends."""
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")
 
@@ -61,7 +58,7 @@ def test_names_and_parameters_exist(release):
             missing.append(path)
             continue
         missing += [f"{path}({name}=)" for name in parameters and missing_parameters(value, parameters)]
-    assert set(missing) <= NOT_RESTORED
+    assert set(missing) <= ON_INSTANCES
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -52,10 +52,11 @@ def set_deploy(handle: Any, deploy: Callable[..., Any] | None) -> None:
 
 
 async def deploy(handle: Any, application: dict[str, Any]) -> Any:
-    """Implement `Management.deploy`, which the handle of a run has always refused."""
+    """Implement `Management.deploy`; only a handle that was given `deploy` can do it."""
     if getattr(handle, "_deploy", None) is None:
         where = f"application {application.get('name')!r}"
-        raise ConfigError(where, "these nodes belong to a run", hint="Assign roles to them instead")
+        hint = "Run it with `rolecall run --engine nodes`, or add roles to a running application with `assign`"
+        raise ConfigError(where, "deploying to a node without a run is no longer supported", hint=hint)
     return await handle._deploy(application)
 
 

@@ -7,12 +7,10 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-import msgspec
-
-from rolecall.app.node_role import NodeStatus
+from rolecall.compat import admin_messages as old
 from rolecall.control.client import Client, connect, connect_to_node
 from rolecall.core.errors import ConfigError
-from rolecall.core.ids import RoleId, matches
+from rolecall.core.ids import RoleId
 from rolecall.engines.handle import Credentials
 
 
@@ -38,12 +36,15 @@ class LegacyClient:
         """Yield the items of a stream, or the result of another channel."""
         return self._client.stream(role, channel, arguments, timeout_s=deadline_s or None)
 
-    async def status(self, node: str = "", roles: str = "") -> NodeStatus:
+    async def status(self, node: str = "", roles: str = "") -> old.StatusReply:
         """Return the status of a node, with the roles that match a pattern."""
-        data = await self.call(self._manager(node), "status")
-        status = msgspec.convert(data, NodeStatus, dec_hook=lambda kind, text: kind(text))
-        matching = [info for info in status.roles if not roles or matches(roles, info.role)]
-        return msgspec.structs.replace(status, roles=matching)
+        reply: old.StatusReply = await self._ask("Status", old.StatusRequest(roles, node), old.StatusReply)
+        return reply
+
+    async def deploy(self, application: str) -> list[RoleId]:
+        """Ask a node to start its part of an application; nodes now refuse that, and name the replacement."""
+        reply = await self._ask("Deploy", old.Text(application), old.RoleIds)
+        return [RoleId(role) for role in reply.roles]
 
     async def pause(self, roles: str) -> list[RoleId]:
         """Pause the roles that match a pattern, and return them."""
@@ -79,6 +80,10 @@ class LegacyClient:
         """Start a role, given as in an application file, and return its id."""
         arguments = {"spec": role, "name": name, "relationships": relationships}
         return RoleId(await self.call(self._manager(node), "assign", arguments))
+
+    async def _ask(self, route: str, request: Any, reply: Any) -> Any:
+        with self._client._errors(route):
+            return await self._client._stub._unary_unary(f"/rolecall.v1.Admin/{route}", request, reply)
 
     def _manager(self, node: str) -> str:
         if not node and len(self.nodes) != 1:

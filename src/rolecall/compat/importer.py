@@ -9,7 +9,8 @@ from types import ModuleType
 from typing import Any
 
 from rolecall.compat.members import resolve
-from rolecall.compat.table import MEMBERS, NAMES, REMOVED_PACKAGES
+from rolecall.compat.star_imports import StarNames, quiet
+from rolecall.compat.table import MEMBERS, NAMES, REMOVED_PACKAGES, STAR_MODULES
 from rolecall.core.deprecation import warn_deprecated
 
 
@@ -18,14 +19,14 @@ def install() -> None:
     if _Finder in sys.meta_path:
         return
     sys.meta_path.insert(0, _Finder)
-    for name in (NAMES.keys() | MEMBERS.keys()) & sys.modules.keys():
+    for name in (NAMES.keys() | MEMBERS.keys() | STAR_MODULES.keys()) & sys.modules.keys():
         _add_aliases(sys.modules[name])
 
 
 class _Finder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in NAMES and name not in MEMBERS and name not in REMOVED_PACKAGES:
+        if not any(name in table for table in (NAMES, MEMBERS, REMOVED_PACKAGES, STAR_MODULES)):
             return None
         for finder in sys.meta_path:
             spec = None if finder is _Finder else finder.find_spec(name, path, target)
@@ -78,7 +79,10 @@ class _PackageKeepingExports(ModuleType):
 def _add_aliases(module: ModuleType) -> None:
     for member in MEMBERS.get(module.__name__, ()):
         member.add_to(module)
-    names = NAMES.get(module.__name__)
+    names = NAMES.get(module.__name__, {})
+    submodules = STAR_MODULES.get(module.__name__, "").split()
+    if (names or submodules) and not isinstance(module.__loader__, _RemovedModuleLoader):
+        vars(module)["__all__"] = StarNames.of(module, names, submodules)
     if not names:
         return
     fallback = vars(module).get("__getattr__")
@@ -86,7 +90,10 @@ def _add_aliases(module: ModuleType) -> None:
     def get_alias(name: str) -> Any:
         if name in names:
             target, replacement = names[name]
-            warn_deprecated(f"{module.__name__}.{name}", f"use {replacement.replace(':', '.')}")
+            if (module.__name__, name) in quiet:
+                quiet.discard((module.__name__, name))
+            else:
+                warn_deprecated(f"{module.__name__}.{name}", f"use {replacement.replace(':', '.')}")
             return resolve(target)
         if fallback is None:
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import UNSET, Struct, structs
 
-from rolecall.core.channels import Channel
+from rolecall.core.channels import Channel, service
 from rolecall.core.deprecation import warn_deprecated
 
 _in_old_override: Final[ContextVar[tuple[object, str] | None]] = ContextVar("rolecall_old_override", default=None)
@@ -207,6 +207,59 @@ class RenamedService(Struct, frozen=True):
         _set_method(owner, self.old, handler, channel)
 
 
+class AddedService(Struct, frozen=True):
+    """A service that the adapter `call` implements.
+
+    If it is an old form of the service `new`, it has that one's options, and the adapter `bridge` implements `new` in
+    a subclass that overrides it.
+    """
+
+    owner: str
+    name: str
+    call: str
+    new: str = ""
+    bridge: str = ""
+
+    def add_to(self, module: ModuleType) -> None:
+        owner, handler = getattr(module, self.owner), _adapter(self.call)
+        _set_method(owner, self.name, handler, vars(owner)[self.new] if self.new else service(concurrent=True)(handler))
+        if self.new:
+            _on_subclass(owner, functools.partial(self._adapt, owner))
+
+    def _adapt(self, owner: type, cls: type) -> None:
+        channel, override = vars(owner)[self.new], _handler(inspect.getattr_static(cls, self.name))
+        if _position(cls, self.name) >= _position(cls, self.new) or not inspect.iscoroutinefunction(override):
+            return
+        if not _accepts(override, *inspect.signature(channel.handler).parameters):
+            return
+
+        @functools.wraps(channel.handler)
+        async def bridge(obj: Any, *args: Any, **kwargs: Any) -> Any:
+            return await _adapter(self.bridge)(obj, *args, **kwargs)
+
+        vars(bridge)["bridges_to"] = self.name
+        _set_method(cls, self.new, bridge, channel)
+
+
+class FallbackAttribute(Struct, frozen=True):
+    """An old name of an attribute of an extension, for where the role that it extends has none of that name."""
+
+    owner: str
+    old: str
+    new: str
+
+    def add_to(self, module: ModuleType) -> None:
+        def __getattr__(obj: Any, name: str) -> Any:
+            if name == self.old and not hasattr(type(obj), name):
+                warn_deprecated(f"{self.owner}.{self.old}", f"use `{self.new}`")
+                return getattr(obj, self.new)
+            inherited = getattr(super(owner, obj), "__getattr__", None)
+            return object.__getattribute__(obj, name) if inherited is None else inherited(name)
+
+        owner = getattr(module, self.owner)
+        owner.__getattr__ = __getattr__
+
+
 class OptionalElement(Struct, frozen=True):
     """An element that old applications do not configure."""
 
@@ -236,12 +289,15 @@ class Default(Struct, frozen=True):
 
 
 class Wrapped(Struct, frozen=True):
-    """A method whose calls go through the adapter `call`, which gets the method first, if `marker` is set."""
+    """A method whose calls go through the adapter `call`, which gets the method first.
+
+    With `marker`, that holds only for objects that have an attribute of this name.
+    """
 
     owner: str
     name: str
-    marker: str
     call: str
+    marker: str = ""
 
     def add_to(self, module: ModuleType) -> None:
         owner = getattr(module, self.owner)
@@ -250,7 +306,7 @@ class Wrapped(Struct, frozen=True):
         @functools.wraps(function)
         def method(obj: Any, *args: Any, **kwargs: Any) -> Any:
             marker = vars(obj).get(self.marker) or getattr(type(obj), self.marker, None)
-            if marker is not None and not isinstance(marker, Default):
+            if not self.marker or (marker is not None and not isinstance(marker, Default)):
                 return _adapter(self.call)(function, obj, *args, **kwargs)
             return function(obj, *args, **kwargs)
 
@@ -312,7 +368,7 @@ def _position(cls: type, name: str) -> int:
 
 
 def _is_bridge(member: Any) -> bool:
-    return hasattr(member, "bridges_to")
+    return hasattr(_handler(member), "bridges_to")
 
 
 def inherited_method(obj: Any, name: str) -> Any:
@@ -412,10 +468,12 @@ class ChangedHook(Struct, frozen=True):
 
         wrapper: Any = functools.wraps(function)(handler if isinstance(member, Channel) else method)
         optional = [p.replace(default=None) if p.name in added else p for p in signature.parameters.values()]
-        if isinstance(member, Channel):  # whose arguments are checked before the call
-            wrapper.__signature__ = signature.replace(parameters=optional)
-        else:
-            wrapper.__signature__ = signature.replace(parameters=[*optional, *_keywords(old_keywords)])
+        if isinstance(member, Channel) and old_keywords:  # its arguments are checked before the call
+            renamed = dict(zip(self.parameters, required[1:], strict=False))
+            types = {old: function.__annotations__[renamed[old]] for old in old_keywords}
+            wrapper.__annotations__ = function.__annotations__ | types
+            optional = [p.replace(default=None) if p.name in required[1:] else p for p in optional]
+        wrapper.__signature__ = signature.replace(parameters=[*optional, *_keywords(old_keywords)])
         _set_method(owner, self.name, wrapper, member)
         _on_subclass(owner, functools.partial(self._adapt, wrapper=wrapper, required=len(required)))
 

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-import msgspec
-
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import base, gossip, hfl, wagma
 from rolecall.architectures.base.peers import require_finite
 from rolecall.compat.members import inherited_method, is_overridden
+from rolecall.compat.services import GroupSum, to_sum
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Gradient, InvalidUpdate, Update
+from rolecall.learn import Gradient, Update
 from rolecall.learn.model import NO_TENSORS
 
 K = TypeVar("K", bound=str)
@@ -56,14 +55,6 @@ async def call_screened(method: Any, role: Any, updates: Any, params: Tensors, *
             role.log(left_out=who)
             role.logger.warning("The update of %s is invalid and is left out", who)
     return await method(role, valid, params, *args, **kwargs)
-
-
-def fail_on_invalid(method: Any, role: Any, failures: Mapping[rc.RoleId, BaseException], *args: Any) -> None:
-    """Report failed members, and raise for an invalid update if the option `bad` is "fail"."""
-    method(role, failures, *args)
-    for error in failures.values():
-        if isinstance(error, InvalidUpdate) and role.bad == "fail":
-            raise error
 
 
 # -------------------------------------------------------------------------------------------------- servers and clients
@@ -219,20 +210,15 @@ def call_with_change(add: Callable[..., Any], before: Tensors, after: Tensors | 
     return add(before if after is None else after - before)
 
 
-class GroupSum(msgspec.Struct, frozen=True):
-    """The sum of a group's models, and after which of its steps each member's was."""
-
-    params: Tensors
-    steps: dict[rc.RoleId, int]
-
-
-def _to_sum(mean: wagma.GroupMean) -> GroupSum:
-    return GroupSum(mean.params * len(mean.steps), mean.steps)
-
-
 async def sum_group(role: Any, group: list[rc.RoleId]) -> GroupSum:
     """Implement `GroupAggregator.summed`."""
-    return _to_sum(await inherited_method(role, "averaged")(group))
+    return to_sum(await inherited_method(role, "averaged")(group))
+
+
+async def mean_of_total(role: Any, step: int, group: list[rc.RoleId]) -> wagma.GroupMean:
+    """Implement `GroupAggregator.mean` with an override of `total`."""
+    total = await role.total(step, group)
+    return wagma.GroupMean(total.params / len(total.steps), total.steps)
 
 
 async def average_group(role: Any, group: list[rc.RoleId]) -> wagma.GroupMean:
@@ -243,7 +229,7 @@ async def average_group(role: Any, group: list[rc.RoleId]) -> wagma.GroupMean:
 
 def merge_sum(role: Any, trained: Tensors, total: GroupSum | wagma.GroupMean, round: int) -> Tensors:
     """Implement `WAGMAWorker.merge` as a plain function of the group's sum."""
-    total = _to_sum(total) if isinstance(total, wagma.GroupMean) else total
+    total = to_sum(total) if isinstance(total, wagma.GroupMean) else total
     if total.steps[role.group.id] == round:
         return total.params / len(total.steps)
     return (total.params + trained) / (len(total.steps) + 1)
@@ -251,4 +237,4 @@ def merge_sum(role: Any, trained: Tensors, total: GroupSum | wagma.GroupMean, ro
 
 def call_with_sum(merge: Callable[..., Any], trained: Tensors, mean: wagma.GroupMean, round: int) -> Any:
     """Call an override of `WAGMAWorker.merge` that takes the group's sum."""
-    return merge(trained, _to_sum(mean), round)
+    return merge(trained, to_sum(mean), round)

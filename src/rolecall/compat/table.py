@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from rolecall.compat.members import (
+    AddedService,
     Attribute,
     ChangedHook,
     Default,
+    FallbackAttribute,
     Keyword,
     Member,
     Method,
@@ -127,7 +129,7 @@ NAMES: Final[dict[str, Names]] = {
     ),
     "rolecall.architectures.roles.testing": only(_ROLES, "ClientTester DataReport Loader Tester"),
     "rolecall.architectures.settings": moved(f"{_BASE}.workloads", "at_least_one"),
-    "rolecall.architectures.wagma": adapted("GroupSum", "roles:GroupSum", "rolecall.architectures.wagma:GroupMean"),
+    "rolecall.architectures.wagma": adapted("GroupSum", "services:GroupSum", "rolecall.architectures.wagma:GroupMean"),
     "rolecall.architectures.workloads": (
         moved(_BASE, "made_model")
         | moved(f"{_BASE}.workloads", "AnyModel model_element test_element")
@@ -180,6 +182,13 @@ NAMES: Final[dict[str, Names]] = {
 }
 """Names by the module that they were in, which may no longer exist."""
 
+STAR_MODULES: Final = {
+    "rolecall.architectures": (
+        "adpsgd butterfly_allreduce dpsgd etree fedavg fedprox fedsgd gossip hfl ring_allreduce tree_allreduce wagma"
+    )
+}
+"""Submodules that a star import of their package bound."""
+
 _BAD: Final = "invalid updates are left out of a round; set `quorum=1.0` on the role that collects them to fail instead"
 
 MEMBERS: Final[dict[str, list[Member]]] = {
@@ -219,7 +228,8 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Default("UpdateAggregator", "bad", "fail", _BAD),
         Default("GradientStepper", "bad", "fail", _BAD),
         Wrapped("UpdateAggregator", "merged", marker="bad", call="roles:call_screened"),
-        Wrapped("LayeredCollectiveAggregator", "leave_out", marker="bad", call="roles:fail_on_invalid"),
+        AddedService("CollectiveAggregator", "fails_on_invalid", "services:fails_on_invalid"),
+        AddedService("GradientAggregator", "fails_on_invalid", "services:fails_on_invalid"),
         OptionalElement("GradientStepper", "model"),
         Wrapped("GradientStepper", "stepped", marker="bad", call="roles:call_screened"),
         ChangedHook(
@@ -227,7 +237,13 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         ),
         ChangedHook("GradientAggregator", "apply", ("gradients", "params"), "roles:apply", "it now takes `round`"),
     ],
+    "rolecall.architectures.base.tolerance": [
+        Wrapped("Tolerant", "leave_out", call="services:leave_out"),
+        Wrapped("Tolerant", "usable", marker="aggregator", call="services:collect_updates"),
+        Wrapped("Tolerant", "average_updates", marker="aggregator", call="services:collect_updates"),
+    ],
     "rolecall.architectures.base": [
+        FallbackAttribute("ClientTester", "trainers", "testers"),
         RenamedHook("Replica", "tell", "report_round", 2),
         RenamedHook("Replica", "descend", "run_local_steps", 2, call="roles:descend"),
         RenamedHook("Replica", "steps", "run_local_steps", 2, call="roles:steps", bridge="roles:descend"),
@@ -258,13 +274,10 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Attribute("PushAggregator", "patience_s", "deadline_s"),
         ChangedHook("GossipNode", "merge", ("params", "received"), "roles:merge_aged", "it is now `async`"),
     ],
-    "rolecall.architectures.hfl": [
-        RolesByNode(),
-        Keyword("Cell.__init__", "bad", apply="roles:set_bad", advice=_BAD),
-        Wrapped("Cell", "leave_out", marker="bad", call="roles:fail_on_invalid"),
-    ],
+    "rolecall.architectures.hfl": [RolesByNode(), Keyword("Cell.__init__", "bad", apply="roles:set_bad", advice=_BAD)],
     "rolecall.architectures.wagma": [
         RolesByNode(),
+        AddedService("GroupAggregator", "total", "services:total", new="mean", bridge="roles:mean_of_total"),
         RenamedHook("GroupAggregator", "summed", "averaged", 1, call="roles:sum_group", bridge="roles:average_group"),
         ChangedHook(
             "WAGMAWorker",
@@ -276,6 +289,7 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         ),
     ],
     "rolecall.comparing.measuring": [Attribute("ModelQuality", "solo", "local_only")],
+    "rolecall.control.service": [Wrapped("ControlService", "__mapping__", call="admin:add_routes")],
     "rolecall.engines.handle": [
         Keyword("ControlHandle.__init__", "deploy", apply="applications:set_deploy", advice="use NodeRole.assign"),
         Method("ControlHandle", "deploy", "applications:deploy", "use NodeRole.assign, or run with engine='nodes'"),

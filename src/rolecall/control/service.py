@@ -69,6 +69,14 @@ class Admission:
 
     def __init__(self, secret: bytes | None, on_refused: Callable[[str, str], None] = lambda who, why: None) -> None:
         self.secret, self.nonce, self._on_refused = secret, new_nonce(), on_refused
+        self.nonces = [self.nonce]
+        """The nonces that have been handed out; a proof may be made with any of them."""
+
+    def is_proof(self, given: object, nonce: bytes) -> bool:
+        """Return whether `given` proves knowledge of the secret with a nonce."""
+        if self.secret is None or not isinstance(given, str):
+            return False
+        return hmac.compare_digest(given.encode(), client_proof(self.secret, nonce).encode())
 
     async def check(self, request: RecvRequest) -> None:
         """Raise `GRPCError` for a call that is not admitted."""
@@ -80,10 +88,7 @@ class Admission:
             why = f"The certificate of {name!r} does not open this service, only those of {allowed}."
             self._refuse(request, Status.PERMISSION_DENIED, why)
         given = request.metadata.get(PROOF_KEY, "")
-        if self.secret is not None and not (
-            isinstance(given, str)
-            and hmac.compare_digest(given.encode(), client_proof(self.secret, self.nonce).encode())
-        ):
+        if self.secret is not None and not any(self.is_proof(given, nonce) for nonce in self.nonces):
             why = f"The call has no valid {PROOF_KEY!r} in its metadata: see HelloReply.nonce."
             self._refuse(request, Status.UNAUTHENTICATED, why)
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import islice
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -30,6 +31,8 @@ from rolecall.learn.pytorch.module_pool import DrawStream
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()
+_COPIES: Final[WeakKeyDictionary[ItemDataset, tuple[Any, dict[str, Any]]]] = WeakKeyDictionary()
+"""The copy of a client's data set that has `targets`, and the attributes that it last took from the original."""
 
 
 def make_loader(
@@ -142,7 +145,42 @@ def _user_dataset(data: ItemDataset) -> Any:
             part.tensors = tuple(tensor[torch.tensor(indices)] for tensor in items.tensors)
         vars(part).setdefault("targets", part.tensors[-1].detach().cpu())
         return part
-    return items if is_whole and type(items) is not Subset else ClientSubset(data)
+    return _with_targets(data) if is_whole and type(items) is not Subset else ClientSubset(data)
+
+
+def _with_targets(data: ItemDataset) -> Any:
+    """Return the user's data set if it has `targets`, else a shallow copy that reads them at their first use.
+
+    A client keeps its copy, so that what the data set counts or caches lasts from round to round. Attributes that are
+    assigned to the original in between are copied again.
+    """
+    items = data.items
+    if hasattr(items, "targets") or hasattr(items, "__del__"):  # a copy's finalizer would close the original's files
+        return items
+    if type(items) is list:
+        view: Any = _ListWithTargets(items)
+        view.targets = data.y
+        return view
+    if not hasattr(items, "__dict__"):
+        return items
+    if data not in _COPIES:
+        try:
+            view = copy.copy(items)
+        except Exception:  # such as a `__getattr__` that recurses in an empty object; training needs no `targets`
+            return items
+        if view is items or vars(view) is vars(items):
+            return items
+        vars(view)["targets"] = data.subset(np.arange(len(data))).y  # `data.y` would keep the key alive
+        _COPIES[data] = view, {}
+    view, taken = _COPIES[data]
+    changed = {name: value for name, value in vars(items).items() if taken.get(name, _END) is not value}
+    vars(view).update(changed)
+    taken.update(changed)
+    return view
+
+
+class _ListWithTargets(list[Any]):
+    """A list of samples that can have `targets`."""
 
 
 def _is_attribute(data: ItemDataset, name: str) -> bool:
