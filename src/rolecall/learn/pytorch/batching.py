@@ -12,7 +12,8 @@ from rolecall.core.randomness import GENERATORS, PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import batch_size_for
-from rolecall.learn.pytorch.devices import Device, device_here, exclusive
+from rolecall.learn.pytorch.devices import CPU, Device, device_here, exclusive
+from rolecall.learn.pytorch.layout import may_gain, try_channels_last
 from rolecall.learn.pytorch.module_pool import DrawStream, draws
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
@@ -42,6 +43,7 @@ class Batching:
         if uses_rng is not None:
             self._draws = dict.fromkeys((True, False), GENERATORS if uses_rng else ())
         self._needs_pairs = has_batch_norm(module) if True in own else None
+        self._allows_channels_last: bool | None = None
 
     def batch_size(self, data: Dataset, given: int | None) -> int:
         """Return the batch size of rolecall's own loop.
@@ -113,6 +115,21 @@ class Batching:
             return DrawStream()
         private = PrivateRandom.of_purpose(seed, _TRAINING + step, GENERATORS if has_items else of)
         return DrawStream(private) if of else DrawStream(items=private)
+
+    def allows_channels_last(self, data: Dataset) -> bool:
+        """Return whether the module can be tested in that memory format.
+
+        A batch that fails in it is computed again, which hooks and random number generators would notice.
+        """
+        if device_here(self._device) != CPU or self.stream(data, seed=0, training=False).computing is not None:
+            return False
+        if self._allows_channels_last is None:
+            if not may_gain(self._module) or has_hooks(self._module):
+                self._allows_channels_last = False
+            else:
+                with self._trial_copy() as module:
+                    self._allows_channels_last = try_channels_last(module, sample_inputs(data, module, count=8))
+        return self._allows_channels_last
 
     @contextmanager
     def _trial_copy(self) -> Iterator[nn.Module]:

@@ -6,7 +6,7 @@ import copy
 import logging
 import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
@@ -75,6 +75,9 @@ class TorchModel:
 
     With `batched`, the clients of a process train their small models in one pass: faster, and equal but for rounding.
 
+    On a CPU, convolutions are tested in the `channels_last` memory format where that is safe: faster, and equal but for
+    rounding. `forward` sees the usual layout, and training gives the same bits. `channels_last=False` turns this off.
+
     A module in `torch.compile` or `nn.DataParallel` is trained without that; `parameters()` has the module's own names.
 
     Training gives the same bits for the same arguments: torch is set to one intra-op thread for the whole
@@ -119,6 +122,7 @@ class TorchModel:
         evaluate: Function | None = None,
         uses_rng: bool | None = None,
         batched: bool = False,
+        channels_last: bool = True,
         seed: int | None = None,
     ) -> None:
         require_torch(type(self).__name__)
@@ -144,6 +148,7 @@ class TorchModel:
         self._metrics = checked_metrics(metrics or {})
         self._optimizer = optimizer_factory(optimizer or "sgd", momentum=momentum, weight_decay=weight_decay)
         self._technique = technique(clip_norm, accumulate, autocast)
+        self._channels_last = channels_last and autocast is None
         self._make: Callable[[], nn.Module] | None = None
         seed = ELEMENT_SEED.get() if seed is None else seed
         self._seed = seed or 0
@@ -344,13 +349,18 @@ class TorchModel:
             found = self._trained_by(self._train or own, params, data, steps, context, seed, mu, control, memory)
             return Trained(found.update, own.state | found.memory, found.steps)
         from rolecall.learn.pytorch import training
+        from rolecall.learn.pytorch.layout import pool_channels_last
         from rolecall.learn.pytorch.measuring import Measurement, accumulators
         from rolecall.learn.pytorch.optimizers import Resumed, Steering, Stepper
         from rolecall.learn.pytorch.reading import explain_failure
 
         batch_size = self._batching.batch_size(data, batch_size)
         metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
-        with self._borrowed(personal(params, memory), data) as module, explain_failure(module):
+        with (
+            self._borrowed(personal(params, memory), data) as module,
+            explain_failure(module),
+            pool_channels_last(module) if self._channels_last else nullcontext(),
+        ):
             parameters = [*module.parameters()]
             optimizer = self._optimizer(parameters.copy(), lr)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
@@ -473,13 +483,14 @@ class TorchModel:
         from rolecall.learn.pytorch.measuring import Measurement
 
         with self._borrowed(params, data) as module:
+            channels_last = self._channels_last and self._batching.allows_channels_last(data)
             return training.score(
                 module,
                 data,
                 loss=loss.on(self._device_here),
                 stream=self._batching.stream(data, seed=0, training=False),
                 measurement=Measurement(self._metrics, loss),
-                technique=self._technique,
+                technique=self._technique._replace(channels_last=channels_last),
                 borrow=partial(self._borrowed, params, data),
             )
 

@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_map_only
 
 from rolecall.core.errors import ConfigError
 from rolecall.learn.data.dataset import Indices
+from rolecall.learn.pytorch.layout import run_channels_last
 from rolecall.learn.pytorch.reading import Inputs, run
 
 Precision = Literal["bfloat16"]
@@ -26,6 +27,8 @@ class Technique(NamedTuple):
     accumulate: int = 1
     autocast: Precision | None = None
     part_size: int = 32
+    channels_last: bool = False
+    """Whether convolutions use that memory format; for tests without `autocast`."""
 
     def parts(self, batch: Indices) -> list[Indices]:
         """Return the parts of a step's samples that are computed one after the other, none larger than a batch.
@@ -40,7 +43,7 @@ class Technique(NamedTuple):
     def run(self, module: nn.Module, inputs: Inputs) -> Any:
         """Return what the module makes of a batch, numbers of less precision as float32."""
         if self.autocast is None:
-            return run(module, inputs)
+            return run_channels_last(module, inputs) if self.channels_last else run(module, inputs)
         device = next((parameter.device.type for parameter in module.parameters()), "cpu")
         with torch.autocast(device, _PRECISIONS[self.autocast]):
             found = run(module, inputs)
