@@ -1,18 +1,25 @@
-"""Run federated averaging on `local` and `processes`, beside Flower's pool of Ray actors: from start to end.
+"""Time federated averaging on `local` and `processes`, beside Flower's simulation and pfl-research.
 
-    python benchmarks/beside_flower.py --flower OTHER/bin/python   # an environment with flwr[simulation] and torch
+    python benchmarks/beside_flower.py --flower OTHER/bin/python --pfl OTHER/bin/python
     python benchmarks/beside_flower.py --flower OTHER/bin/python --work mlp --clients 10
 
-The clients hold equal shares of Fashion-MNIST, or of scikit-learn's digits. In each round a tenth of 100 clients, or
-all of ten, train a small convolutional network, or a perceptron, for an epoch in batches of 32; the server averages and
-tests the model. Both use the same module, data and settings, and all cores. Measured are the seconds of
-the whole program and its peak of memory (proportional set size of all its processes). They take turns.
+OTHER is an environment with the same version of torch, and with flwr[simulation] or pfl.
+
+The clients hold equal partitions of Fashion-MNIST, or of scikit-learn's digits. In each round ten of them train a small
+convolutional network, or a perceptron, for an epoch in batches of 32; the server averages and tests the model. All
+frameworks get the same module, data and settings, and may use all cores: Flower has one Ray actor per core, and pfl
+runs in one process with torch's default threads. They take turns. The script prints the medians of the whole program's
+seconds and peak memory (proportional set size of all its processes).
+
+Ray listens on ports without authentication, so Flower runs in a network namespace that has only loopback. That needs
+Linux, `unshare` and `ip`.
 """
 
 from __future__ import annotations
 
 import argparse
 import gzip
+import json
 import os
 import statistics
 import subprocess
@@ -21,7 +28,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -34,7 +40,16 @@ from torch import nn
 CHOSEN, BATCH_SIZE, SEED = 10, 32, 1
 LR = {"cnn": 0.1, "mlp": 0.5}
 FILES = Path("/usr/share/datasets/fashion-mnist")  # where Debian's package puts them
+ENGINES = ("local", "processes")
+PEERS = ("flower", "pfl")
 LOOK_S = 0.5
+TEST_BATCH = 250
+OFFLINE = {
+    "FLWR_TELEMETRY_ENABLED": "0",
+    "FLWR_DISABLE_UPDATE_CHECK": "1",
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # also on Linux: Ray uses 127.0.0.1 and looks for no other address
+}
 
 
 class Cnn(nn.Sequential):
@@ -58,48 +73,78 @@ NETS: dict[str, Callable[[], nn.Module]] = {"cnn": Cnn, "mlp": Mlp}
 DATA = {"cnn": "fashion-mnist", "mlp": "digits"}
 
 
-def timed_model(make: Callable[[], nn.Module], file: str) -> Any:
-    """Return a model that notes in a file from when to when it trains or tests."""
-    from rolecall.learn import TorchModel
-
-    def timed(method: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        began_s, result = time.time(), method(*args, **options)
-        with open(file, "a") as spans:
-            spans.write(f"{method.__name__} {began_s} {time.time()}\n")
-        return result
-
-    model: Any = TorchModel(make, seed=SEED)
-    model.train, model.evaluate = partial(timed, model.train), partial(timed, model.evaluate)
-    return model
-
-
-def busy_s(file: Path, method: str) -> float:
-    """Return for how long a method was at work in any process."""
-    total_s = until_s = 0.0
-    lines = (line.split()[1:] for line in file.read_text().splitlines() if line.startswith(method))
-    for began_s, ended_s in sorted(tuple(map(float, line)) for line in lines):
-        total_s += max(0.0, ended_s - max(began_s, until_s))
-        until_s = max(until_s, ended_s)
-    return total_s
-
-
-def run_rolecall(work: str, clients: int, rounds: int, directory: Path, engine: str) -> str:
-    """Run the application on an engine with its defaults; return the last accuracy, and where the time went."""
+def run_rolecall(work: str, clients: int, rounds: int, engine: str) -> float:
+    """Run the application on an engine with its defaults; return the last accuracy."""
     import rolecall as rc
     from rolecall.architectures import fedavg
 
-    file = directory / "spans"
-    model = rc.ElementSpec(factory=timed_model, options={"make": NETS[work], "file": str(file)})
     app = fedavg.app(
-        model, DATA[work], clients=clients, fraction=CHOSEN / clients, rounds=rounds, batch_size=BATCH_SIZE,
-        lr=LR[work], seed=SEED,
-    )  # fmt: skip
-    accuracy = rc.run_sync(app, engine=engine).last("accuracy")
-    return f"accuracy {accuracy:.3f}, {busy_s(file, 'train'):.1f} s training, {busy_s(file, 'evaluate'):.1f} s testing"
+        NETS[work](),
+        DATA[work],
+        clients=clients,
+        fraction=CHOSEN / clients,
+        rounds=rounds,
+        batch_size=BATCH_SIZE,
+        lr=LR[work],
+        seed=SEED,
+    )
+    return rc.run_sync(app, engine=engine).last("accuracy")
 
 
-def run_flower(work: str, clients: int, rounds: int, directory: Path) -> str:
+def run_pfl(work: str, clients: int, rounds: int) -> float:
+    """Run the same in pfl-research; return the last accuracy."""
+    from pfl.aggregate.simulate import SimulatedBackend
+    from pfl.aggregate.weighting import WeightByDatapoints
+    from pfl.algorithm import FederatedAveraging, NNAlgorithmParams
+    from pfl.callback.base import TrainingProcessCallback
+    from pfl.data import FederatedDataset
+    from pfl.data.dataset import Dataset
+    from pfl.data.sampling import get_user_sampler
+    from pfl.hyperparam import NNEvalHyperParams, NNTrainHyperParams
+    from pfl.metrics import Metrics
+    from pfl.model.pytorch import PyTorchModel
+
+    accuracies: list[float] = []
+    x, y = whole(work, "train")
+    test = tensors(*whole(work, "test"))
+    net: Any = NETS[work]()
+    net.loss = lambda inputs, labels: nn.functional.cross_entropy(net(inputs), labels.long())
+    net.metrics = lambda inputs, labels: {}  # no framework tests on the clients
+
+    def read_partition(index: int) -> Dataset:
+        order = np.random.permutation(np.arange(index, len(x), clients))  # pfl takes batches in the order given
+        return Dataset(tensors(x[order], y[order]))
+
+    class ServerTest(TrainingProcessCallback):  # type: ignore[misc]
+        def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
+            accuracies.append(measure_accuracy(net, *test))
+            return False, Metrics()
+
+    np.random.seed(SEED)
+    users = FederatedDataset(read_partition, get_user_sampler("minimize_reuse", list(range(clients))))
+    FederatedAveraging().run(
+        algorithm_params=NNAlgorithmParams(
+            central_num_iterations=rounds, evaluation_frequency=rounds, train_cohort_size=CHOSEN, val_cohort_size=0
+        ),
+        backend=SimulatedBackend(training_data=users, val_data=users, postprocessors=[WeightByDatapoints()]),
+        model=PyTorchModel(net, torch.optim.SGD, central_optimizer=torch.optim.SGD(net.parameters(), lr=1.0)),
+        model_train_params=NNTrainHyperParams(
+            local_num_epochs=1, local_learning_rate=LR[work], local_batch_size=BATCH_SIZE
+        ),
+        model_eval_params=NNEvalHyperParams(local_batch_size=TEST_BATCH),
+        callbacks=[ServerTest()],
+        send_metrics_to_platform=False,
+    )
+    return accuracies[-1]
+
+
+def run_flower(work: str, clients: int, rounds: int, directory: Path) -> float:
     """Run the same in Flower's simulation, with one core for each actor; return the last accuracy."""
+    require_loopback_only()
+    # Without this file in its home directory, Ray queries the clouds' metadata services, even with statistics off.
+    (directory / "ray_bootstrap_config.yaml").write_text("{}")
+    os.environ.update(OFFLINE, HOME=str(directory))
+
     from flwr.client import ClientApp, NumPyClient
     from flwr.common import Context, ndarrays_to_parameters
     from flwr.server import ServerApp, ServerAppComponents, ServerConfig
@@ -129,9 +174,7 @@ def run_flower(work: str, clients: int, rounds: int, directory: Path) -> str:
     def evaluate(server_round: int, parameters: list[Any], config: dict[str, Any]) -> Any:
         if server_round == 0:  # rolecall does not test the first model
             return None
-        with torch.no_grad():
-            outputs = torch.cat([*map(loaded(work, parameters), x.split(250))])
-        accuracies.append(float((outputs.argmax(1) == y).float().mean()))
+        accuracies.append(measure_accuracy(loaded(work, parameters), x, y))
         return 0.0, {"accuracy": accuracies[-1]}
 
     def server(context: Context) -> ServerAppComponents:
@@ -151,7 +194,45 @@ def run_flower(work: str, clients: int, rounds: int, directory: Path) -> str:
             "init_args": {"include_dashboard": False},
         },
     )
-    return f"accuracy {accuracies[-1]:.3f}"
+    return accuracies[-1]
+
+
+def isolate_network() -> list[str]:
+    """Return the start of a command that runs in a network namespace with only loopback; exit if there can be none."""
+    as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
+    command = [
+        "unshare",
+        "--net",
+        *as_root,
+        "sh",
+        "-c",
+        'PATH="$PATH:/usr/sbin:/sbin" && ip link set lo up && exec "$@"',
+        "sh",
+    ]
+    try:
+        subprocess.run([*command, "true"], check=True, capture_output=True, text=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        cause = str(getattr(error, "stderr", error)).strip()
+        sys.exit(
+            f"Flower runs only in a network namespace, and none could be created: {cause}. "
+            "Use Linux with `unshare` and `ip`, as root or with user namespaces enabled, or omit --flower."
+        )
+    return command
+
+
+def require_loopback_only() -> None:
+    """Exit unless loopback is the only network interface that is up."""
+    links = subprocess.run(["ip", "-json", "link", "show", "up"], check=True, capture_output=True).stdout
+    names = [link["ifname"] for link in json.loads(links) if link]
+    if names != ["lo"]:
+        sys.exit(f"Flower runs only where loopback is the only interface, and these are up: {names}. Use --flower.")
+
+
+@torch.no_grad()
+def measure_accuracy(net: nn.Module, x: torch.Tensor, y: torch.Tensor) -> float:
+    """Test a network, in batches of the size that rolecall uses."""
+    outputs = torch.cat([*map(net, x.split(TEST_BATCH))])
+    return float((outputs.argmax(1) == y).float().mean())
 
 
 def loaded(work: str, parameters: list[Any]) -> nn.Module:
@@ -181,15 +262,13 @@ def tensors(x: Any, y: Any) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.tensor(x) / (255 if x.dtype == np.uint8 else 1), torch.tensor(y).long()
 
 
-def measured(python: str, side: str, settings: list[str]) -> tuple[float, float, str]:
-    """Run one side in a process of its own; return its seconds, its peak of memory in MB, and what it printed."""
+def measured(python: list[str], side: str, settings: list[str]) -> tuple[float, float, float]:
+    """Run one side in a process of its own; return its seconds, its peak of memory in MB, and its accuracy."""
     import psutil
 
     began_s, peaks = time.perf_counter(), [0]
-    process = subprocess.Popen(
-        [python, __file__, "--take-turn", side, *settings],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env={**os.environ, "FLWR_TELEMETRY_ENABLED": "0"},
-    )  # fmt: skip
+    command = [*python, __file__, "--take-turn", side, *settings]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     ended = threading.Event()
 
     def watch() -> None:
@@ -210,35 +289,52 @@ def measured(python: str, side: str, settings: list[str]) -> tuple[float, float,
     watcher.join()
     if process.returncode != 0:
         sys.exit(f"{side} has failed: {errors[-2000:]}")
-    return took_s, peaks[0] / 1e6, out.strip().splitlines()[-1]
+    return took_s, peaks[0] / 1e6, float(out.strip().splitlines()[-1])
+
+
+def take_turn(side: str, work: str, clients: int, rounds: int) -> float:
+    """Run one side in this process; return the last accuracy."""
+    torch.manual_seed(SEED)
+    if side == "flower":
+        with TemporaryDirectory() as directory:
+            return run_flower(work, clients, rounds, Path(directory))
+    if side == "pfl":
+        return run_pfl(work, clients, rounds)
+    return run_rolecall(work, clients, rounds, engine=side)
 
 
 def main() -> None:
-    """Measure both sides in turns, and print medians."""
+    """Measure all sides in turns, and print medians and ratios."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--flower", metavar="PYTHON", help="the interpreter of an environment with flwr[simulation]")
+    parser.add_argument("--pfl", metavar="PYTHON", help="the interpreter of an environment with pfl")
     parser.add_argument("--work", choices=list(NETS), default="cnn")
     parser.add_argument("--clients", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--turns", type=int, default=3)
-    parser.add_argument("--take-turn", choices=["local", "processes", "flower"], help=argparse.SUPPRESS)
+    parser.add_argument("--take-turn", choices=[*ENGINES, *PEERS], help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.take_turn:
-        run = run_flower if options.take_turn == "flower" else partial(run_rolecall, engine=options.take_turn)
-        with TemporaryDirectory() as directory:
-            sys.stdout.write(f"{run(options.work, options.clients, options.rounds, Path(directory))}\n")
+        sys.stdout.write(f"{take_turn(options.take_turn, options.work, options.clients, options.rounds)}\n")
         return
-    sides = dict.fromkeys(("local", "processes"), sys.executable) | (
-        {"flower": options.flower} if options.flower else {}
-    )
+    sides = {engine: [sys.executable] for engine in ENGINES}
+    if options.flower:
+        sides["flower"] = [*isolate_network(), options.flower]
+    if options.pfl:
+        sides["pfl"] = [options.pfl]
     settings = [f"--work={options.work}", f"--clients={options.clients}", f"--rounds={options.rounds}"]
-    found: dict[str, list[tuple[float, float, str]]] = {side: [] for side in sides}
+    found: dict[str, list[tuple[float, float, float]]] = {side: [] for side in sides}
     for _ in range(options.turns):
         for side, python in sides.items():
             found[side].append(measured(python, side, settings))
-    for side, turns in found.items():
-        took_s, memory = (statistics.median(turn[at] for turn in turns) for at in (0, 1))
-        sys.stdout.write(f"{side:9} {took_s:6.1f} s  {memory:6.0f} MB  {turns[-1][2]}\n")
+    medians = {side: [*map(statistics.median, zip(*turns, strict=True))] for side, turns in found.items()}
+    for side, (took_s, memory, accuracy) in medians.items():
+        line = f"{side:9} {took_s:6.1f} s  {memory:6.0f} MB  accuracy {accuracy:.3f}"
+        if side in ENGINES:
+            line += "".join(
+                f"  {medians[peer][0] / took_s:.2f} times as fast as {peer}" for peer in PEERS if peer in sides
+            )
+        sys.stdout.write(f"{line}\n")
 
 
 if __name__ == "__main__":
