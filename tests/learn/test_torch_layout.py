@@ -1,4 +1,5 @@
 """`channels_last` makes convolutional modules faster, and neither they nor their results can tell."""
+
 from __future__ import annotations
 
 import numpy as np
