@@ -8,8 +8,8 @@
 loop makes the same steps and the same means in torch, with a module for each node. `peers-batched`: the same with
 `batched=True`.
 
-`peers-memory`: the same ring with an MLP 64-3300-3300-10 (45 MB). It is not timed: the result is the peak resident
-memory above that of the process with torch, the data and the user's module, in models for each node.
+`peers-memory`: the same ring with an MLP 64-3300-3300-10 (45 MB), which each node tests in each round. The result is
+the peak resident memory above that of the process with torch, the data and the user's module, in models for each node.
 
 `batched`: federated averaging, 128 clients, an MLP 64-64-10, 40 steps of batch 8 a round, with `batched=True`. Its
 "loop" is the same run without.
@@ -128,7 +128,9 @@ def peers_memory(rounds: int) -> dict[str, float]:
         nn.Linear(LARGE_WIDTH, 10),
     )
     before_mb = peak_memory_mb()
-    rc.run_sync(dpsgd.app(module, shares, topology="ring", rounds=rounds, batch_size=BATCH_SIZE, lr=LR, seed=SEED))
+    test = shares[0].subset(range(BATCH_SIZE))
+    options = {"rounds": rounds, "batch_size": BATCH_SIZE, "lr": LR, "test_every": 1, "seed": SEED}
+    rc.run_sync(dpsgd.app(module, shares, topology="ring", test=test, **options))
     model_mb = sum(parameter.nbytes for parameter in module.parameters()) / 1e6
     return {"model": model_mb, "before": before_mb, "peak": peak_memory_mb()}
 

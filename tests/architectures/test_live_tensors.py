@@ -53,6 +53,27 @@ def test_a_peer_holds_fewer_than_three_models(live, width, adapt_first):
     assert 16 <= max(live) <= 2.5 * 16 + 4  # a peer that is a round ahead has three; two threads mix, with two each
 
 
+class FirstRoundIsBest(dpsgd.DPSGDNode):
+    async def after_round(self, round, params):
+        self.log(round=round, accuracy=1 / round)
+
+
+def run_scored_peers(rounds, model=None):
+    app = dpsgd.app(make_net, SHARDS[:16], topology="ring", rounds=rounds, test_every=1, trainer=FirstRoundIsBest)
+    return rc.run_sync(structs.replace(app, model=model), seed=1)
+
+
+def test_not_every_peer_keeps_its_best_model(live):
+    run_scored_peers(6)
+    assert max(live) < 3 * 16
+
+
+@pytest.mark.parametrize("model", [None, "node9/worker"])
+def test_the_peer_that_holds_the_model_keeps_its_best(model):
+    history = run_scored_peers(3, model)
+    assert history.best_round == 1 and history.best == run_scored_peers(1, model).final != history.final
+
+
 @pytest.mark.parametrize("width", [4, WIDE], ids=["added on the loop", "added in a thread"])
 @pytest.mark.parametrize(("build", "options"), [(fedsgd.app, {}), (hfl.app, {"cells": 1, "steps": 1})])
 def test_gradients_are_released_as_they_arrive(live, build, options, width):

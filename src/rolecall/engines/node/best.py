@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Collection, Mapping
+from itertools import islice
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -13,6 +14,9 @@ from rolecall.core.scores import SCORED_METRICS, scored_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import HeldModel, memory_of, params_of, round_of
 from rolecall.runtime.hosting.role_host import RoleInstance
+
+KEEPERS: Final = 3
+"""How many of the peers in a process keep their best model: the first, and those that take over if it is lost."""
 
 
 class ScoredRound(msgspec.Struct, frozen=True):
@@ -59,11 +63,15 @@ class BestModels:
 
     A role may log a score before or after it stores the parameters, so a score is paired at the role's next safe point,
     at its next test, or at the end.
+
+    Args:
+        named: the roles that the application starts or names as its model, which may hold it whatever peers they have.
     """
 
-    __slots__ = ("_best", "_counts_from_zero", "_explicit", "_pending")
+    __slots__ = ("_best", "_counts_from_zero", "_explicit", "_named", "_pending")
 
-    def __init__(self) -> None:
+    def __init__(self, named: Collection[str] = ()) -> None:
+        self._named = named
         self._best: dict[RoleId, BestModel] = {}
         self._pending: dict[RoleId, _Pending] = {}
         self._explicit: tuple[RoleId, ...] = ()
@@ -112,7 +120,9 @@ class BestModels:
         params, counter = params_of(state), round_of(state)
         if params is None or (counter is not None and counter < tested.round):
             return  # the role has no model, or the round failed after its test
-        if then is not None and params is then.params:
+        if role not in self._named and _has_earlier_peers(instance):
+            self._offer(role, tested, None)
+        elif then is not None and params is then.params:
             self._offer(role, tested, then)
         elif counter == tested.round or (counter is None and at_safe_point):
             self._offer(role, tested, HeldModel.of(state))
@@ -125,3 +135,17 @@ class BestModels:
         best = self._best.get(role)
         if tested.is_better_than(None if best is None else best.tested):
             self._best[role] = BestModel(tested, model and model.drop_optimizer_state())
+
+
+def _has_earlier_peers(instance: RoleInstance) -> bool:
+    """Return whether `KEEPERS` roles of this process come before this one as the holder of the run's model."""
+    earlier = (
+        other
+        for other in instance.node.directory
+        if isinstance(other, RoleInstance)
+        and other.id < instance.id
+        and other.id.name == instance.id.name
+        and isinstance(other.state_value(), type(instance.state_value()))
+        and params_of(other.state_value()) is not None
+    )
+    return len(list(islice(earlier, KEEPERS))) == KEEPERS

@@ -98,6 +98,7 @@ class SavingAgent(MovingAgent):
         """Let the routines of an application wait for a checkpoint after some rounds, where the run takes any."""
         started = frozenset(call.call for call in calls(app))
         limit = request.hold_at
+        self._best_models = BestModels({call.role for call in calls(app)} | ({app.model} if app.model else set()))
         self._node.round_watcher = self._best_models
         self._node.gate = None if limit is None else RoundGate(started, limit, self._waits, request.is_asynchronous)
 
