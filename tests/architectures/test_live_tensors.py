@@ -12,17 +12,16 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedsgd, hfl
-from rolecall.architectures.base import GradientAggregator, GradientTrainer
+from rolecall.architectures.base import GradientAggregator, GradientTrainer, tolerance
 from rolecall.learn import ArrayDataset
 
 X = np.random.default_rng(0).standard_normal((200, 4), dtype=np.float32)
 DATA = ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))
 SHARDS = [DATA.subset(range(index * 8, index * 8 + 3 + index % 4)) for index in range(20)]
-WIDE = 200_000  # such a model is merged in a thread
 
 
-def make_net(width=4):
-    return nn.Sequential(nn.Linear(4, width), nn.BatchNorm1d(width), nn.Tanh(), nn.Linear(width, 2))
+def make_net():
+    return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 2))
 
 
 def with_threads(app, threads):
@@ -46,9 +45,16 @@ def live(monkeypatch):
     gc.enable()
 
 
-@pytest.mark.parametrize(("width", "adapt_first"), [(4, False), (4, True), (WIDE, False)])
-def test_a_peer_holds_fewer_than_three_models(live, width, adapt_first):
-    app = dpsgd.app(make_net(width), SHARDS[:16], topology="ring", rounds=4, lr=1e-6, adapt_first=adapt_first)
+@pytest.fixture(params=["on the loop", "in a thread"])
+def merged(request, monkeypatch):
+    """Have the model merged as a small one is, or as a large one."""
+    if request.param == "in a thread":
+        monkeypatch.setattr(tolerance, "SMALL_BYTES", 0)
+
+
+@pytest.mark.parametrize("adapt_first", [False, True])
+def test_a_peer_holds_fewer_than_three_models(live, merged, adapt_first):
+    app = dpsgd.app(make_net(), SHARDS[:16], topology="ring", rounds=4, lr=1e-6, adapt_first=adapt_first)
     rc.run_sync(with_threads(app, 2), seed=1)
     assert 16 <= max(live) <= 2.5 * 16 + 4  # a peer that is a round ahead has three; two threads mix, with two each
 
@@ -74,10 +80,9 @@ def test_the_peer_that_holds_the_model_keeps_its_best(model):
     assert history.best_round == 1 and history.best == run_scored_peers(1, model).final != history.final
 
 
-@pytest.mark.parametrize("width", [4, WIDE], ids=["added on the loop", "added in a thread"])
 @pytest.mark.parametrize(("build", "options"), [(fedsgd.app, {}), (hfl.app, {"cells": 1, "steps": 1})])
-def test_gradients_are_released_as_they_arrive(live, build, options, width):
-    rc.run_sync(with_threads(build(make_net(width), SHARDS, rounds=2, lr=1e-6, **options), 1), seed=1)
+def test_gradients_are_released_as_they_arrive(live, merged, build, options):
+    rc.run_sync(with_threads(build(make_net(), SHARDS, rounds=2, lr=1e-6, **options), 1), seed=1)
     assert len(live) > 40 and max(live) <= 10
 
 

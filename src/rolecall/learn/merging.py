@@ -176,7 +176,7 @@ class WeightedMean:
         if weighting not in _WEIGHTINGS:
             hint = f"Known are {', '.join(_WEIGHTINGS)}.{nearest(weighting, _WEIGHTINGS)}"
             raise ConfigError("WeightedMean", f"there is no weighting {weighting!r}", hint=hint)
-        self.weighting = weighting
+        self.weighting: Weighting = weighting
 
     def __call__(self, updates: Sequence[Update]) -> Tensors:
         return Tensors.mean([update.params for update in updates], map(self.weight, updates))
