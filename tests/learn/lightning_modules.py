@@ -64,3 +64,52 @@ class Adversarial(LightningModule):
 
     def configure_optimizers(self):
         return [torch.optim.Adam(part.parameters(), 0.01) for part in (self.generator, self.critic)]
+
+
+class WarmedUp(Weighted):
+    def __init__(self, interval="step"):
+        super().__init__()
+        self.interval = interval
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters(), 0.05)
+        schedulers = torch.optim.lr_scheduler
+        parts = [schedulers.LambdaLR(optimizer, lambda step: step / 2), schedulers.ExponentialLR(optimizer, 0.7)]
+        return [optimizer], [{"scheduler": schedulers.SequentialLR(optimizer, parts, [2]), "interval": self.interval}]
+
+
+class OneCycle(Weighted):
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+class Clamped(Weighted):
+    def on_train_batch_end(self, *_):
+        self.layer.weight.data.clamp_(-0.01, 0.01)
+
+
+class Transferred(Weighted):
+    def __init__(self):
+        super().__init__()
+        self.backbone = nn.Sequential(nn.BatchNorm1d(4), nn.Dropout()).requires_grad_(False).eval()
+
+    def forward(self, x):
+        return self.layer(self.backbone(x))
+
+
+class Normalising(Weighted):
+    def on_after_batch_transfer(self, batch, index):
+        return -batch[0], batch[1]
+
+
+class Logging(Weighted):
+    def training_step(self, batch, index):
+        self.log("train_first", batch[0][:, 0].mean(), True)
+        self.log_dict({"second": batch[0][:, 1].mean()}, on_step=True, on_epoch=True)
+        self.log("largest", batch[0].max(), reduce_fx="max")
+        return self.loss(batch)
+
+    def on_train_epoch_end(self):
+        self.log("epoch", float(self.current_epoch))

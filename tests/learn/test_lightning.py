@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import importlib
+import math
 
 import pytest
 import torch
@@ -11,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
 from rolecall.app.portable import packed, unpacked
-from rolecall.architectures import dpsgd, fedavg, fedsgd
+from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd
 from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
 
@@ -39,6 +41,15 @@ def descend(net, optimizer, epochs=1, after=lambda: None):
 
 def assert_close(found, wanted):
     torch.testing.assert_close(dict(found.torch()), dict(wanted.torch()), atol=1e-6, rtol=0)
+
+
+def fit_by_trainer(net, epochs, loader=LOADER, **options):
+    from pytorch_lightning import Trainer
+
+    net = copy.deepcopy(net)
+    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+    Trainer(max_epochs=epochs, accelerator="cpu", **quiet, **options).fit(net, loader)
+    return rc.Tensors(net.state_dict())
 
 
 def test_validation_step_gives_the_metrics(lit):
@@ -82,7 +93,7 @@ def test_an_optimizer_that_is_given_replaces_its_own(lit):
 def test_a_learning_rate_without_effect_is_reported(lit, caplog):
     model = TorchModel(type("Rated", (lit.Weighted,), {})())
     model.fit(model.parameters(), LOADER, lr=0.3)
-    assert [record.message[:45] for record in caplog.records] == ["lr= has no effect: Rated.configure_optimizers"]
+    assert "Rated.configure_optimizers sets the learning rate" in caplog.text
 
 
 def test_accumulated_batches_are_one_large_batch(lit):
@@ -142,3 +153,97 @@ def test_steps_of_another_kind_of_module_are_not_ignored():
 
     with pytest.raises(ConfigError, match=r"Imitation has a `training_step`.*Give train="):
         TorchModel(Imitation(4, 2))
+
+
+def test_an_accuracy_that_it_does_not_log_is_not_invented(lit):
+    net = lit.Normalising()
+    wanted = net.loss((-X, DATA.tensors[1])).item()
+    for model in (TorchModel(net), TorchModel(net, train=lambda *_: None)):
+        score = model.evaluate(model.parameters(), LOADER)
+        assert math.isnan(score.accuracy) and score.loss == pytest.approx(wanted)
+
+
+def test_metrics_are_of_forward_unless_hooks_change_the_batches(lit):
+    net, metrics = lit.Weighted(), {"mean": lambda outputs, targets: outputs.mean()}
+    model = TorchModel(net, metrics=metrics)
+    score = model.evaluate(model.parameters(), LOADER)
+    assert math.isnan(score.accuracy) and score.metrics == pytest.approx({"mean": net(X).mean().item()})
+    with pytest.raises(ConfigError, match=r"on_after_batch_transfer.*validation_step"):
+        TorchModel(lit.Normalising(), metrics=metrics)
+
+
+def test_what_training_logs_is_reduced_over_the_last_epoch(lit):
+    model = TorchModel(lit.Logging)
+    found = model.fit(model.parameters(), DataLoader(DATA, 10), epochs=2).metrics
+    wanted = {"first": X[:, 0].mean().item(), "second": X[:, 1].mean().item(), "largest": X.max().item(), "epoch": 1}
+    assert found == pytest.approx(wanted, abs=1e-6)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_layers_in_evaluation_mode_stay_so(lit):
+    net = lit.Transferred()
+    history = rc.run_sync(fedavg.app(net, [LOADER], test=LOADER, rounds=2, keep_optimizer=True))
+    assert_close(history.final, fit_by_trainer(net, 2))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("interval", ["step", "epoch"])
+def test_a_schedule_continues_with_the_optimizer(lit, interval):
+    net = lit.WarmedUp(interval)
+    history = rc.run_sync(fedavg.app(net, [LOADER], test=LOADER, rounds=4, keep_optimizer=True))
+    assert_close(history.final, fit_by_trainer(net, 4))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("architecture", [fedsgd, allreduce, dpsgd])
+def test_a_schedule_and_its_optimizer_continue_where_a_round_is_a_step(lit, architecture):
+    net = lit.WarmedUp()
+    history = rc.run_sync(architecture.app(net, [LOADER, LOADER], test=LOADER, rounds=6))
+    assert_close(history.final, fit_by_trainer(net, 2))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("options", [{}, {"optimizer": lambda parameters, lr: torch.optim.Adam(parameters, 0.01)}])
+def test_its_optimizer_steps_along_the_clipped_mean_gradient_of_all_clients(lit, options):
+    net = lit.Weighted()
+    halves = [DataLoader(TensorDataset(*DATA[start::2]), 2) for start in (0, 1)]
+    model = TorchModel(net, clip_norm=0.5, accumulate=2, **options)
+    history = rc.run_sync(fedsgd.app(model, halves, test=LOADER, rounds=6))
+    assert_close(history.final, fit_by_trainer(net, 2, gradient_clip_val=0.5))
+
+
+def test_a_schedule_that_restarts_is_reported(lit, caplog):
+    model = TorchModel(type("Restarted", (lit.WarmedUp,), {})())
+    model.train(model.parameters(), LOADER, round=2)
+    assert "Restarted's scheduler restarts in each round" in caplog.text
+    model = TorchModel(lit.WarmedUp("epoch"))
+    with pytest.raises(ConfigError, match=r"learning rate was 0.*keep_optimizer=True"):
+        model.train(model.parameters(), LOADER)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_schedule_of_the_trainers_length_spans_each_round(lit):
+    model = TorchModel(lit.OneCycle)
+    first = model.train(model.parameters(), LOADER, epochs=3, keep_optimizer=True)
+    second = model.train(first.update.params, LOADER, epochs=3, keep_optimizer=True, memory=first.memory)
+    assert_close(first.update.params, fit_by_trainer(model.module, 3))
+    assert second.update.loss < first.update.loss
+
+
+@pytest.mark.parametrize(
+    ("make", "cause"), [(lambda lit: lit.WarmedUp("epoch"), "epoch"), (lambda lit: lit.OneCycle(), "trainer")]
+)
+def test_a_schedule_that_cannot_follow_single_steps_is_refused(lit, make, cause):
+    model = TorchModel(make(lit))
+    params = model.parameters()
+    with pytest.raises(ConfigError, match=f"{cause}.*optimizer="):
+        model.train(params, LOADER, steps=range(1), keep_optimizer=True)
+    with pytest.raises(ConfigError, match=f"{cause}.*optimizer="):
+        model.apply_gradient(params, model.gradient(params, LOADER))
+
+
+@pytest.mark.parametrize("name", ["Adversarial", "Clamped"])
+def test_a_module_that_changes_its_own_parameters_has_no_gradient_to_exchange(lit, name):
+    model = TorchModel(getattr(lit, name))
+    with pytest.raises(ConfigError, match="fedavg"):
+        rc.learn.gradient_at(model, model.parameters(), LOADER, step=0, batch_size=8, lr=0.1, seed=0)

@@ -148,6 +148,24 @@ def test_perplexity_of_torchmetrics_is_that_of_the_next_token():
     assert score.metrics["perplexity"] == pytest.approx(torch.tensor(score.loss).exp().item(), rel=1e-5)
 
 
+def test_the_mean_over_clients_is_that_over_their_tokens():
+    samples = sorted(rows(**padded_text()), key=lambda row: row["attention_mask"].sum())
+    clients = [(DataLoader(part, BATCH),) * 2 for part in (samples[:11], samples[11:])]
+    history = rc.run_sync(fedavg.app(gpt(), clients, test=DataLoader(samples, BATCH), rounds=1, epochs=3, lr=0.5))
+    for name in ("loss", "accuracy"):
+        assert history.last(f"client_{name}") == pytest.approx(history.last(name), abs=1e-6)
+
+
+def test_prompt_tuning():
+    from peft import PromptTuningConfig, get_peft_model
+
+    net = get_peft_model(gpt(), PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3))
+    model, columns = TorchModel(net), padded_text()
+    score = model.evaluate(model.parameters(), DataLoader(rows(**columns), BATCH))
+    assert score.loss == pytest.approx(net(**columns).loss.item(), abs=1e-6)
+    assert (score.samples, score.labels) == (SAMPLES, columns["attention_mask"].sum())
+
+
 def test_seq2seq_model():
     from transformers import T5Config, T5ForConditionalGeneration
 
@@ -203,9 +221,7 @@ def test_lightning_module():
     from .lightning_modules import Weighted
 
     net, data = Weighted(), TensorDataset(torch.randn(SAMPLES, 4), torch.arange(SAMPLES) % 2)
-    history, net = assert_agrees(TorchModel(net), net, data, Weighted.loss, Weighted.configure_optimizers)
-    right = net(data.tensors[0]).argmax(1) == data.tensors[1]
-    assert history.last("accuracy") == pytest.approx(right.float().mean().item())
+    assert_agrees(TorchModel(net), net, data, Weighted.loss, Weighted.configure_optimizers)
 
 
 class Recurrent(nn.Module):

@@ -346,3 +346,32 @@ def test_a_curve_of_numbers_without_a_round_and_a_share_of_two_samples_say_what_
         rc.run_sync(fedavg.app(nn.BatchNorm1d(2), data, clients=2, rounds=1))
     with pytest.raises(rc.errors.CallerError, match="'trained' was never logged together with 'failures'"):
         rc.run_sync(fedavg.app(nn.Linear(2, 2), data, clients=2, rounds=1)).curve("trained", over="failures")
+
+
+def test_loader_workers_draw_other_numbers_in_each_step() -> None:
+    def first(module: Any, loader: Any, context: TrainingContext) -> float:
+        return next(iter(loader))["image"].sum().item()
+
+    model = TorchModel(plain, train=first)
+    data = DataLoader(Noisy(random.random), batch_size=30, num_workers=1)
+    drawn = [train(model, model.parameters(), data, steps=range(at, at + 1), lr=0).update.loss for at in (0, 1, 0)]
+    assert drawn[0] == drawn[2] != drawn[1]
+
+
+def test_an_optimizer_whose_state_is_lost_after_each_step_is_reported(caplog: Any) -> None:
+    def with_momentum(module: Any, loader: Any, context: TrainingContext) -> None:
+        for x, y in loader:
+            nn.functional.cross_entropy(module(x), y).backward()
+        torch.optim.SGD(module.parameters(), context.lr, momentum=0.9).step()
+
+    from rolecall.learn.pytorch.notices import warn_once
+
+    warn_once.cache_clear()
+    for function, steps, is_reported in (
+        (loop, range(1), False),
+        (with_momentum, None, False),
+        (with_momentum, range(1), True),
+    ):
+        model = TorchModel(plain, train=function)
+        train(model, model.parameters(), blobs(30), steps=steps)
+        assert ("loses its state" in caplog.text) == is_reported

@@ -63,7 +63,8 @@ def odd_metrics(measured: Measured) -> dict[str, float]:
 def mean_metrics(measured: Iterable[Measured]) -> dict[str, float]:
     """Return the mean of each metric over all samples, `loss` (and of scores `accuracy`) among them.
 
-    A metric counts for those that have measured it; a value that is infinite or not a number does not count.
+    A metric counts for those that have measured it; a value that is infinite or not a number does not count. The
+    accuracy and loss of a score that has `labels` are weighted by those.
     """
     return {name: _mean(pairs) for name, pairs in _by_name(measured).items()}
 
@@ -80,13 +81,19 @@ def metrics_spread(measured: Iterable[Measured]) -> dict[str, float]:
 
 
 def _by_name(measured: Iterable[Measured]) -> dict[str, list[tuple[float, int]]]:
-    """Return the finite values of each metric, with their samples."""
+    """Return the finite values of each metric, with their weights."""
     found: dict[str, list[tuple[float, int]]] = {}
     for item in measured:
         for name, value in numbers(item).items():
-            if math.isfinite(value) and item.samples > 0:
-                found.setdefault(name, []).append((value, item.samples))
+            if math.isfinite(value) and (weight := _get_weight(item, name)) > 0:
+                found.setdefault(name, []).append((value, weight))
     return found
+
+
+def _get_weight(measured: Measured, name: str) -> int:
+    if isinstance(measured, Score) and measured.labels is not None and name in ("accuracy", "loss"):
+        return measured.labels
+    return measured.samples
 
 
 def _mean(pairs: list[tuple[float, int]]) -> float:
@@ -101,4 +108,6 @@ def weighted_metrics(scores: Iterable[Score]) -> Score:
         raise CallerError(f"weighted_metrics: {len(items)} scores over {samples} samples. There is nothing to weigh.")
     means = mean_metrics(items)
     accuracy, loss = (means.pop(name, math.nan) for name in ("accuracy", "loss"))
-    return Score(accuracy, loss, samples, means)
+    has_labels = any(item.labels is not None for item in items)
+    labels = sum(_get_weight(item, "loss") for item in items) if has_labels else None
+    return Score(accuracy, loss, samples, means, labels)

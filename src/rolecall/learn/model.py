@@ -123,13 +123,15 @@ class TrainingContext(NamedTuple):
 class Score(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of testing: the share of labels predicted (0 to 1), mean loss, number of samples, further metrics.
 
-    `accuracy` is NaN for a model that predicts numbers, not classes.
+    `accuracy` is NaN for a model that predicts numbers, not classes. `labels` is the number of labels that accuracy and
+    loss are means over, where a sample has several, such as the tokens of a text.
     """
 
     accuracy: float
     loss: float
     samples: int
     metrics: dict[str, float] = {}
+    labels: int | None = None
 
 
 @runtime_checkable

@@ -15,6 +15,7 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
+from rolecall.learn.pytorch.lightning import is_lightning_module
 from rolecall.learn.pytorch.optimizers import Steering
 
 if TYPE_CHECKING:
@@ -82,8 +83,10 @@ def trained_by(
     """
     trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     before = {name: (parameter.detach().clone(), parameter._version) for name, parameter in trained.items()}
+    if not is_lightning_module(module):  # `Trainer.fit` leaves a layer in evaluation mode, such as a frozen backbone
+        module.train()
     with steering.of_any_optimizer():
-        found = measured_by("train", function, module.train(), loader, context)
+        found = measured_by("train", function, module, loader, context)
     if steering.steps:
         return found
     now = dict(module.named_parameters())

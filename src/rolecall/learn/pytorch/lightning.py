@@ -6,33 +6,36 @@ import logging
 import math
 import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib import import_module
 from types import MethodType
 from typing import Any, Final, NamedTuple, cast
 
+import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import as_number
 from rolecall.learn.model import NO_TENSORS, TrainingContext
+from rolecall.learn.pytorch.devices import CPU
+from rolecall.learn.pytorch.lightning_optimizers import Optimization
 from rolecall.learn.pytorch.loaders import EpochSampler
 from rolecall.learn.pytorch.notices import warn_once
-from rolecall.learn.pytorch.optimizers import SGD, Optimizer, OptimizerFactory, Resumed
+from rolecall.learn.pytorch.optimizers import OptimizerFactory, Stepper, require_plain_steps
 from rolecall.learn.pytorch.technique import Technique
 
 _PACKAGES: Final = ("lightning.pytorch", "pytorch_lightning")
-_DEFAULT_LR: Final = 0.1
+_BATCH_HOOKS: Final = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
+_MAKE_OWN_STEPS: Final = "Use an architecture whose clients make the steps, such as fedavg or dpsgd"
 _ADVICE: Final = (
     r"The '\w+' does not have many workers",
     r"GPU available but not used",
     r"You defined a `validation_step` but have no `val_dataloader`",
     r"The `srun` command is available",
-    r"Found \d+ module\(s\) in eval mode",
     r".*isinstance\(treespec, LeafSpec\)",
 )
 """Lightning's warnings about a `Trainer` that the user has not made, and cannot change."""
@@ -43,6 +46,16 @@ def _package_of(module: nn.Module) -> Any:
     """Return the package whose `LightningModule` a module is, or None."""
     loaded = (sys.modules[name] for name in _PACKAGES if name in sys.modules)
     return next((package for package in loaded if isinstance(module, package.LightningModule)), None)
+
+
+def is_lightning_module(module: nn.Module) -> bool:
+    """Return whether the module is a `LightningModule`, under either name of that package."""
+    return _package_of(module) is not None
+
+
+def find_batch_hook(module: nn.Module) -> str | None:
+    """Return the name of a hook by which a `LightningModule` changes batches before its steps get them."""
+    return next((hook for hook in _BATCH_HOOKS if is_lightning_module(module) and defines(module, hook)), None)
 
 
 def defines(module: nn.Module, method: str) -> bool:
@@ -56,7 +69,7 @@ def uses_lightning(module: nn.Module) -> bool:
     """Return whether Lightning trains the module; raise `ConfigError` for another module with such steps."""
     if not defines(module, "training_step"):
         return False
-    if _package_of(module) is not None:
+    if is_lightning_module(module):
         return True
     name = type(module).__name__
     hint = "Give train= a function that calls it, or give loss= to train on the outputs of `forward`"
@@ -69,62 +82,152 @@ def uses_lightning(module: nn.Module) -> bool:
 class Training:
     """One training by `Trainer.fit`; it is called as a function `train=` is.
 
-    `optimizer` replaces that of `configure_optimizers`. With `keep_optimizer`, the optimizers resume from `memory`, and
-    `state` is theirs afterwards.
+    `optimizer` replaces that of `configure_optimizers`. With `keep_optimizer`, optimizers and schedulers resume from
+    `memory`, and `state` is theirs afterwards. `by_steps` says that the loader has only some batches of an epoch.
     """
 
     def __init__(
-        self, optimizer: OptimizerFactory | None, technique: Technique, keep_optimizer: bool, memory: Tensors | None
+        self,
+        optimizer: OptimizerFactory | None,
+        technique: Technique,
+        keep_optimizer: bool,
+        memory: Tensors | None,
+        by_steps: bool,
     ) -> None:
         self._optimizer, self._technique = optimizer, technique
         self._keep_optimizer, self._memory = keep_optimizer, memory
+        self._by_steps = by_steps
         self.state = NO_TENSORS
 
     def __call__(self, module: nn.Module, loader: DataLoader[Any], context: TrainingContext) -> dict[str, float]:
         """Train; return the mean loss of the last epoch, and what the module has logged."""
-        if (make := self._optimizer) is not None:
-            vars(module)["configure_optimizers"] = lambda: _of_torch(make([*module.parameters()], context.lr))
-        resumed: list[Resumed] = []
-        losses = _Losses(cast(EpochSampler, loader.sampler).sizes, [])
-
-        def start(trainer: Any, _: nn.Module) -> None:
-            if make is None and context.lr not in (
-                _DEFAULT_LR,
-                *(each.defaults.get("lr") for each in trainer.optimizers),
-            ):
-                cure = "Give TorchModel optimizer= to use lr="
-                warn_once(f"lr= has no effect: {type(module).__name__}.configure_optimizers sets the rate. {cure}.")
-            for scheduler in trainer.lr_scheduler_configs:
-                scheduler.strict = False  # one that monitors a validation metric is skipped, with Lightning's warning
-            if self._keep_optimizer:
-                resumed.extend(Resumed(each, self._memory, at) for at, each in enumerate(trainer.optimizers))
-
-        with _quietly():
-            trainer = _trainer(
-                module,
-                context,
-                self._technique,
-                hooks={
-                    "on_train_start": start,
-                    "on_train_epoch_start": lambda *_: losses.values.clear(),
-                    "on_train_batch_end": losses.add,
-                },
-                max_epochs=context.epochs,
-                limit_val_batches=0,
-                gradient_clip_val=self._technique.clip_norm,
-                accumulate_grad_batches=self._technique.accumulate,
-            )
-            trainer.fit(module, loader)
-        for each in resumed:
-            self.state |= each.state()
-        logged = _plain_names(trainer.callback_metrics)
-        mean = losses.mean() * self._technique.accumulate  # Lightning reports a batch's part of the step's loss
-        return logged if math.isnan(mean) and not losses.values else {**logged, "loss": mean}
+        optimization = Optimization(
+            module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
+        )
+        hooks = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
+        measured = _fit(module, loader, context, self._technique, hooks)
+        optimization.report_schedule(context.round)
+        self.state = optimization.state()
+        return measured
 
 
-def _of_torch(optimizer: Optimizer) -> Optimizer:
-    """Return an optimizer that Lightning takes; rolecall's own SGD is no `torch.optim.Optimizer`."""
-    return optimizer.to_torch() if isinstance(optimizer, SGD) else optimizer
+def _fit(
+    module: nn.Module, loader: DataLoader[Any], context: TrainingContext, technique: Technique, hooks: Mapping[str, Any]
+) -> dict[str, float]:
+    """Run `Trainer.fit`; return the mean loss of the last epoch, and what the module has logged."""
+    losses = _Losses(cast(EpochSampler, loader.sampler).sizes, [])
+    log = vars(module)["log"] = _EpochLog(cast(Any, module).log, losses.sizes)
+    measuring = {
+        "on_train_epoch_start": lambda *_: losses.values.clear(),
+        "on_train_batch_start": log.start_batch,
+        "on_train_batch_end": losses.add,
+        "on_train_epoch_end": log.end_epoch,
+    }
+    with _quietly():
+        trainer = _trainer(
+            module,
+            context.device,
+            technique,
+            hooks=[measuring, hooks],
+            max_epochs=context.epochs,
+            limit_val_batches=0,
+            gradient_clip_val=technique.clip_norm,
+            accumulate_grad_batches=technique.accumulate,
+        )
+        trainer.fit(module, loader)
+    metrics = trainer.callback_metrics
+    copies = {f"{name}_{suffix}" for name in log.names for suffix in ("step", "epoch")} - log.names
+    logged = _plain_names({name: value for name, value in metrics.items() if name not in copies})
+    mean = losses.mean() * technique.accumulate  # Lightning reports a batch's part of the step's loss
+    return {**logged, "loss": mean} if losses.values else logged
+
+
+class _EpochLog:
+    """Stands in for `LightningModule.log`, which by default keeps only the last batch's value in training."""
+
+    def __init__(self, log: Callable[..., None], sizes: list[int]) -> None:
+        self._log = log
+        self._sizes = sizes
+        self._size: int | None = None
+        self.names: set[str] = set()
+
+    def start_batch(self, trainer: Any, module: nn.Module, batch: Any, index: int) -> None:
+        self._size = self._sizes[index]
+
+    def end_epoch(self, *_: Any) -> None:
+        self._size = None
+
+    def __call__(self, *arguments: Any, **options: Any) -> None:
+        options.update(zip(("name", "value", "prog_bar", "logger", "on_step", "on_epoch"), arguments, strict=False))
+        self.names.add(options["name"])
+        if self._size is not None:
+            options.update(on_epoch=True, batch_size=options.get("batch_size") or self._size)
+        self._log(**options)
+
+
+class _GradientKeeper(torch.optim.Optimizer):
+    """An optimizer that keeps the gradients of its step, and changes no parameter."""
+
+    def __init__(self, parameters: list[nn.Parameter]) -> None:
+        super().__init__(parameters, {"lr": 0.0})
+        self.gradients: list[torch.Tensor | None] = [None] * len(parameters)
+
+    def step(self, closure: Any = None) -> Any:
+        loss = closure()
+        parameters = self.param_groups[0]["params"]
+        self.gradients = [None if each.grad is None else each.grad.to(CPU, copy=True) for each in parameters]
+        return loss
+
+
+def compute_gradients(
+    technique: Technique, module: nn.Module, loader: DataLoader[Any], context: TrainingContext
+) -> float | None:
+    """Leave the gradients of one step of `Trainer.fit` in the module, which moves to the CPU; return the loss.
+
+    Raises `ConfigError` for a module that changes its parameters by itself: gradients could not tell that to others.
+    """
+    name = type(module).__name__
+    if not module.automatic_optimization or defines(module, "optimizer_step"):
+        problem = f"{name} makes its own optimizer steps, and this architecture exchanges gradients"
+        raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
+    trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+    before = [parameter.detach().to(CPU, copy=True) for parameter in trained]
+    keeper = _GradientKeeper(trained)
+    vars(module)["configure_optimizers"] = lambda: keeper
+    measured = _fit(module, loader, context, technique._replace(clip_norm=None), {})  # the mean gradient is clipped
+    module.cpu()
+    for parameter, value, gradient in zip(trained, before, keeper.gradients, strict=True):
+        if not torch.allclose(parameter, value, rtol=0, atol=0, equal_nan=True):
+            problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
+            raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
+        parameter.grad = gradient
+    return measured.get("loss")
+
+
+def step_own_optimizer(module: Any, lr: float, memory: Tensors | None) -> Tensors:
+    """Make a step of the module's optimizer and schedulers along its gradients; return their state."""
+    optimization = Optimization(module, None, lr, keep=True, memory=memory, by_steps=True)
+    with _quietly():
+        trainer = module.trainer = _trainer(module, CPU, Technique(), hooks=[], max_epochs=1, max_steps=1)
+        trainer.strategy.connect(module)
+        try:
+            trainer.strategy.setup_optimizers(trainer)
+        except Exception as error:
+            where = "the role that applies the gradients, which has no data in its trainer and does not call `setup`"
+            problem = f"{type(module).__name__}.configure_optimizers failed at {where}: {summary_of(error)}"
+            raise ConfigError("TorchModel", problem, hint="Give TorchModel optimizer=") from error
+    optimization.start(trainer)
+    optimization.note_rate(trainer)
+    for optimizer in trainer.optimizers:
+        require_plain_steps(optimizer)
+        Stepper(optimizer, module).step()
+    for config in trainer.lr_scheduler_configs:
+        if config.reduce_on_plateau:
+            warn_once(f"{type(module).__name__}'s scheduler is skipped: no metric is sent with gradients.")
+        else:
+            module.lr_scheduler_step(config.scheduler, None)
+    optimization.report_schedule(round=1)
+    return optimization.state()
 
 
 def validate(
@@ -141,7 +244,7 @@ def validate(
     losses = _Losses(cast(EpochSampler, loader.sampler).sizes, [])
     with _quietly():
         hooks = {"on_validation_batch_end": losses.add, "on_test_batch_end": losses.add}
-        trainer = _trainer(module, context, technique, hooks=hooks, inference_mode=False)
+        trainer = _trainer(module, context.device, technique, hooks=[hooks], inference_mode=False)
         (trainer.test if is_test else trainer.validate)(module, loader, verbose=False)
     logged = _plain_names(trainer.callback_metrics)
     returned = {"loss": losses.mean()} if losses.values else {}
@@ -165,17 +268,17 @@ class _Losses(NamedTuple):
 
 
 def _trainer(
-    module: nn.Module, context: TrainingContext, technique: Technique, hooks: Mapping[str, Any], **options: Any
+    module: nn.Module, device: torch.device, technique: Technique, hooks: list[Mapping[str, Any]], **options: Any
 ) -> Any:
     """Return a `Trainer` for one device that writes no files and prints nothing."""
-    package, device = _package_of(module), context.device
+    package = _package_of(module)
     environments = import_module(f"{package.__name__}.plugins.environments")
     return package.Trainer(
         accelerator=device.type,
         devices=[device.index] if device.index else 1,
         precision="bf16-mixed" if technique.autocast else None,
         plugins=[environments.LightningEnvironment()],  # a client is no rank of a Slurm job
-        callbacks=[package.callbacks.LambdaCallback(**hooks)],
+        callbacks=[package.callbacks.LambdaCallback(**each) for each in hooks],
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,

@@ -287,7 +287,9 @@ def _shifted(outputs: Any, targets: torch.Tensor) -> tuple[Any, torch.Tensor]:
     found, length = scores(outputs), targets.shape[1]
     if not isinstance(found, torch.Tensor) or found.ndim != 3 or found.shape[1] < length:
         return outputs, targets
-    return found[:, -length:-1], targets[:, 1:]
+    if found.shape[1] > length:  # the last virtual token predicts the first label
+        return found[:, -length - 1 : -1], targets[:]
+    return found[:, :-1], targets[:, 1:]
 
 
 class Numbers(Criterion):

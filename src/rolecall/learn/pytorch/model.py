@@ -165,13 +165,21 @@ class TorchModel:
         self._device = checked_device(device, self._module)
         self._module.cpu()
         self._entries = entries(self._module, exchange, local)
-        own = [mode for mode, function in ((True, train), (False, evaluate)) if function or self._is_lightning]
+        hook = lightning.find_batch_hook(self._module) if loss is None and evaluate is None else None
+        if hook and metrics:
+            problem = f"metrics= are measured on `forward`, without {type(self._module).__name__}.{hook}"
+            raise ConfigError("TorchModel", problem, hint="Log them in `validation_step` instead")
+        self._is_tested_by_lightning = self._is_lightning or hook is not None
+        modes = ((True, train or self._is_lightning), (False, evaluate or self._is_tested_by_lightning))
+        own = [mode for mode, is_own in modes if is_own]
         self._batching = Batching(self._module, uses_rng, own, self._device)
         self._reset()
         require_plain_steps(self._optimizer([*self._module.parameters()], 0.1))
         self.train_together: Callable[..., list[Trained | None]] | None = train_together if batched else None
         if batched:
-            self.stackable.check(self.has_own_training or type(self).train is not TorchModel.train)
+            self.stackable.check(
+                self.has_own_training or self._is_lightning or type(self).train is not TorchModel.train
+            )
 
     @property
     def module(self) -> nn.Module:
@@ -186,14 +194,14 @@ class TorchModel:
 
     @property
     def has_own_training(self) -> bool:
-        """Whether a function of the user's, or Lightning, trains the module, so that there are no gradients."""
-        return self._train is not None or self._is_lightning
+        """Whether a function of the user's trains the module, so that there are no gradients."""
+        return self._train is not None
 
     @property
     def has_own_test(self) -> bool:
         """Whether a test calls code of the user's beside the module and its loss, which may act on the result."""
         is_overridden = not is_packaged(type(self)) or "evaluate" in vars(self)
-        return is_overridden or self._test is not None or self._is_lightning or bool(self._metrics)
+        return is_overridden or self._test is not None or self._is_tested_by_lightning or bool(self._metrics)
 
     @property
     def can_keep_optimizer(self) -> bool:
@@ -337,15 +345,14 @@ class TorchModel:
         `control` is added to each gradient; see `rolecall.learn.train`.
         """
         data = dataset_of(data)
-        if self.has_own_training:
+        if self.has_own_training or self._is_lightning:
             from rolecall.learn.pytorch.lightning import Training
 
             first = steps.start if isinstance(steps, range) else 0  # all rounds of numbered batches have one seed
             epochs = 1 if steps else epochs
             context = TrainingContext.of(data, batch_size, self._device_here, round, epochs, lr, seed + first)
-            own = Training(
-                None if self._has_own_optimizer else self._optimizer, self._technique, keep_optimizer, memory
-            )
+            optimizer = None if self._has_own_optimizer else self._optimizer
+            own = Training(optimizer, self._technique, keep_optimizer, memory, by_steps=isinstance(steps, range))
             found = self._trained_by(self._train or own, params, data, steps, context, seed, mu, control, memory)
             return Trained(found.update, own.state | found.memory, found.steps)
         from rolecall.learn.pytorch import training
@@ -395,18 +402,30 @@ class TorchModel:
         """Train by a function of the user's."""
         from rolecall.learn.pytorch.functions import trained_by
         from rolecall.learn.pytorch.loaders import make_loader
+        from rolecall.learn.pytorch.notices import warn_once
         from rolecall.learn.pytorch.optimizers import Steering
 
-        batches = self._batching.epochs(data, steps, context.batch_size, seed)
-        stream = self._batching.stream(data, seed, steps.start if isinstance(steps, range) else 0)
+        first = steps.start if isinstance(steps, range) else 0
+        batches = self._batching.epochs(data, self._number_batches(steps), context.batch_size, seed)
+        stream = self._batching.stream(data, seed, first)
         with self._borrowed(personal(params, memory), data, reuse=False) as module:
-            loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed, stream=stream)
+            loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first, stream=stream)
             steering = Steering(module, self._entries.shared, mu, control)
             with stream.drawing():
                 found = trained_by(function, module, loader, context, steering)
+            if self._train is not None and isinstance(steps, range) and steering.has_state:
+                problem = "a round is a few steps here, after which the optimizer that train= makes loses its state"
+                warn_once(f"TorchModel: {problem}. To keep Adam's moments or momentum, give optimizer= and no train=.")
             read = sum(map(len, batches)) if isinstance(steps, range) and not callable(batches) else len(data)
             update = Update(self._entries.state(module), read, found.pop("loss", None), found, steering.mean())
             return Trained(update, self._entries.personal(module), steering.steps or None)
+
+    def _number_batches(self, steps: int | range | None) -> range | None:
+        """Return the numbers of the batches that these steps read, with `accumulate` batches in each."""
+        if steps is None:
+            return None
+        steps = range(steps) if isinstance(steps, int) else steps
+        return range(steps.start * self._technique.accumulate, steps.stop * self._technique.accumulate)
 
     def gradient(
         self, params: Tensors, data: AnyDataset, *, batch_size: int | None = None, step: int = 0, seed: int = 0
@@ -424,6 +443,8 @@ class TorchModel:
             problem = f"local: {next(iter(self._entries.local))!r} would never be trained where gradients are exchanged"
             hint = "Use an architecture whose nodes make steps, such as fedavg, etree, gossip or dpsgd, or leave it out"
             raise ConfigError("TorchModel", problem, hint=hint)
+        if self._is_lightning:
+            return self._compute_gradient_by_lightning(params, data, batch_size, step, seed)
         with self._borrowed(params, data) as module, explain_failure(module):
             batch = self._batching.batch(data, batch_size * self._technique.accumulate, step, seed)
             shared = self._entries.shared
@@ -438,35 +459,53 @@ class TorchModel:
             )
             return Gradient(values, samples=len(batch), loss=loss, buffers=training.buffers(module, shared))
 
+    def _compute_gradient_by_lightning(
+        self, params: Tensors, data: Dataset, batch_size: int, step: int, seed: int
+    ) -> Gradient:
+        from rolecall.learn.pytorch import lightning, training
+        from rolecall.learn.pytorch.loaders import make_loader
+
+        context = TrainingContext.of(data, batch_size, self._device_here, step + 1, epochs=1, lr=0.0, seed=seed + step)
+        numbers = self._number_batches(range(step, step + 1)) or ()
+        batches = [self._batching.batch(data, batch_size, number, seed) for number in numbers]
+        stream, shared = self._batching.stream(data, seed, step), self._entries.shared
+        with self._borrowed(params, data, reuse=False) as module, stream.drawing():
+            loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step, stream=stream)
+            loss = lightning.compute_gradients(self._technique, module, loader, context)
+            values = training.read_gradients(module, shared)
+            return Gradient(values, sum(map(len, batches)), loss, training.buffers(module, shared))
+
     def apply_gradient(
         self, params: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None
     ) -> Trained:
         """Make one step of the optimizer along a gradient, such as the mean of several."""
-        from rolecall.learn.pytorch import training
-        from rolecall.learn.pytorch.optimizers import SGD, Resumed, Stepper
+        from rolecall.learn.pytorch import lightning, training
+        from rolecall.learn.pytorch.optimizers import Resumed, Stepper
 
         self._checked(params, "params")
         self._checked(gradient.values, "the gradient")
         if gradient.buffers:
             known = tuple(entry for entry in self._spec if entry.part in ("statistics", "counter"))
             gradient.buffers.require_spec(known, f"{self!r}: the gradient's buffers")
-        with self._copies.borrowed(params) as module:
-            make = SGD if self._is_lightning else self._optimizer  # Lightning's optimizer has made the gradient
-            optimizer = make([*module.parameters()], lr)
-            resumed = Resumed(optimizer, memory)
+        with self._copies.borrowed(params, reuse=not self._has_own_optimizer) as module:
             training.put_gradients(module, gradient.values)
-            if not self._is_lightning:
-                self._technique.clip(module)
-            Stepper(optimizer, module).step()
+            self._technique.clip(module)
+            if self._has_own_optimizer:
+                state = lightning.step_own_optimizer(module, lr, memory)
+            else:
+                optimizer = self._optimizer([*module.parameters()], lr)
+                resumed = Resumed(optimizer, memory)
+                Stepper(optimizer, module).step()
+                state = resumed.state()
             moved = self._entries.state(module).replace(gradient.buffers)
-            return Trained(Update(moved, gradient.samples, gradient.loss), resumed.state())
+            return Trained(Update(moved, gradient.samples, gradient.loss), state)
 
     def evaluate(self, params: Tensors, data: AnyDataset) -> Score:
         """Test `params` on all of `data`, in evaluation mode."""
         data = dataset_of(data)
         if self._test is not None:
             return self._tested_by(self._test, params, data)
-        if self._is_lightning:
+        if self._is_tested_by_lightning:
             return self._test_by_lightning(params, data)
         try:
             return self._score(params, data, self._loss)
@@ -495,20 +534,15 @@ class TorchModel:
             )
 
     def _test_by_lightning(self, params: Tensors, data: Dataset) -> Score:
-        """Test by the module's own steps; `metrics`, and an accuracy that they do not log, are those of `forward`."""
+        """Test by the module's own steps; `metrics` are those of `forward`."""
         from rolecall.learn.pytorch.lightning import validate
         from rolecall.learn.pytorch.losses import criterion_for, unmeasured
 
         own = self._tested_by(partial(validate, self._technique), params, data)
-        if not self._metrics and not math.isnan(own.accuracy):
+        if not self._metrics:
             return own
-        try:
-            ours = self._score(params, data, criterion_for(self._module, unmeasured))
-        except Exception:
-            if self._metrics:
-                raise
-            return own  # a LightningModule needs no `forward` that takes its batches
-        accuracy = ours.accuracy if math.isnan(own.accuracy) or "accuracy" in self._metrics else own.accuracy
+        ours = self._score(params, data, criterion_for(self._module, unmeasured))
+        accuracy = ours.accuracy if "accuracy" in self._metrics else own.accuracy
         return Score(accuracy, own.loss, len(data), own.metrics | ours.metrics)
 
     def _tested_by(self, function: Function, params: Tensors, data: Dataset) -> Score:

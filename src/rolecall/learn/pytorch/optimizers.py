@@ -177,6 +177,8 @@ class Steering:
         self._made, self._within = Counter[str](), list[torch.optim.Optimizer]()
         self.foreign = WeakValueDictionary[int, torch.Tensor]()
         """The parameters of other modules that steps were made for, as long as they exist."""
+        self.has_state = False
+        """Whether an optimizer that has made a step remembers anything, such as momentum."""
 
     @torch.no_grad()
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
@@ -244,7 +246,7 @@ class Steering:
 
     def after(self) -> None:
         """Know that a step is over."""
-        self._within.pop()
+        self.has_state |= any(self._within.pop().state.values())
 
 
 def _zeros_to_sum(like: torch.Tensor) -> torch.Tensor:

@@ -146,9 +146,14 @@ def gradients(
     """Return the batch's mean gradient, by the names of `state` (zeros for what has none), and loss."""
     _set_training_mode(module)
     value, _ = _backward(module, BatchReader(data, module), batch, loss, stream, technique)
+    return read_gradients(module, parts), value
+
+
+def read_gradients(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
+    """Return a copy of the module's gradients by the names of `parts`, with zeros for what has none."""
     found = {name: parameter.grad for name, parameter in module.named_parameters(remove_duplicate=False)}
     values = {name: _or_zeros(found.get(name), like) for name, like in module.state_dict().items() if name in parts}
-    return Tensors(values, parts), value
+    return Tensors(values, parts)
 
 
 def put_gradients(module: nn.Module, values: Tensors) -> None:
@@ -256,7 +261,8 @@ def score(
 
     _test_batches(module.eval(), data, stream, technique, borrow, add)
     metrics = measurement.values()
-    return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics)
+    labels = int(hits.count) if hits.count == losses.count != len(data) else None
+    return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics, labels)
 
 
 def _test_batches(
@@ -328,16 +334,16 @@ class _Mean:
     """A mean of batch means, weighted by the sizes of the batches; NaN where all are empty."""
 
     def __init__(self) -> None:
-        self._sum, self._count = 0.0, 0.0
+        self._sum, self.count = 0.0, 0.0
 
     def add(self, value: float, count: float) -> None:
         if count:  # the mean of nothing is NaN
             self._sum += value * count
-            self._count += count
+            self.count += count
 
     @property
     def value(self) -> float:
-        return self._sum / self._count if self._count else float("nan")
+        return self._sum / self.count if self.count else float("nan")
 
 
 def in_order(samples: int, batch_size: int) -> list[Indices]:

@@ -1,0 +1,120 @@
+"""The optimizers and schedulers of a `LightningModule`, which rounds interrupt and `Trainer.fit` would not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed
+from rolecall.learn.pytorch.schedules import ResumedSchedule
+
+_SCHEDULE_BY_ROUND: Final = "Give TorchModel optimizer=, and the builder a function of the round as lr="
+
+
+class Optimization:
+    """Prepare and watch the optimizers and schedulers of one `Trainer`.
+
+    Args:
+        module: a copy that is not used again.
+        replacement: makes the optimizer with the rate `lr`, in place of `configure_optimizers`.
+        keep: resume from `memory`, and keep the state for `state()`.
+        by_steps: a round is a few steps of an epoch, which the `Trainer` takes for a whole training.
+    """
+
+    def __init__(
+        self,
+        module: Any,
+        replacement: OptimizerFactory | None,
+        lr: float,
+        *,
+        keep: bool,
+        memory: Tensors | None,
+        by_steps: bool,
+    ) -> None:
+        self._module = module
+        self._name = type(module).__name__
+        self._replacement = replacement
+        self._lr = lr
+        self._keep = keep
+        self._memory = memory
+        self._by_steps = by_steps
+        self._configure_own: Callable[[], Any] = module.configure_optimizers
+        self._reads_trainer = False
+        self._resumed: list[Resumed] = []
+        self._schedule: ResumedSchedule | None = None
+        self._has_scheduler = False
+        self._has_rate = False
+        vars(module)["configure_optimizers"] = self._configure
+
+    def _configure(self) -> Any:
+        """Make the optimizers, and find out whether their schedule is as long as the `Trainer`'s one round."""
+        if self._replacement is not None:
+            optimizer = self._replacement([*self._module.parameters()], self._lr)
+            return optimizer.to_torch() if isinstance(optimizer, SGD) else optimizer
+        trainer = self._module.trainer
+        self._module.trainer = None
+        try:
+            return self._configure_own()
+        except RuntimeError as error:
+            if "not attached to a `Trainer`" not in str(error):
+                raise
+        finally:
+            self._module.trainer = trainer
+        self._reads_trainer = True
+        return self._configure_own()
+
+    def start(self, trainer: Any, *_: Any) -> None:
+        """Check and resume what the trainer has configured."""
+        if self._replacement is None and self._lr not in (each.defaults.get("lr") for each in trainer.optimizers):
+            cure = "Give TorchModel optimizer= to use lr="
+            warn_once(f"{self._name}.configure_optimizers sets the learning rate, not the architecture's lr. {cure}.")
+        configs = trainer.lr_scheduler_configs
+        self._has_scheduler = bool(configs)
+        for config in configs:
+            self._check(config)
+            config.strict = False  # one that monitors a validation metric is skipped, with Lightning's warning
+        if self._keep:
+            self._resumed = [Resumed(each, self._memory, at) for at, each in enumerate(trainer.optimizers)]
+            if configs and not self._reads_trainer:
+                self._schedule = ResumedSchedule([config.scheduler for config in configs], self._memory)
+
+    def _check(self, config: Any) -> None:
+        if self._by_steps and self._reads_trainer:
+            problem = "takes its length from `self.trainer`, which runs only a few steps at a time in this architecture"
+        elif self._by_steps and config.interval != "step":
+            problem = "steps by epoch, and this architecture counts steps only"
+        elif self._keep and config.frequency != 1:
+            problem = f"has the frequency {config.frequency}, which Lightning counts again in each round"
+        else:
+            return
+        raise ConfigError("TorchModel", f"{self._name}'s scheduler {problem}", hint=_SCHEDULE_BY_ROUND)
+
+    def note_rate(self, trainer: Any, *_: Any) -> None:
+        """Note whether the next batch is trained with a learning rate above 0."""
+        self._has_rate |= any(group.get("lr") != 0 for each in trainer.optimizers for group in each.param_groups)
+
+    def report_schedule(self, round: int) -> None:
+        """After a round, warn of a schedule that stands at 0 or restarts; raise `ConfigError` if it does both."""
+        if not self._has_scheduler:
+            return
+        if self._schedule is not None:
+            if self._schedule.has_resumed and not self._has_rate:
+                warn_once(f"{self._name}'s scheduler has set the learning rate to 0 for a whole round.")
+            return
+        cure = _SCHEDULE_BY_ROUND if self._reads_trainer else "Give the builder keep_optimizer=True to continue it"
+        problem = f"{self._name}'s scheduler restarts in each round"
+        if not self._has_rate:
+            raise ConfigError("TorchModel", f"the learning rate was 0 in all steps, and {problem}", hint=cure)
+        if round > 1:
+            warn_once(f"{problem}. {cure}.")
+
+    def state(self) -> Tensors:
+        """Return what the next round resumes from."""
+        state = NO_TENSORS if self._schedule is None else self._schedule.state()
+        for each in self._resumed:
+            state |= each.state()
+        return state

@@ -1,0 +1,67 @@
+"""The position of learning-rate schedulers, kept in a client's memory between rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import torch
+
+from rolecall.core.tensors import Tensors
+
+_PREFIX: Final = "schedule"
+
+
+class ResumedSchedule:
+    """Let new schedulers continue from `memory`, with the rates that they had set in their optimizers.
+
+    Only the numbers that differ from those of a new scheduler are kept; its functions and settings are made again.
+    """
+
+    def __init__(self, schedulers: Sequence[Any], memory: Tensors | None) -> None:
+        self._schedulers = schedulers
+        states = self._read()
+        self._initial = dict(_list_numbers(states, _PREFIX))
+        kept = {name: memory[name].item() for name in memory if name in self._initial} if memory else {}
+        self.has_resumed = bool(kept)
+        if not kept:
+            return
+        for scheduler, (state, groups) in zip(schedulers, _replace_numbers(states, _PREFIX, kept), strict=True):
+            scheduler.load_state_dict(state)
+            for group, settings in zip(scheduler.optimizer.param_groups, groups, strict=True):
+                group.update(settings)
+
+    def state(self) -> Tensors:
+        """Return the numbers that have changed since the schedulers were made."""
+        numbers = _list_numbers(self._read(), _PREFIX)
+        return Tensors({name: value for name, value in numbers if value != self._initial.get(name)})
+
+    def _read(self) -> list[tuple[Any, list[dict[str, Any]]]]:
+        return [
+            (scheduler.state_dict(), [_get_settings(group) for group in scheduler.optimizer.param_groups])
+            for scheduler in self._schedulers
+        ]
+
+
+def _get_settings(group: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in group.items() if key != "params"}
+
+
+def _list_numbers(value: Any, path: str) -> Iterator[tuple[str, float]]:
+    if type(value) in (dict, list, tuple):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _list_numbers(item, f"{path}.{key}")
+    elif isinstance(value, int | float):
+        yield path, value
+    elif isinstance(value, torch.Tensor) and value.numel() == 1:
+        yield path, value.item()
+
+
+def _replace_numbers(value: Any, path: str, numbers: dict[str, float]) -> Any:
+    if type(value) is dict:
+        return {key: _replace_numbers(item, f"{path}.{key}", numbers) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(_replace_numbers(item, f"{path}.{at}", numbers) for at, item in enumerate(value))
+    if path in numbers and isinstance(value, torch.Tensor):
+        return torch.full_like(value, numbers[path])
+    return numbers.get(path, value)
