@@ -92,7 +92,8 @@ class LegacyRoutes:
     def _is_old_client(self, stream: Stream[Any, Any]) -> bool:
         if self._admission.secret is None:
             return stream._stream.connection in self._old_connections
-        return self._admission.is_proof((stream.metadata or {}).get(service.PROOF_KEY), self._nonce)
+        assert stream.metadata is not None
+        return self._admission.is_proof(stream.metadata.get(service.PROOF_KEY), self._nonce)
 
     async def _call(self, stream: Stream[Any, Any]) -> None:
         request = await _receive(stream)

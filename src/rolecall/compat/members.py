@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import UNSET, Struct, structs
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.channels import Channel, service
 from rolecall.core.deprecation import warn_deprecated
 
@@ -54,7 +55,7 @@ def _set_method(cls: type, name: str, function: Any, like: Any) -> None:
 
 def _accepts(function: Any, *args: Any, **kwargs: Any) -> bool:
     try:
-        inspect.signature(function).bind(*args, **kwargs)
+        signature_of(function).bind(*args, **kwargs)
     except TypeError:
         return False
     return True
@@ -85,7 +86,7 @@ class Keyword(Struct, frozen=True):
         function = getattr(owner, name)
         if function is object.__init__:
             function = _default_constructor(owner)
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         # One wrapper serves all old keywords of a function, because each wrapper is a frame in users' tracebacks.
         if not hasattr(vars(owner).get(name), "old_keywords"):
             function = _with_old_keywords(function)
@@ -230,7 +231,7 @@ class AddedService(Struct, frozen=True):
         channel, override = vars(owner)[self.new], _handler(inspect.getattr_static(cls, self.name))
         if _position(cls, self.name) >= _position(cls, self.new) or not inspect.iscoroutinefunction(override):
             return
-        if not _accepts(override, *inspect.signature(channel.handler).parameters):
+        if not _accepts(override, *signature_of(channel.handler).parameters):
             return
 
         @functools.wraps(channel.handler)
@@ -450,7 +451,7 @@ class ChangedHook(Struct, frozen=True):
         owner = getattr(module, self.owner)
         member = vars(owner)[self.name]
         function = _handler(member)
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         required = [name for name, p in signature.parameters.items() if p.default is p.empty]
         added = required[1 + len(self.parameters) :]
         old_keywords = set(self.parameters) - set(signature.parameters)

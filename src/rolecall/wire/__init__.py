@@ -14,7 +14,7 @@ from rolecall.wire.serialization.limits import LimitExceeded, LinkOverflow, Malf
 from rolecall.wire.transport.chunk import chunk_decode, chunk_encode
 
 if TYPE_CHECKING:
-    from rolecall.wire.link.manager import LinkLimits
+    from rolecall.wire.link.limits import LinkLimits
     from rolecall.wire.transport.certificates import create_authority, issue, read_certificate
 else:
     __getattr__ = lazy_exports(
