@@ -71,7 +71,7 @@ def run_scored_peers(rounds, model=None):
 
 def test_not_every_peer_keeps_its_best_model(live):
     run_scored_peers(6)
-    assert max(live) < 3 * 16
+    assert live[-1] < 2 * 16  # at the end, a last and a best model of each would be as many
 
 
 @pytest.mark.parametrize("model", [None, "node9/worker"])
