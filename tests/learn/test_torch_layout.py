@@ -103,6 +103,19 @@ def test_code_that_cannot_be_intercepted_gets_the_default_layout(function):
     assert_scores_as_plain_torch(Net(unseen(function)), images())
 
 
+def test_weights_that_are_larger_than_the_batch_are_not_converted():
+    layouts = []
+
+    def between(net, x):
+        pooled = functional.avg_pool2d(x, 4)
+        outputs = [x, functional.conv2d(pooled, torch.ones(64, 16, 3, 3), padding=1)]
+        layouts.append([unseen(torch.Tensor.is_contiguous)(net, value) for value in outputs])
+        return x + outputs[1].mean() / 100
+
+    assert_scores_as_plain_torch(Net(between), images())
+    assert layouts[-2] == [False, True]
+
+
 def test_a_batch_that_is_repeated_has_its_original_values():
     class Scaling(Net):
         def forward(self, x):

@@ -52,8 +52,9 @@ class _ChannelsLast(TorchFunctionMode):
     ends. So `view`, `stride`, `numpy` and dropout masks behave as they do in plain torch.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_trial: bool) -> None:
         super().__init__()
+        self._is_trial = is_trial
         self._converted = WeakValueDictionary[int, Tensor]()
 
     def __exit__(self, *details: Any) -> None:
@@ -65,6 +66,8 @@ class _ChannelsLast(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         is_convolution = func is torch.conv2d and len(args) >= 2
+        if is_convolution and not self._is_trial:  # the few samples of a trial stand for a batch of any size
+            is_convolution = args[0].numel() >= args[1].numel()  # converting larger weights costs more than it saves
         if func in _METADATA or not (is_convolution or self._converted):
             return func(*args, **kwargs)
         tensors = [*_find_tensors((*args, *kwargs.values()))]
@@ -106,9 +109,9 @@ def _default_strides(shape: torch.Size) -> tuple[int, ...]:
     return tuple(shape[dimension + 1 :].numel() for dimension in range(len(shape)))
 
 
-def _run_converted(module: nn.Module, inputs: Inputs) -> Any:
+def _run_converted(module: nn.Module, inputs: Inputs, *, is_trial: bool = False) -> Any:
     copied = tree_map_only(Tensor, Tensor.clone, inputs)  # `forward` may write to its inputs, and then run again
-    with _ChannelsLast():
+    with _ChannelsLast(is_trial):
         return run(module, copied)
 
 
@@ -138,7 +141,7 @@ def try_channels_last(module: nn.Module, inputs: Inputs) -> bool:
     before = memories(module.eval())
     try:
         with PrivateRandom(0).drawing(once=True), torch.no_grad():
-            found = tree_leaves(_run_converted(module, inputs))
+            found = tree_leaves(_run_converted(module, inputs, is_trial=True))
             expected = tree_leaves(run(module, inputs))
         are_close = all(_are_close(*pair) for pair in zip(found, expected, strict=True))
     except Exception:  # if the layout is not the cause, the test itself reports the error
