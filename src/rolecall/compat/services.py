@@ -10,7 +10,7 @@ import msgspec
 
 from rolecall.compat.members import inherited_method
 from rolecall.core.deprecation import warn_deprecated
-from rolecall.core.errors import RolecallError
+from rolecall.core.errors import message_of
 from rolecall.core.ids import RoleId
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import InvalidUpdate
@@ -42,7 +42,7 @@ def leave_out(method: Any, role: Any, failures: Mapping[RoleId, BaseException], 
     """Report failed members; raise for an invalid update if this role, or one below it, has `bad="fail"`."""
     method(role, failures, *args, **kwargs)
     for error in failures.values():
-        if isinstance(error, RolecallError) and _FATAL in str(error):
+        if _FATAL in message_of(error):
             raise error
         if isinstance(error, InvalidUpdate):
             if _is_set_to_fail(role):

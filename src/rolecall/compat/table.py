@@ -240,6 +240,7 @@ MEMBERS: Final[dict[str, list[Member]]] = {
     "rolecall.architectures.base.tolerance": [
         Wrapped("Tolerant", "leave_out", call="services:leave_out"),
         Wrapped("Tolerant", "usable", marker="aggregator", call="services:collect_updates"),
+        Wrapped("Tolerant", "average_gradients", marker="aggregator", call="services:collect_updates"),
         Wrapped("Tolerant", "average_updates", marker="aggregator", call="services:collect_updates"),
     ],
     "rolecall.architectures.base": [
