@@ -170,3 +170,27 @@ def test_the_test_data_of_one_loader_test_the_global_model():
     model = TorchModel(make_net, evaluate=lambda net, loader, context: {"tested": len(loader.dataset)})
     app = fedavg.app(model, DataLoader(holding(tensors(20), tensors(7))), clients=2, rounds=1)
     assert rc.run_sync(app, seed=1).last("tested") == 7
+
+
+@pytest.mark.parametrize("column", ["target", "diagnosis"])
+def test_a_class_column_of_any_name_is_renumbered(column):
+    given = [table(names).rename_column("label", column) for names in (COLOURS, COLOURS[1:])]
+    sites, test = align_data(given, given[1])
+    for data in sites[1].items, test.items, renumber_classes(given[1], COLOURS).items:
+        assert data[:2][column].tolist() == [1, 2] and data.features[column].names == list(COLOURS)
+
+
+def tagged(names, column="labels"):
+    rows = {"x": [[0.0]], column: [[names.index("O"), names.index("PER"), -1]]}
+    return datasets.Dataset.from_dict(rows).cast_column(column, datasets.Sequence(datasets.ClassLabel(names=names)))
+
+
+def test_the_tags_of_tokens_are_renumbered():
+    sites, _ = align_data([tagged(["O", "PER"]), tagged(["LOC", "O", "PER"])], None)
+    assert [site.items[0]["labels"] for site in sites] == [[1, 2, -1]] * 2
+
+
+def test_labels_that_may_be_derived_from_other_numbers_are_reported(caplog):
+    given = [tagged(names, "tags").add_column("labels", [[0, 1]]) for names in (["O", "PER"], ["LOC", "O", "PER"])]
+    sites, _ = align_data(given, None)
+    assert sites[0].items is given[0] and "column 'tags'" in caplog.text

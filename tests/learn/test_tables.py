@@ -221,3 +221,38 @@ def test_builders_and_application_files_learn_the_same_on_both_engines():
     runs = [rc.run_sync(built), rc.run_sync(write("app.yaml", APP), engine="processes")]
     assert [history.last("accuracy") for history in runs] == [1.0, 1.0]
     assert runs[0].final == runs[1].final
+
+
+@pytest.mark.parametrize("files", ["sites", "sites/*.csv"])
+def test_a_test_file_among_the_files_of_the_clients_is_refused(files, caplog):
+    for name in "a", "test":
+        write(f"sites/{name}.csv", CLEAN)
+    with pytest.raises(ConfigError, match="table_shard would train on it"):
+        table_test_set(files, "outcome", "sites/test.csv")
+    assert len(read_tables(files, "outcome", test="sites/test.csv")) == 1 and not caplog.text
+    assert len(read_tables(files, "outcome")) == 2 and "test.csv is trained on" in caplog.text
+
+
+def test_a_client_is_one_however_its_number_is_written():
+    files = [write("a.csv", "h,x,y\n1,0,0\n2,0,1\n"), write("b.csv", "h;x;y\n1,0;0;0\n2.0;0;1\n")]
+    tables = read_tables(files, "y", client="h")
+    assert tables.clients == ("1", "2") and [len(each) for each in tables] == [2, 2]
+    with pytest.raises(DataError, match="'01' differs from '1'"):
+        read_tables([files[0], write("c.csv", "h,x,y\n01,0,0\n")], "y", client="h")
+
+
+def test_a_named_index_of_pandas_is_no_feature():
+    pandas = pytest.importorskip("pandas")
+    pandas.DataFrame({"patient": [7, 3, 9], "x": [1, 2, 3], "y": [0, 1, 0]}).set_index("patient").to_parquet("a.pq")
+    assert read_tables("a.pq", "y").features == ("x",)
+    assert read_tables("a.pq", "y", client="patient").clients == ("3", "7", "9")
+    assert read_tables("a.pq", "y", features=["patient"])[0].x.tolist() == [[7], [3], [9]]
+
+
+def test_names_that_look_like_missing_values_are_not_dropped(caplog):
+    file = write("a.csv", "region,x,y\nNA,1,None\nEU,2,Mild\n,3,Mild\nEU,4,?\n")
+    with pytest.raises(DataError, match="'None' could be a class or a missing value"):
+        read_tables(file, "y", client="region", missing="drop")
+    tables = read_tables(file, "y", client="region", missing="drop", classes=["None", "Mild"])
+    assert dict(zip(tables.clients, map(values, tables), strict=True)) == {"EU": ([[2]], [1]), "NA": ([[1]], [0])}
+    assert "'NA' is taken as the name of a client" in caplog.text and "'region', 'y'" in caplog.text

@@ -11,18 +11,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations, count
 from pathlib import PurePath
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import numpy as np
 
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import PrivateRandom
-from rolecall.learn.data.dataset import Dataset
+from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.items import LABELS, AnyDataset, ItemDataset, dataset_of, is_of_torch
 from rolecall.learn.data.streams import SampleStream
 
 __all__ = ("renumber_classes",)
+
+_LABEL_KEYS: Final = (*LABELS, "target", "y")
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +67,7 @@ def align_data(data: Any, test: Any, *, is_personal: bool = False) -> tuple[Any,
     tested = None if test is None or isinstance(test, str) else dataset_of(test)
     if isinstance(data, Sequence):
         sites, tested = _align([dataset_of(site) for site in data], tested, is_personal)
+        _warn_of_other_columns([*sites, tested])
         data = data if all(map(operator.is_, sites, data)) else sites
     elif callable(data):
         _, tested = _align([], tested, is_personal)
@@ -144,6 +147,14 @@ def require_same_classes(by_role: Mapping[str, tuple[dict[str, int], bool]]) -> 
             raise ConfigError("data", problem, hint=hint)
 
 
+def find_legend(data: Any) -> dict[str, dict[str, int]]:
+    """Return the numbers of the names under "feature" and "class", as far as a data set has names for them."""
+    if isinstance(data, ArrayDataset):
+        return data.legend
+    numbers = {name: at for each in numberings_of(data) for name, at in each.numbers.items()}
+    return {"class": numbers} if numbers else {}
+
+
 def numberings_of(data: Dataset | None) -> list[Numbering]:
     """Return the numbering of each part of a data set that names its classes, including what it holds out."""
     return [found for source in _sources(data) if (found := _numbering(source)) is not None]
@@ -201,6 +212,20 @@ def _warn_of_other_names(numberings: Sequence[Numbering]) -> None:
     logger.warning("The data sets name their classes differently, and keep their own numbers: %s. %s.", found, cure)
 
 
+def _warn_of_other_columns(data: Iterable[Dataset | None]) -> None:
+    """Warn of `ClassLabel` columns that are not renumbered and disagree; the labels may have been made from one."""
+    by_column: dict[str, list[Numbering]] = {}
+    for source in (source for each in data for source in _sources(each)):
+        for column, names in _class_columns(source).items():
+            if column != _label_column(source):
+                by_column.setdefault(column, []).append(Numbering({name: at for at, name in enumerate(names)}))
+    for column, numberings in by_column.items():
+        if not _agree(numberings):
+            found = "; ".join(_format(each.numbers) for each in _distinct(numberings)[:3])
+            cure = "If it is trained on, or the labels were made from it, give it one numbering first"
+            logger.warning("The data sets number the classes of column %r differently: %s. %s.", column, found, cure)
+
+
 def _format(numbers: Mapping[str, int]) -> str:
     first = sorted(numbers, key=numbers.__getitem__)[:20]
     return ", ".join(f"{numbers[name]}={name!r}" for name in first) + (", ..." if len(numbers) > len(first) else "")
@@ -228,7 +253,7 @@ def _sources(data: Any) -> Iterator[Any]:
 def _numbering(source: Any) -> Numbering | None:
     """Return how a data set numbers its classes; None where it does not say, or its owner has changed the labels."""
     if column := _label_column(source):
-        return Numbering({name: at for at, name in enumerate(source.features[column].names)}, is_declared=True)
+        return Numbering({name: at for at, name in enumerate(_class_columns(source)[column])}, is_declared=True)
     if getattr(source, "target_transform", None) is not None:
         return None
     numbers, names = getattr(source, "class_to_idx", None), getattr(source, "classes", None)
@@ -249,11 +274,20 @@ def _numbering(source: Any) -> Numbering | None:
 
 
 def _label_column(source: Any) -> str | None:
-    """Return the name of the column of labels of a Hugging Face data set, if it is a `ClassLabel`."""
-    if not is_hugging(source, "Dataset") and not is_hugging(source, "IterableDataset"):
+    """Return the column of labels of a Hugging Face data set if it names its classes: by its name, or the only one."""
+    if not (columns := _class_columns(source)):
         return None
-    column = next((name for name in LABELS if name in (source.features or ())), None)
-    return column if column and is_hugging(source.features[column], "ClassLabel") else None
+    only = next(iter(columns)) if len(columns) == 1 else None
+    column = next((name for name in _LABEL_KEYS if name in source.features), only)
+    return column if column in columns else None
+
+
+def _class_columns(source: Any) -> dict[str, list[str]]:
+    """Return the class names of each column that is a `ClassLabel` or a sequence of them, such as tags of tokens."""
+    if not is_hugging(source, "Dataset") and not is_hugging(source, "IterableDataset"):
+        return {}
+    features = {column: getattr(feature, "feature", feature) for column, feature in (source.features or {}).items()}
+    return {column: feature.names for column, feature in features.items() if is_hugging(feature, "ClassLabel")}
 
 
 def _is_folder(source: Any) -> bool:
@@ -283,7 +317,7 @@ def _label_of(item: Any) -> Any:
 
 
 def _label_key(item: Mapping[str, Any]) -> str:
-    return next((name for name in (*LABELS, "target", "y") if name in item), next(reversed(list(item))))
+    return next((name for name in _LABEL_KEYS if name in item), next(reversed(list(item))))
 
 
 # --------------------------------------------------------------------------------------------------------- renumbering
@@ -354,8 +388,15 @@ def _relabel_table(source: Any, column: str, table: Mapping[int, int], names: li
     from datasets import ClassLabel
 
     plain = source.with_format(None)
-    labels = [table.get(label, label) for label in plain[column]]  # -1 stands for no label
-    changed = plain.remove_columns(column).add_column(column, labels).cast_column(column, ClassLabel(names=names))
+    feature = ClassLabel(names=names)
+    if not is_hugging(plain.features[column], "ClassLabel"):
+        feature = _copy_with(plain.features[column], {"feature": feature})
+
+    def replace(label: Any) -> Any:
+        return [*map(replace, label)] if isinstance(label, list) else table.get(label, label)  # -1 is no label
+
+    labels = [*map(replace, plain[column])]
+    changed = plain.remove_columns(column).add_column(column, labels).cast_column(column, feature)
     format = dict(source.format)
     options = format.pop("format_kwargs")
     return changed.select_columns(source.column_names).with_format(**format, **options)

@@ -48,7 +48,7 @@ class ArrayDataset:
     are not among the others; see `rolecall.learn.hold_out`. Raises `CallerError` when the lengths differ.
     """
 
-    __slots__ = ("__weakref__", "classes", "held_out", "name", "users", "x", "y")
+    __slots__ = ("__weakref__", "classes", "held_out", "legend", "name", "users", "x", "y")
 
     def __init__(
         self,
@@ -61,6 +61,8 @@ class ArrayDataset:
         held_out: Dataset | None = None,
     ) -> None:
         self.x, self.y, self.name, self.held_out = _read_only(x), _read_only(y), name, held_out
+        self.legend: dict[str, dict[str, int]] = {}
+        """For tables, the numbers of the names under "feature" and "class"; a resumed run must keep them."""
         self.users = None if users is None else _read_only(users)
         if self.x.ndim == 0 or self.y.ndim == 0 or len(self.x) != len(self.y):
             shapes = f"x {list(self.x.shape)} and y {list(self.y.shape)}"
@@ -78,7 +80,9 @@ class ArrayDataset:
         at = np.asarray(indices)
         at = at if at.size else at.astype(np.int64)  # an empty list is an array of floats to numpy
         users = None if self.users is None else self.users[at]
-        return ArrayDataset(self.x[at], self.y[at], self.classes, users=users, name=self.name)
+        part = ArrayDataset(self.x[at], self.y[at], self.classes, users=users, name=self.name)
+        part.legend = self.legend
+        return part
 
     def fingerprint(self) -> str:
         """Return a hash of the size and of some samples, by which a role that moves knows its data again."""

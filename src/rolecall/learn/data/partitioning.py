@@ -87,7 +87,9 @@ def feature_noise(data: Dataset, scheme: Partition, index: int, of: int, seed: i
     x = x if x.dtype.kind == "f" else x.astype(np.float32)
     sigma = _positive(where, _parsed(where, scheme)[1][0], "sigma") * (index + 1) / of
     drawn = np.random.default_rng([seed % 2**64, of, index]).normal(0, sigma, x.shape)
-    return ArrayDataset(x + drawn.astype(x.dtype), data.y, data.classes, users=data.users, name=data.name)
+    noisy = ArrayDataset(x + drawn.astype(x.dtype), data.y, data.classes, users=data.users, name=data.name)
+    noisy.legend = data.legend
+    return noisy
 
 
 def _require_enough(where: str, samples: int, parts: int) -> None:

@@ -42,6 +42,8 @@ class TableFile:
     body: str = ""
     """The text below the header, which ends on line `header_line`."""
     header_line: int = 0
+    index: Sequence[str] = ()
+    """The columns that pandas has stored as its index."""
 
     def find(self, name: str) -> str | None:
         """Return how the file spells a column, whose case and spacing may differ."""
@@ -89,7 +91,7 @@ def read_file(path: Path, label: str, separator: str | None, encoding: str | Non
         raise DataError(path, "it is a workbook or an archive", "Save the table as CSV or Parquet")
     table = TableFile(path)
     if content.startswith(b"PAR1") and (content.endswith(b"PAR1") or path.suffix.lower() in (".parquet", ".pq")):
-        names, columns = _parse_parquet(path, content)
+        names, columns = _parse_parquet(table, content)
     else:
         text, table.is_encoding_guessed = _decode(path, content, encoding)
         names = _find_header(table, text, label, separator)
@@ -212,11 +214,13 @@ def _fit_row(table: TableFile, line: int, cells: list[str], width: int) -> list[
     return cells[:width]
 
 
-def _parse_parquet(path: Path, content: bytes) -> tuple[list[str], list[Any]]:
+def _parse_parquet(table: TableFile, content: bytes) -> tuple[list[str], list[Any]]:
     try:
         found = pyarrow.parquet.ParquetFile(pa.BufferReader(content)).read(use_threads=False)
-    except (pa.ArrowException, OSError) as error:
-        raise DataError(path, f"it is not a valid Parquet file: {error}", "Export it again") from None
+        index = (found.schema.pandas_metadata or {}).get("index_columns", ())
+    except (pa.ArrowException, OSError, ValueError) as error:
+        raise DataError(table.path, f"it is not a valid Parquet file: {error}", "Export it again") from None
+    table.index = [" ".join(name.split()) for name in index if isinstance(name, str)]
     columns = []
     for column in found.columns:
         plain = column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column

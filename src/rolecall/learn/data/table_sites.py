@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from rolecall.learn.data.table_values import MISSING, find_decimal, parse_names,
 logger = logging.getLogger(__name__)
 
 _TOTALS: Final = frozenset({"total", "totals", "grand total", "sum", "mean", "average"})
+_WHOLE_NUMBER: Final = re.compile(r"(-?\d+)[.,]0{1,2}")  # 1,000 may be a thousand
 
 
 @dataclass
@@ -59,25 +61,27 @@ class _Rows:
         self.features = self._find_features(first)
         decimal = options.decimal or find_decimal(table, [*self.features, label])
         self.kept = np.ones(len(table.columns[label]), np.bool_)
+        self._incomplete: list[str] = []
         self.x = np.empty((len(self.kept), len(self.features)), np.float32)
         for at, name in enumerate(self.features):
             hint = f"Correct it, encode the column as numbers, or leave the column out with ignore=[{name!r}]"
             self.x[:, at] = self._fill(name, require_numbers(table, name, decimal, hint))
-        self.clients = self._read_names(options.client) if options.client and not is_test else None
-        self.labels = self._read_names(label, allowed=options.classes or ())
+        self.clients = self._read_clients(options.client) if options.client and not is_test else None
         self.numbers, self.is_text = parse_numbers(table, label, decimal)
+        self.labels = self._read_labels(label)
         self.is_text |= ~(np.abs(self.numbers) <= np.finfo(np.float32).max)
         if not self.kept.any():
             raise DataError(path, "every row has a missing value", "Leave out empty columns with ignore=")
         if not self.kept.all():
-            logger.warning("%s: dropped %d of %d rows for missing values.", path, (~self.kept).sum(), len(self.kept))
+            text = "%s: dropped %d of %d rows for missing values in %s."
+            logger.warning(text, path, (~self.kept).sum(), len(self.kept), list_names(self._incomplete))
 
     def _find_features(self, first: _Rows | None) -> list[str]:
         table, options = self.table, self._options
         if options.features is not None:
             return [table.require(name) for name in options.features]
         others = {table.find(name) for name in (options.label, options.client, *options.ignore) if name}
-        own = [name for name in table.columns if name not in others]
+        own = [name for name in table.columns if name not in others and name not in table.index]
         if not own:
             raise DataError(table.path, "it has no column of features", "Check separator= and ignore=")
         if first is None:
@@ -98,18 +102,40 @@ class _Rows:
         if is_missing.any() and self._options.missing != "drop":
             problem = f"the value is missing ({is_missing.sum():,} of {len(is_missing):,} in this column are)"
             raise self.table.error(int(is_missing.argmax()), name, problem, hint)
+        self._incomplete += [name] if is_missing.any() else []
         self.kept &= ~is_missing
 
-    def _read_names(self, column: str, allowed: Sequence[Any] | None = None) -> _Names:
-        """Return a column of names; those `allowed` do not count as missing, such as a class `None`."""
+    def _read_clients(self, column: str) -> _Names:
+        """Return the column of clients, in which 1.0 is 1. Only an empty cell is missing: NA may be North America."""
         column = self.table.require(column)
+        names, codes = parse_names(self.table, column)
+        names = [match[1] if (match := _WHOLE_NUMBER.fullmatch(name)) else name for name in names]
+        distinct, positions = np.unique(names, return_inverse=True)
+        found = _Names(self.table, column, distinct.tolist(), positions[codes])
+        for name in found.names:
+            if name and MISSING.match(name):
+                text = "%s: %r is taken as the name of a client. If it stands for a missing value, empty these cells."
+                logger.warning(text, self.table.path, name)
+        is_missing = np.array([not name for name in found.names])
+        self._drop(column, is_missing[found.codes], "Fill it in, or set missing='drop' to skip such rows")
+        return self._check_names(found)
+
+    def _read_labels(self, column: str) -> _Names:
+        """Return the column of labels; those in `classes` do not count as missing, such as a class `None`."""
+        classes = self._options.classes or ()
         found = _Names(self.table, column, *parse_names(self.table, column))
-        is_missing = np.array([bool(MISSING.match(name)) and name not in (allowed or ()) for name in found.names])
-        hint = "Fill it in, or set missing='drop' to skip such rows"
-        hint += "" if allowed is None else ". If it is the name of a class, list all classes in classes="
-        self._drop(column, is_missing[found.codes], hint)
+        unclear = next((name for name in found.names if name.lower() == "none"), None)
+        if unclear is not None and not classes and self.is_text.any():
+            hint = "List all classes in classes=; without it there, missing='drop' skips these rows"
+            raise found.error(unclear, "could be a class or a missing value", hint)
+        is_missing = np.array([bool(MISSING.match(name)) and name not in classes for name in found.names])
+        hint = "Fill it in, or set missing='drop' to skip such rows. "
+        self._drop(column, is_missing[found.codes], hint + "If it is the name of a class, list all classes in classes=")
+        return self._check_names(found, classes)
+
+    def _check_names(self, found: _Names, allowed: Sequence[Any] = ()) -> _Names:
         last = found.names[found.codes[-1]]
-        if fold_name(last) in _TOTALS and last not in (allowed or ()) and (found.codes == found.codes[-1]).sum() == 1:
+        if fold_name(last) in _TOTALS and last not in allowed and (found.codes == found.codes[-1]).sum() == 1:
             raise found.error(last, "looks like a row of totals", "Remove the row")
         if broken := next((name for name in found.names if "\n" in name), None):
             raise found.error(broken, "spans several lines", "Check the quotation marks")
@@ -140,6 +166,10 @@ def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) 
     ]
     tested = None if test is None else data.pop()
     sites = _split_by_client(files, data) if options.client else {each.name: each for each in data}
+    named = {"feature": files[0].features, "class": classes or ()}
+    legend = {kind: {str(name): at for at, name in enumerate(names)} for kind, names in named.items()}
+    for each in filter(None, (*sites.values(), tested)):
+        each.legend = legend
     return Sites(sites, tested, tuple(files[0].features), classes)
 
 
@@ -161,13 +191,14 @@ def _collect_names(columns: Iterable[tuple[_Rows, _Names]]) -> list[str]:
     for rows, column in sorted(columns, key=lambda pair: pair[0].table.is_encoding_guessed):
         for name in rows.names_in_use(column):
             key = fold_name(unicodedata.normalize("NFKC", name)).rstrip(".,; ")
+            key = key.lstrip("0") or "0" if key.isdecimal() else key
             known = found.get(key)
             if known is None and rows.table.is_encoding_guessed and not name.isascii():
                 hint = "If it is right, set encoding='cp1252'; else set the encoding of the file, or save it as UTF-8"
                 raise column.error(name, "was read as Windows-1252, since the file is not UTF-8", hint)
             if known not in (None, name):
                 hint = "Use one spelling" + (", or list the classes in classes=" if column is rows.labels else "")
-                raise column.error(name, f"differs from {known!r} only in case, spacing or punctuation", hint)
+                raise column.error(name, f"differs from {known!r} only in case, spacing, punctuation or zeros", hint)
             found[key] = name
     return list(found.values())
 

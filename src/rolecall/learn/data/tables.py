@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import glob
+import logging
 import os
+import re
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -27,6 +29,9 @@ Files: TypeAlias = File | Sequence[File]
 SUFFIXES: Final = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".parquet", ".pq")
 """The files of a folder that are tables."""
 
+_TEST_NAME: Final = re.compile(r"(?i)(test|testing|holdout|held_out)([-_]?(set|data))?\.")
+
+logger = logging.getLogger(__name__)
 _reading = threading.Lock()
 
 
@@ -71,7 +76,9 @@ class Tables(Sequence[ArrayDataset]):
         x = np.concatenate([each.x for each in self])
         y = np.concatenate([each.y for each in self])
         users = np.repeat(np.arange(len(self)), [len(each) for each in self])
-        return ArrayDataset(x, y, self[0].classes, users=users, name="tables", held_out=self.held_out)
+        pooled = ArrayDataset(x, y, self[0].classes, users=users, name="tables", held_out=self.held_out)
+        pooled.legend = self[0].legend
+        return pooled
 
     def __repr__(self) -> str:
         return f"Tables({len(self):,} clients, {sum(map(len, self)):,} rows of {len(self.features):,} features)"
@@ -128,7 +135,10 @@ def read_tables(
     from rolecall.learn.data.table_sites import read_sites  # which imports pyarrow
 
     test_path = None if test is None else Path(test).expanduser()
-    sites = read_sites(_find_files(files, test_path), test_path, options)
+    paths = _find_files(files, test_path)
+    if len(paths) > 1 and (suspect := next((path for path in paths if _TEST_NAME.match(path.name)), None)):
+        logger.warning("%s is trained on. If it is the test file, give it as test= or move it elsewhere.", suspect)
+    sites = read_sites(paths, test_path, options)
     return Tables(sites.data, sites.features, sites.classes, sites.test)
 
 
@@ -164,10 +174,14 @@ def table_shard(
 def table_test_set(files: Files, label: str, test: File, **options: Any) -> ArrayDataset:
     """Return the data of the file `test`, with the columns and class numbers that `table_shard` gives to `files`.
 
-    With `features` and `classes`, `files` may be the test file itself, so that no client's file is needed.
+    With `features` and `classes`, `files` may be the test file itself, so that no client's file is needed. Otherwise
+    `test` must not be among `files`.
     """
     if isinstance(files, str | os.PathLike) and Path(files) == Path(test):
         return table_shard(test, label, **{**options, "client": None})
+    if Path(test).expanduser().resolve() in (path.resolve() for path in _find_files(files, None)):
+        problem = f"{test} is among the files of the clients, so table_shard would train on it"
+        raise ConfigError("table_test_set", problem, hint="Move it elsewhere, or give files a pattern without it")
     held_out = _read_once(files, label, {**options, "test": test}).held_out
     assert held_out is not None
     return held_out

@@ -40,13 +40,16 @@ def mapped(
             f"mapped: {len(data)} samples became {len(new_x)}, and {len(new_y)} labels. Keep their number."
         )
     held_out: Dataset | None = getattr(data, "held_out", None)
-    return ArrayDataset(
+    found = ArrayDataset(
         new_x,
         new_y,
         users=getattr(data, "users", None),
         name=getattr(data, "name", type(data).__name__),
         held_out=None if held_out is None else mapped(held_out, x=x, y=y),
     )
+    if isinstance(data, ArrayDataset):
+        found.legend = data.legend
+    return found
 
 
 def sample(data: AnyDataset, count: int, *, replace: bool = False, seed: int = 0) -> ArrayDataset:
