@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from msgspec import structs
@@ -29,13 +30,20 @@ def seed_models(app: App) -> App:
         options = {key: seed_value(value, name) for key, value in spec.options.items()}
         return structs.replace(spec, value=seed_value(spec.value, name), options=options)
 
-    def seed_role(spec: RoleSpec) -> RoleSpec:
-        return structs.replace(spec, elements={name: seed_element(name, each) for name, each in spec.elements.items()})
+    changed = replace_elements(app, seed_element)
+    return changed if seeded else app
 
-    def seed_roles(node: str) -> dict[str, RoleSpec]:
-        return {name: seed_role(spec) for name, spec in app.roles[node].items()}
 
-    roles = {node: seed_roles(node) for node in sample_roles(app)}
-    if isinstance(app.roles, Population) and seeded:
-        return with_fields(app, roles=Population(app.roles.samples, seed_roles, app.roles.origin))
-    return with_fields(app, roles=roles) if seeded else app
+def replace_elements(app: App, replace: Callable[[str, ElementSpec], ElementSpec]) -> App:
+    """Return an expanded application with `replace(name, spec)` for each element; a population stays unexpanded."""
+
+    def replace_in_role(spec: RoleSpec) -> RoleSpec:
+        return structs.replace(spec, elements={name: replace(name, each) for name, each in spec.elements.items()})
+
+    def replace_in_node(node: str) -> dict[str, RoleSpec]:
+        return {name: replace_in_role(spec) for name, spec in app.roles[node].items()}
+
+    roles = {node: replace_in_node(node) for node in sample_roles(app)}
+    if isinstance(app.roles, Population):
+        return with_fields(app, roles=Population(app.roles.samples, replace_in_node, app.roles.origin))
+    return with_fields(app, roles=roles)

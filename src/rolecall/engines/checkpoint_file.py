@@ -30,7 +30,7 @@ from rolecall.core.tensor_buffers import Array, read_safetensors, safetensors_he
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, ScoredRound
 from rolecall.engines.node.models import HeldModel
-from rolecall.engines.node.reports import TypedValue
+from rolecall.engines.node.reports import Legend, TypedValue
 from rolecall.observe.run_directory import read_metrics
 from rolecall.wire import WireLimits, decode, encode
 
@@ -57,6 +57,9 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         data: what the data of each role was made of.
         parameters: those of the application, see `describe_parameters`.
         packed_metrics: all metrics so far, see `pack_metrics`.
+        frozen: the checksums of the model's entries that no state has; None in format 1.
+        legends: how the data of one role of each name numbered their features and classes.
+        criterion: what the scores are of, see `EarlyStopping.criterion`; None without early stopping.
     """
 
     application: str
@@ -69,6 +72,9 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     best_model: BestModel | None = None
     parameters: dict[str, str] = {}
     packed_metrics: Array | None = None
+    frozen: dict[str, int] | None = None
+    legends: dict[RoleId, Legend] = {}
+    criterion: str | None = None
 
     def metrics(self) -> list[Metric]:
         """Return what was logged up to this checkpoint, by time."""

@@ -20,7 +20,7 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -53,7 +53,7 @@ class Checkpoints:
 
     Args:
         every: the rounds from one to the next; with None, there is about one a minute.
-        source: the directory of what the run goes on from.
+        source: the file of the checkpoint that the run resumes from.
         data: what the data of each role is made of.
     """
 
@@ -66,7 +66,7 @@ class Checkpoints:
         data: dict[RoleId, str],
     ) -> None:
         self.directory, self.every, self.resumed, self._source, self._data = directory, every, resumed, source, data
-        self._is_own = source is not None and source.resolve() == directory.resolve()
+        self._is_own = source is not None and source.parent.resolve() == directory.resolve()
         """Whether what is in the directory is of this run."""
         self._best = resumed.best if resumed is not None else None
         self._written: Path | None = None
@@ -77,6 +77,26 @@ class Checkpoints:
         """What was logged before the checkpoint that the run resumes from."""
         self.saved_best: BestModel | None = None
         """The round that this run has written to `best-model.safetensors`."""
+        self.frozen = resumed.frozen if resumed is not None else None
+        """The checksums of the model's frozen entries, once they are known."""
+        self._is_source_best = False
+
+    @property
+    def resumed_model_file(self) -> Path | None:
+        """The file of the whole model beside the checkpoint that the run resumes from, if there is one."""
+        file = None if self._source is None else self._source.with_name(_MODEL["last"])
+        return file if file is not None and file.exists() else None
+
+    def rescore(self, scores: Mapping[int, float]) -> None:
+        """Rank the best and the resumed checkpoint by new scores of their rounds."""
+        assert self._source is not None and self.resumed is not None
+        file = self._source.with_name(_CHECKPOINT.format("best"))
+        self._best = scores.get(read_checkpoint(file).round) if file.exists() else None
+        score = scores.get(self.resumed.round)
+        is_failed = self._source.name == _CHECKPOINT.format("failed")
+        if score is not None and not is_failed and (self._best is None or score > self._best):
+            self._best = score
+            self._is_source_best = not file.exists() or not file.samefile(self._source)
 
     def write(self, checkpoint: Checkpoint, model: Tensors | None, best_model: Tensors | None = None) -> None:
         """Write a checkpoint, the parameters in it, and the whole model of its best round if that has changed.
@@ -91,6 +111,9 @@ class Checkpoints:
         try:
             if not self._is_own:
                 aside = self._begin()
+            if self._is_source_best and self._source is not None:
+                _keep(self._source, self.directory / _CHECKPOINT.format("best"))
+                self._is_source_best = False
             write_checkpoint(last, self._completed(checkpoint, best))
             self._written, self.roles = last, self.roles.union(checkpoint.roles)
             (self.directory / _CHECKPOINT.format("failed")).unlink(missing_ok=True)
@@ -141,7 +164,7 @@ class Checkpoints:
         if not self.roles <= roles.keys():
             before = self.last()
             roles = {**(before.roles if before is not None else {}), **roles}
-        return msgspec.structs.replace(checkpoint, roles=roles, best=best, data=self._data)
+        return msgspec.structs.replace(checkpoint, roles=roles, best=best, data=self._data, frozen=self.frozen)
 
     def _begin(self) -> Path | None:
         """Take over the best of the run that this goes on from; return where what another has left is now."""
@@ -156,7 +179,7 @@ class Checkpoints:
             )
         if self._source is not None:
             for best in (_CHECKPOINT.format("best"), _MODEL["best"]):
-                _keep(self._source / best, self.directory / best)
+                _keep(self._source.with_name(best), self.directory / best)
         self._is_own = True
         return aside
 
@@ -220,7 +243,7 @@ def checkpoints_for(
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, describe_parameters(deployed.app.parameters))
-    return Checkpoints(place, every, resumed, file.parent, data)
+    return Checkpoints(place, every, resumed, file, data)
 
 
 def continue_time(metrics: Iterable[Metric], earlier: Sequence[Metric]) -> list[Metric]:

@@ -317,6 +317,8 @@ class Conductor:
             self._mains.pop(role, None)
         self._not_set_up.clear()
         self._check_classes({role: found for of_node in answers.values() for role, found in of_node.items()})
+        if self._checkpointer is not None:
+            await self._checkpointer.prepare()
 
     def _check_classes(self, found: Mapping[str, tuple[dict[str, int], bool]]) -> None:
         """Raise `ConfigError` if the data of these roles number their classes otherwise than those seen so far."""

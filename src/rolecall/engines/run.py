@@ -30,6 +30,7 @@ from rolecall.core.tracebacks import shorten_traceback
 from rolecall.engines.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
+from rolecall.engines.resuming import restore_frozen
 from rolecall.engines.run_state import RunResult, RunState, left_by
 from rolecall.observe.failures import causes
 from rolecall.observe.trackers import tracked
@@ -120,6 +121,9 @@ async def run(
         app = app.app if isinstance(app, Deployment) else app
         deployed = await anyio.to_thread.run_sync(prepare, app, overrides, seed, heartbeat_timeout_s)
     kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
+    is_script = deployed is not app  # commands prepare their applications
+    if kept is not None:
+        deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
     engine, options = _engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:
         await anyio.to_thread.run_sync(_require_importable, deployed.app, engine, line)
@@ -130,7 +134,7 @@ async def run(
         stop=stop or anyio.Event(),
         states=[states] if isinstance(states, str) else states,
         checkpoints=kept,
-        is_script=deployed is not app,  # commands prepare their applications
+        is_script=is_script,
     )
     for pattern in state.states:
         check_target(pattern, RoleId("run/states"), "states")

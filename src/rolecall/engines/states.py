@@ -21,8 +21,15 @@ from rolecall.engines.checkpoints import Checkpoints, continue_time
 from rolecall.engines.model_role import find_model_role, started_roles
 from rolecall.engines.moving import RolePlaces
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.node.models import StateSummary, params_of, round_of
-from rolecall.engines.node.reports import TypedValue
+from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
+from rolecall.engines.node.reports import Legend, TypedValue
+from rolecall.engines.resuming import (
+    choose_best,
+    find_stopping_rule,
+    require_same_frozen,
+    require_same_legends,
+    score_rounds,
+)
 from rolecall.engines.run_state import DRAIN_S, Connections, RunResult, RunState
 from rolecall.observe.curve import Series
 from rolecall.runtime.hosting.role_host import snapshot_type
@@ -145,6 +152,7 @@ class _Taken(NamedTuple):
     holder: RoleId | None
     counters: dict[RoleId, int]
     """The field `round` of each state that has one."""
+    held: HeldModel | None
 
 
 class Checkpointer:
@@ -176,8 +184,58 @@ class Checkpointer:
         self._last_tests: dict[str, Metric] = {}
         self._tested = (self._round, self._round)
         """The last two rounds whose model was tested."""
+        self._legends: dict[RoleId, Legend] = {}
+        self._are_checksums_known = False
+        self._rule = find_stopping_rule(run.deployed)
+        self._criterion: str | None = None if self._rule is None else self._rule.criterion
         run.observers.append(self._observe)
         run.on_routine_ended = self._tell
+
+    async def prepare(self) -> None:
+        """Compare the roles, once they are set up, with the checkpoint that the run resumes from.
+
+        Raises:
+            ConfigError: their data or frozen weights do not fit it.
+        """
+        checkpoints, resumed = self._checkpoints, self._checkpoints.resumed
+        self._legends = await self._collect_legends()
+        if resumed is None:
+            return
+        require_same_legends(resumed.legends, self._legends)
+        if not checkpoints.frozen and resumed.criterion == self._criterion:
+            return
+        states = {role: self._state(role, saved) for role, saved in resumed.roles.items()}
+        holder = find_model_role(self._run, {role: StateSummary.of(state) for role, state in states.items()})
+        if holder is None:
+            return
+        if checkpoints.frozen and holder in self._places.roles.get(holder.home, ()):
+            wholes, _ = await self._call(Agent.whole_model, holder, nodes=[holder.home])
+            if (whole := wholes.get(holder.home)) is not None:
+                await anyio.to_thread.run_sync(require_same_frozen, checkpoints.frozen, whole, holder)
+        if resumed.criterion != self._criterion:
+            await anyio.to_thread.run_sync(self._rescore, holder, None if self._is_asynchronous else states[holder])
+
+    async def _collect_legends(self) -> dict[RoleId, Legend]:
+        """Ask the first role of each name that has loaded its data."""
+        elements = ((each.id.name, each.elements) for each in self._run.deployed.samples())
+        names = {name for name, own in elements if "data" in own or "test_data" in own}
+        found = {}
+        for role in sorted(role for roles in self._places.roles.values() for role in roles if role.name in names):
+            if role.name in names:
+                answers, _ = await self._call(Agent.legend, role, nodes=[role.home])
+                if (legend := answers.get(role.home)) is not None:
+                    names.remove(role.name)
+                    found[role] = legend
+        return found
+
+    def _rescore(self, holder: RoleId, state: Any) -> None:
+        """Make the best model and checkpoint from before the resume comparable with the rounds to come."""
+        metrics = [metric for metric in self._checkpoints.earlier_metrics if metric.role.name == holder.name]
+        scores = score_rounds(metrics, self._rule)
+        self._checkpoints.rescore({round: scored.score for round, scored in scores.items()})
+        if self._rule is None:  # each peer has its own best round
+            scores = score_rounds((metric for metric in metrics if metric.role == holder), None)
+        self._run.best = choose_best(scores, self._run.best, state)
 
     @property
     def _unawaited(self) -> set[RoleId]:
@@ -311,7 +369,8 @@ class Checkpointer:
                 last = taken.counters.get(taken.holder, done)
                 metrics = [m for m in taken.metrics if self._is_asynchronous or not is_after(m, last)]
                 checkpoint = msgspec.structs.replace(taken.checkpoint, round=done)
-                await anyio.to_thread.run_sync(self._write_failed, checkpoint, metrics, limiter=self._writing)
+                taken = taken._replace(checkpoint=checkpoint, metrics=metrics)
+                await anyio.to_thread.run_sync(self._write_failed, taken, limiter=self._writing)
         except RolecallError as error:
             logger.warning("checkpoints: there is none of the round that has failed: %s", error)
 
@@ -370,8 +429,11 @@ class Checkpointer:
             roles=roles,
             best_model=self._run.best,
             parameters=describe_parameters(app.parameters),
+            legends=self._legends,
+            criterion=self._criterion,
         )
-        return _Taken(checkpoint, metrics, model, best_model, holder, counters)
+        held = None if holder is None else HeldModel.of(states[holder])
+        return _Taken(checkpoint, metrics, model, best_model, holder, counters, held)
 
     async def _models(self, holder: RoleId, state: Any) -> tuple[Tensors | None, Tensors | None]:
         """Return the whole last model, and the best unless it has been written already."""
@@ -398,10 +460,22 @@ class Checkpointer:
             self._warn(str(error))
 
     def _write_now(self, taken: _Taken) -> None:
+        self._note_frozen(taken)
         self._checkpoints.write(self._add_metrics(taken.checkpoint, taken.metrics), taken.model, taken.best_model)
 
-    def _write_failed(self, checkpoint: Checkpoint, metrics: list[Metric]) -> None:
-        self._checkpoints.write_failed(self._add_metrics(checkpoint, metrics))
+    def _write_failed(self, taken: _Taken) -> None:
+        self._note_frozen(taken)
+        self._checkpoints.write_failed(self._add_metrics(taken.checkpoint, taken.metrics))
+
+    def _note_frozen(self, taken: _Taken) -> None:
+        """Compute the checksums of the frozen weights, once in a run."""
+        if self._are_checksums_known or taken.model is None or taken.held is None:
+            return
+        from rolecall.learn.frozen import compute_frozen_checksums  # numpy is slow to import
+        from rolecall.learn.model import personal
+
+        self._checkpoints.frozen = compute_frozen_checksums(taken.model, personal(taken.held.params, taken.held.memory))
+        self._are_checksums_known = True
 
     def _add_metrics(self, checkpoint: Checkpoint, metrics: list[Metric]) -> Checkpoint:
         earlier = self._checkpoints.earlier_metrics

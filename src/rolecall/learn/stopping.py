@@ -20,6 +20,7 @@ class StoppingState(msgspec.Struct, frozen=True):
     """What early stopping has seen up to a round.
 
     `best` is the best score so far, of `metric` in `best_round`; higher is better. `waited` counts the tests since.
+    `criterion` is that of the `EarlyStopping` that has counted.
     """
 
     round: int
@@ -27,6 +28,7 @@ class StoppingState(msgspec.Struct, frozen=True):
     best: float
     best_round: int
     waited: int = 0
+    criterion: str = ""
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,15 @@ class EarlyStopping:
             problem = f"it is not known whether {self.metric!r} should rise or fall"
             raise ConfigError(where, problem, hint="Give mode='max' or mode='min'")
 
+    @property
+    def criterion(self) -> str:
+        """What is monitored, such as "min loss"; empty for the default. Scores of two criteria cannot be compared."""
+        return "" if self.metric is None else f"{'min' if self._should_fall else 'max'} {self.metric}"
+
+    @property
+    def _should_fall(self) -> bool:
+        return (self.metric or "").endswith("loss") if self.mode is None else self.mode == "min"
+
     def score(self, values: Mapping[str, float]) -> tuple[str, float] | None:
         """Return the monitored metric of a round and its score, where higher is better; None without a finite value."""
         if self.metric is None:
@@ -78,8 +89,7 @@ class EarlyStopping:
         value = values.get(self.metric, math.nan)
         if not math.isfinite(value):
             return None
-        should_fall = self.metric.endswith("loss") if self.mode is None else self.mode == "min"
-        return self.metric, -value if should_fall else value
+        return self.metric, -value if self._should_fall else value
 
     def update(self, state: StoppingState | None, round: int, values: Mapping[str, float]) -> StoppingState:
         """Return the state after a test that has logged `values`.
@@ -93,9 +103,9 @@ class EarlyStopping:
         if state is None:
             if metric is None or score is None:
                 raise self._missing(round, values)
-            return StoppingState(round, metric, score, round)
+            return StoppingState(round, metric, score, round, criterion=self.criterion)
         if score is not None and metric == state.metric and score > state.best + self.min_delta:
-            return StoppingState(round, state.metric, score, round)
+            return StoppingState(round, state.metric, score, round, criterion=self.criterion)
         return msgspec.structs.replace(state, round=round, waited=state.waited + (state.metric in values))
 
     def should_stop(self, state: StoppingState | None) -> bool:

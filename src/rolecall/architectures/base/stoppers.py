@@ -43,7 +43,7 @@ class _Stopper(rc.Extension, Tolerant):
     async def setup(self) -> None:
         """Continue from a checkpoint: a run that has stopped stays stopped, unless its patience was raised."""
         stopping = self._role_state.stopping
-        if stopping is not None and self.early_stopping.metric not in (None, stopping.metric):
+        if stopping is not None and stopping.criterion != self.early_stopping.criterion:
             self._role_state.stopping = None  # the count is of another metric
         self._apply(self._role_state.stopping)
 
@@ -167,7 +167,7 @@ class PeerEarlyStopper(_Stopper, Replica):
         replies = await self._ask(self.stopping_peers.others)
         statuses = [await self.stopping_status(), *replies.values()]
         for status in statuses:
-            if status.stopping is not None and self.early_stopping.metric in (None, status.stopping.metric):
+            if status.stopping is not None and status.stopping.criterion == self.early_stopping.criterion:
                 self._apply(status.stopping)  # a verdict of an earlier judge stands
         if self.lockstep:
             is_silent = any(who in self.stopping_peers for who in replies.failures)

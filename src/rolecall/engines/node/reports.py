@@ -129,6 +129,10 @@ class RoutineWaits(msgspec.Struct, frozen=True, tag="waits"):
     rounds: int
 
 
+Legend: TypeAlias = dict[str, dict[str, int]]
+"""The numbers of the names under "feature" and "class", as far as a role's data name them."""
+
+
 class ClassesFound(msgspec.Struct, frozen=True, tag="classes"):
     """A role that was dormant has loaded data with these `shared_classes`."""
 

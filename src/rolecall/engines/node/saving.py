@@ -18,7 +18,15 @@ from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, BestModels, BestRound
 from rolecall.engines.node.models import HeldModel, whole_model
 from rolecall.engines.node.moving import MovingAgent
-from rolecall.engines.node.reports import DeclaredState, DeployRequest, Reported, RoleState, RoutineWaits, TypedValue
+from rolecall.engines.node.reports import (
+    DeclaredState,
+    DeployRequest,
+    Legend,
+    Reported,
+    RoleState,
+    RoutineWaits,
+    TypedValue,
+)
 from rolecall.runtime.hosting.role_host import RoleInstance, snapshot_type
 from rolecall.runtime.hosting.rounds import RoundGate
 
@@ -77,6 +85,16 @@ class SavingAgent(MovingAgent):
         elements = [vars(i.role).get(name) for i in order for name in i.declared.elements]
         held = held or HeldModel.of(self._states(with_failed=True)[role].value)
         return None if held is None else await anyio.to_thread.run_sync(whole_model, held, elements)
+
+    @service(allow="manager")
+    async def legend(self, role: RoleId) -> Legend | None:
+        """Return how the data of a role number their features and classes; None while the role is dormant."""
+        from rolecall.learn.data.classes import find_legend  # runs without data need no numpy
+
+        instance = self._instance(role)
+        if instance.is_dormant:
+            return None
+        return find_legend(vars(instance.role).get("data" if "data" in instance.declared.elements else "test_data"))
 
     @service(allow="manager")
     async def best_rounds(self, is_between_rounds: bool) -> dict[RoleId, BestRound]:

@@ -1,0 +1,47 @@
+"""The entries of a model that are neither trained nor sent. A checkpoint has only their checksums."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from rolecall.core.tensors import Tensors
+
+
+def compute_checksums(tensors: Tensors, names: Iterable[str]) -> dict[str, int]:
+    """Return the CRC-32 of those of the named entries that exist."""
+    return {name: zlib.crc32(np.ravel(tensors[name]).view(np.uint8).data) for name in names if name in tensors}
+
+
+def compute_frozen_checksums(whole: Tensors, changing: Tensors) -> dict[str, int]:
+    """Return the checksums of the entries of a whole model that are not among the `changing` ones, nor tied to them."""
+    buffers = compute_checksums(changing, (entry.name for entry in changing.spec if entry.part != "trained"))
+    parts = {entry.name: entry.part for entry in whole.spec if entry.name not in changing and entry.part != "trained"}
+    found = compute_checksums(whole, parts)
+    return {name: crc for name, crc in found.items() if parts[name] == "frozen" or crc not in buffers.values()}
+
+
+def find_differences(saved: Mapping[str, int], now: Mapping[str, int]) -> list[str]:
+    """Return the names that have different checksums in the two."""
+    return [name for name, crc in saved.items() if now.get(name, crc) != crc]
+
+
+@dataclass(eq=False)
+class FrozenRestorer:
+    """Initializes a model with saved `values`, where its entries have the checksums in `replaced`.
+
+    A client whose frozen weights are deliberately its own keeps them.
+    """
+
+    values: Tensors
+    replaced: dict[str, int]
+
+    def __call__(self, model: Any) -> None:
+        if hasattr(model, "whole"):
+            whole = model.whole(model.parameters())
+            if compute_checksums(whole, self.replaced) == self.replaced:
+                model.load(whole.replace(self.values))
