@@ -113,3 +113,22 @@ class Logging(Weighted):
 
     def on_train_epoch_end(self):
         self.log("epoch", float(self.current_epoch))
+
+
+class ReturningAccuracy(Weighted):
+    def on_validation_epoch_start(self):
+        self.seen = []
+
+    def validation_step(self, batch, index):
+        self.seen.append(batch[1].float())
+        return torch.tensor(0.25)
+
+    def on_validation_epoch_end(self):
+        self.log("val_acc", torch.cat(self.seen).mean())
+
+
+class UsingLogger(Weighted):
+    def training_step(self, batch, index):
+        self.logger.log_metrics({"batch": index})
+        self.logger.experiment.add_scalar("batch", index)
+        return self.loss(batch)

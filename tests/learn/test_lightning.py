@@ -146,13 +146,36 @@ def test_a_trainer_of_ones_own_can_rebuild_the_loader(lit):
         assert model.evaluate(model.parameters(), data).metrics == {"same": 1}
 
 
-def test_steps_of_another_kind_of_module_are_not_ignored():
+def test_steps_of_another_kind_of_module_are_not_ignored_silently(caplog):
     class Imitation(nn.Linear):
         def training_step(self, batch, index): ...
         def configure_optimizers(self): ...
 
-    with pytest.raises(ConfigError, match=r"Imitation has a `training_step`.*Give train="):
-        TorchModel(Imitation(4, 2))
+    model = TorchModel(Imitation(4, 2))
+    assert model.fit(model.parameters(), LOADER).params != model.parameters()
+    assert "Imitation.training_step is not called" in caplog.text and "Give train=" in caplog.text
+
+
+def test_an_unnamed_result_of_validation_step_is_not_the_loss(lit):
+    net = lit.ReturningAccuracy()
+    model = TorchModel(net)
+    score = model.evaluate(model.parameters(), DataLoader(DATA, 10))
+    assert (score.loss, score.accuracy) == pytest.approx(
+        (net.loss(DATA.tensors).item(), DATA.tensors[1].sum().item() / 24)
+    )
+
+
+def test_it_may_use_its_logger(lit, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    net = lit.UsingLogger()
+    model = TorchModel(net)
+    assert_close(model.fit(model.parameters(), LOADER).params, descend(net, net.configure_optimizers()))
+    assert not any(tmp_path.iterdir())
+
+
+def test_an_option_that_replaces_its_optimizer_is_reported(lit, caplog):
+    TorchModel(lit.Weighted, weight_decay=0.0)
+    assert "weight_decay= replaces Weighted.configure_optimizers by SGD" in caplog.text
 
 
 def test_an_accuracy_that_it_does_not_log_is_not_invented(lit):

@@ -15,7 +15,7 @@ import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.errors import CallerError
 from rolecall.learn import MLP, ArrayDataset, TorchModel
-from rolecall.learn.pytorch import batching, devices
+from rolecall.learn.pytorch import batching, devices, notices
 
 RNG = np.random.default_rng(0)
 LABELS = np.arange(40) % 2
@@ -37,23 +37,61 @@ def as_tensors(x, y):
 @pytest.mark.parametrize("wrap", [ArrayDataset, as_tensors])
 @pytest.mark.parametrize(
     ("dtype", "width", "most"),
-    [("uint8", 3, 4), ("uint8", 7, 200), ("uint8", 100, 1), ("int64", 4, 300), ("int32", 3, 9), ("bool", 5, 1)],
+    [
+        ("uint8", 3, 4),
+        ("uint8", 7, 200),
+        ("uint8", 15, 1),
+        ("int8", 100, 1),
+        ("int64", 4, 300),
+        ("int32", 3, 9),
+        ("bool", 5, 1),
+    ],
 )
 def test_a_table_of_integers_is_the_same_table_of_floats(dtype, width, most, wrap):
     x, module = RNG.integers(0, most + 1, (40, width)), nn.Linear(width, 2)
     assert fitted(module, x.astype(dtype), wrap) == fitted(module, x.astype("float32"), wrap)
 
 
-@pytest.mark.parametrize("shape", [(784,), (3072,), (62 * 47,), (5, 7), (3, 4, 4)])
-def test_images_are_scaled_also_when_they_are_flattened(shape):
-    x = RNG.integers(0, 256, (40, *shape), np.uint8)
+@pytest.mark.parametrize("shape", [(784,), (3072,), (12 * 20,), (16,), (5, 7), (3, 4, 4)])
+@pytest.mark.parametrize("most", [15, 99, 255])
+def test_images_are_scaled_also_when_they_are_flattened_or_dark(shape, most):
+    x = RNG.integers(0, most + 1, (40, *shape), np.uint8)
     module = nn.Sequential(nn.Flatten(), nn.Linear(x[0].size, 2))
     assert fitted(module, x) == fitted(module, x / np.float32(255))
 
 
-def test_bytes_that_may_be_either_are_refused():
-    with pytest.raises(CallerError, match=r"16 uint8 values up to 99 may be a table or flattened images.*astype"):
-        fitted(nn.Linear(16, 2), np.full((40, 16), 99, np.uint8))
+@pytest.mark.parametrize(
+    ("shape", "most", "reading"),
+    [((300,), 200, "divided by 255"), ((9,), 90, "not scaled"), ((5, 7), 1, "divided by 255"), ((5, 7), 200, None)],
+)
+def test_a_warning_says_how_bytes_are_read_that_may_be_a_table(shape, most, reading, caplog):
+    notices.warn_once.cache_clear()
+    x = np.full((40, *shape), most, np.uint8)
+    fitted(nn.Sequential(nn.Flatten(), nn.Linear(x[0].size, 2)), x)
+    assert [reading in text and "astype" in text for text in caplog.messages] == ([True] if reading else [])
+
+
+@pytest.mark.parametrize("options", [{}, {"uses_rng": False}])
+def test_forward_runs_once_for_a_batch_that_it_would_refuse_halfway(options):
+    class Net(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.norm, self.head = nn.BatchNorm1d(4), nn.Linear(4, 2)
+
+        def forward(self, x, **kwargs):
+            return self.head(self.norm(x), **kwargs)
+
+    net, clean = Net(), [{"x": x, "labels": y} for x, y in as_tensors(DATA.x, DATA.y)]
+    whole_numbers = [{"x": row["x"].long(), "labels": row["labels"]} for row in clean]
+    for rows, wanted in (
+        ([{**row, "idx": 0} for row in clean], clean),
+        (whole_numbers, [{**row, "x": row["x"].float()} for row in whole_numbers]),
+    ):
+        models = TorchModel(net, **options), TorchModel(net)
+        found, expected = (
+            m.fit(m.parameters(), DataLoader(d, 10)) for m, d in zip(models, (rows, wanted), strict=True)
+        )
+        assert found == expected and found.params["norm.num_batches_tracked"] == 4
 
 
 def test_integers_stay_indices_where_the_module_takes_them():

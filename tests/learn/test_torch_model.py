@@ -172,8 +172,8 @@ class TestModel:
         assert np.isnan(score.accuracy)
 
     def test_images_of_bytes_are_scaled(self) -> None:
-        images = np.random.default_rng(0).integers(0, 256, (8, 4), np.uint8)
-        model, labels = TorchModel(plain), np.arange(8) % 3
+        images = np.random.default_rng(0).integers(0, 256, (8, 16), np.uint8)
+        model, labels = TorchModel(nn.Linear(16, 3)), np.arange(8) % 3
         scaled = ArrayDataset((images / np.float32(255)).astype(np.float32), labels)
         params = model.parameters()
         assert model.evaluate(params, ArrayDataset(images, labels)) == model.evaluate(params, scaled)

@@ -91,9 +91,15 @@ def personal(params: Tensors, memory: Tensors | None) -> Tensors:
     return params | memory.select({name: name.removeprefix(LOCAL) for name in names}) if memory and names else params
 
 
-def batch_size_for(data: Dataset, batch_size: int | None) -> int:
-    """Return `batch_size` if it is given, else that of the `DataLoader` that the data came in, else 32."""
-    return (loader_batch_size(data) or 32) if batch_size is None else batch_size
+class DefaultBatchSize(int):
+    """A batch size that nobody has chosen: that of a `DataLoader` takes its place."""
+
+
+def resolve_batch_size(data: Dataset, batch_size: int | None) -> int:
+    """Return the batch size that was chosen, else that of the data's `DataLoader`, else the default (32 for None)."""
+    if batch_size is None or isinstance(batch_size, DefaultBatchSize):
+        return loader_batch_size(data) or int(batch_size or 32)
+    return batch_size
 
 
 class TrainingContext(NamedTuple):
@@ -117,7 +123,7 @@ class TrainingContext(NamedTuple):
         cls, data: Dataset, batch_size: int | None, device: torch.device, round: int, epochs: int, lr: float, seed: int
     ) -> TrainingContext:
         """Return the context on this node."""
-        return cls(round, epochs, batch_size_for(data, batch_size), lr, seed % 2**32, device, HERE.get() or "")
+        return cls(round, epochs, resolve_batch_size(data, batch_size), lr, seed % 2**32, device, HERE.get() or "")
 
 
 class Score(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -330,7 +336,7 @@ def train(
             the gradients without it. Takes a `Resumable` model.
     """
     data = dataset_of(data)
-    batch_size = batch_size_for(data, batch_size)
+    batch_size = resolve_batch_size(data, batch_size)
     if _is_resumable(model):
         return model.train(
             params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed, round=round,
@@ -388,7 +394,7 @@ def gradient_at(
     moved counts as the gradient: a step of SGD with `lr` along that moves the parameters in the same way.
     """
     data = dataset_of(data)
-    settings: Any = {"batch_size": batch_size_for(data, batch_size), "seed": seed}
+    settings: Any = {"batch_size": resolve_batch_size(data, batch_size), "seed": seed}
     if not getattr(model, "has_own_training", False):
         return model.gradient(params, data, step=step, **settings)
     update = train(model, params, data, steps=range(step, step + 1), lr=lr, round=round, **settings).update

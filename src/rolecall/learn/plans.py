@@ -9,15 +9,9 @@ from typing import Literal, Protocol, runtime_checkable
 import msgspec
 
 from rolecall.core.errors import ConfigError
-from rolecall.learn.data.dataset import Dataset
-from rolecall.learn.data.items import loader_batch_size
-from rolecall.learn.model import LearningRate, lr_at
+from rolecall.learn.model import DefaultBatchSize, LearningRate, lr_at
 
 __all__ = ("DEFAULT_BATCH_SIZE", "FULL_BATCH_SIZE", "EarlyStop", "FixedPlan", "PlanStep", "StepResult", "TrainingPlan")
-
-
-class DefaultBatchSize(int):
-    """A batch size that nobody has chosen: that of a `DataLoader` takes its place."""
 
 
 DEFAULT_BATCH_SIZE: int = DefaultBatchSize(32)
@@ -25,13 +19,6 @@ DEFAULT_BATCH_SIZE: int = DefaultBatchSize(32)
 
 FULL_BATCH_SIZE: int = DefaultBatchSize(2**31 - 1)
 """The batch size of the `DataLoader` that the data came in, or else all samples."""
-
-
-def resolve_batch_size(data: Dataset, batch_size: int) -> int:
-    """Return the batch size to train with: one that was chosen wins over a `DataLoader`'s, a default does not."""
-    if isinstance(batch_size, DefaultBatchSize):
-        return loader_batch_size(data) or int(batch_size)
-    return batch_size
 
 
 class PlanStep(msgspec.Struct, frozen=True):

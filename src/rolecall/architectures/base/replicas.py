@@ -26,8 +26,7 @@ from rolecall.learn import (
     mean_metrics,
     personal,
 )
-from rolecall.learn.model import NO_TENSORS, computation, training
-from rolecall.learn.plans import resolve_batch_size
+from rolecall.learn.model import NO_TENSORS, computation, resolve_batch_size, training
 from rolecall.learn.stopping import StoppingState
 
 

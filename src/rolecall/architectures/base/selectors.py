@@ -20,7 +20,7 @@ from rolecall.architectures.base.trainers import Trainer, TrainingReport, Worker
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
-from rolecall.learn.plans import resolve_batch_size
+from rolecall.learn.model import resolve_batch_size
 
 __all__ = (
     "ClientConfigurator", "ClientSelector", "CyclicSelector", "EpochsByData", "FastestSelector", "LossSelector",

@@ -18,8 +18,7 @@ from rolecall.architectures.base.options import check_ranges, require_kept_optim
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
-from rolecall.learn.model import computation, training
-from rolecall.learn.plans import resolve_batch_size
+from rolecall.learn.model import computation, resolve_batch_size, training
 
 __all__ = (
     "ContinuousTrainer", "GradientTrainer", "LayeredPlannedTrainer", "Learner", "LocalTester", "PlannedTrainer",

@@ -6,17 +6,21 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, TypeAlias
 
+import numpy as np
+import torch
 from torch import nn
+from torch.utils._pytree import tree_map_only
 
 from rolecall.core.randomness import GENERATORS, PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
-from rolecall.learn.model import batch_size_for
+from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.pytorch.devices import CPU, Device, device_here, exclusive
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
 from rolecall.learn.pytorch.module_pool import DrawStream, draws
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
 
 Epoch: TypeAlias = Callable[[int], Sequence[Indices]]
@@ -42,6 +46,7 @@ class Batching:
             uses_rng = True
         if uses_rng is not None:
             self._draws = dict.fromkeys((True, False), GENERATORS if uses_rng else ())
+        self._repairs: dict[str, InputRepairs] = {}
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
 
@@ -50,7 +55,7 @@ class Batching:
 
         A `DataLoader` that was given no batch size says 1, with which batch normalisation cannot train.
         """
-        size = batch_size_for(data, given)
+        size = resolve_batch_size(data, given)
         if size == 1 == loader_batch_size(data) and has_batch_norm(self._module):
             problem = "the DataLoader's batch size is 1, and batch normalisation needs more"
             warn_once(f"{type(self._module).__name__} trains on batches of 32: {problem}. Give it a batch_size.")
@@ -115,6 +120,25 @@ class Batching:
             return DrawStream()
         private = PrivateRandom.of_purpose(seed, _TRAINING + step, GENERATORS if has_items else of)
         return DrawStream(private) if of else DrawStream(items=private)
+
+    def find_repairs(self, data: Dataset) -> InputRepairs:
+        """Return what has to change in batches of such data before the module takes them."""
+        if not isinstance(data, ItemDataset) and getattr(data.x, "dtype", None) in (np.float32, np.float64):
+            return NO_REPAIRS
+        kind = "items" if isinstance(data, ItemDataset) else "arrays"
+        if kind not in self._repairs:
+            self._repairs[kind] = self._try_inputs(sample_inputs(data, self._module, count=8))
+        return self._repairs[kind]
+
+    def _try_inputs(self, inputs: Inputs) -> InputRepairs:
+        if isinstance(inputs, torch.Tensor) and inputs.is_floating_point():
+            return NO_REPAIRS
+        with self._trial_copy() as module, PrivateRandom(0).drawing(once=True), torch.no_grad():
+            moved = tree_map_only(torch.Tensor, lambda value: value.to(device_here(self._device)), inputs)
+            try:
+                return run_with_repairs(module.train(), moved)[1]
+            except Exception:  # training reports the error, with its own batch
+                return NO_REPAIRS
 
     def allows_channels_last(self, data: Dataset) -> bool:
         """Return whether the module can be tested in that memory format.

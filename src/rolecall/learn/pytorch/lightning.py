@@ -30,9 +30,11 @@ from rolecall.learn.pytorch.technique import Technique
 
 _PACKAGES: Final = ("lightning.pytorch", "pytorch_lightning")
 _BATCH_HOOKS: Final = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
+_VALIDATION_HOOKS: Final = ("on_validation_end", "on_validation_epoch_end", "on_validation_batch_end")
 _MAKE_OWN_STEPS: Final = "Use an architecture whose clients make the steps, such as fedavg or dpsgd"
 _ADVICE: Final = (
     r"The '\w+' does not have many workers",
+    r"The number of training batches .* is smaller than the logging interval",
     r"GPU available but not used",
     r"You defined a `validation_step` but have no `val_dataloader`",
     r"The `srun` command is available",
@@ -66,15 +68,13 @@ def defines(module: nn.Module, method: str) -> bool:
 
 
 def uses_lightning(module: nn.Module) -> bool:
-    """Return whether Lightning trains the module; raise `ConfigError` for another module with such steps."""
+    """Return whether Lightning trains the module; warn of another module with a `training_step`."""
     if not defines(module, "training_step"):
         return False
     if is_lightning_module(module):
         return True
     name = type(module).__name__
     hint = "Give train= a function that calls it, or give loss= to train on the outputs of `forward`"
-    if defines(module, "configure_optimizers"):
-        raise ConfigError("TorchModel", f"{name} has a `training_step`, and is no LightningModule", hint=hint)
     warn_once(f"{name}.training_step is not called: the module is trained with cross-entropy. {hint}.")
     return False
 
@@ -233,22 +233,55 @@ def step_own_optimizer(module: Any, lr: float, memory: Tensors | None) -> Tensor
 def validate(
     technique: Technique, module: nn.Module, loader: DataLoader[Any], context: TrainingContext
 ) -> dict[str, float]:
-    """Test by `validation_step`, else `test_step`, else `training_step`; return the loss and what was logged."""
+    """Test by `validation_step`, else `test_step`, else `training_step`; return the loss and what was logged.
+
+    The loss is the one that is logged or returned under that name, else that of `training_step`. A bare result of
+    `validation_step` may be anything, such as an accuracy.
+    """
+    name = type(module).__name__
     is_test = defines(module, "test_step") and not defines(module, "validation_step")
-    has_step = is_test or defines(module, "validation_step")
-    if not has_step:
+    if not is_test and not defines(module, "validation_step"):
         if not module.automatic_optimization:
-            problem = f"{type(module).__name__} optimizes manually, so its `training_step` cannot test it"
+            problem = f"{name} optimizes manually, so its `training_step` cannot test it"
             raise ConfigError("TorchModel", problem, hint="Define `validation_step`, or give evaluate=")
-        vars(module)["validation_step"] = MethodType(cast(Any, type(module)).training_step, module)
-    losses = _Losses(cast(EpochSampler, loader.sampler).sizes, [])
+        return _test_by_training_step(technique, module, loader, context)
+    returned, logged = _run_test(technique, module, loader, context, is_test=is_test, is_loss=False)
+    found = returned | logged
+    if "loss" in found or not module.automatic_optimization:
+        return found
+    vars(module).update(dict.fromkeys(_VALIDATION_HOOKS, lambda *_: None))  # they expect `validation_step` to run
+    try:
+        loss = _test_by_training_step(technique, module, loader, context).get("loss", math.nan)
+    except Exception as error:  # it may use its optimizer, which a test does not have
+        warn_once(f"{name} has no test loss: `training_step` failed in a test ({summary_of(error)}). Log `val_loss`.")
+        return found
+    return {**found, "loss": loss}
+
+
+def _test_by_training_step(
+    technique: Technique, module: nn.Module, loader: DataLoader[Any], context: TrainingContext
+) -> dict[str, float]:
+    vars(module)["validation_step"] = MethodType(cast(Any, type(module)).training_step, module)
+    returned, logged = _run_test(technique, module, loader, context, is_test=False, is_loss=True)
+    return logged | returned
+
+
+def _run_test(
+    technique: Technique,
+    module: nn.Module,
+    loader: DataLoader[Any],
+    context: TrainingContext,
+    *,
+    is_test: bool,
+    is_loss: bool,
+) -> tuple[dict[str, float], dict[str, float]]:
+    """Return the mean loss that the steps have returned, and what they have logged; `is_loss` is of a bare result."""
+    losses = _Losses(cast(EpochSampler, loader.sampler).sizes, [], is_loss)
     with _quietly():
         hooks = {"on_validation_batch_end": losses.add, "on_test_batch_end": losses.add}
         trainer = _trainer(module, context.device, technique, hooks=[hooks], inference_mode=False)
         (trainer.test if is_test else trainer.validate)(module, loader, verbose=False)
-    logged = _plain_names(trainer.callback_metrics)
-    returned = {"loss": losses.mean()} if losses.values else {}
-    return returned | logged if has_step else logged | returned
+    return {"loss": losses.mean()} if losses.values else {}, _plain_names(trainer.callback_metrics)
 
 
 class _Losses(NamedTuple):
@@ -256,9 +289,11 @@ class _Losses(NamedTuple):
 
     sizes: list[int]
     values: list[tuple[float, int]]
+    takes_unnamed: bool = True
 
     def add(self, trainer: Any, module: nn.Module, outputs: Any, batch: Any, index: int, *_: Any) -> None:
-        value = as_number(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
+        unnamed = outputs if self.takes_unnamed else None
+        value = as_number(outputs.get("loss") if isinstance(outputs, Mapping) else unnamed)
         if value is not None:
             self.values.append((value, self.sizes[index]))
 
@@ -279,7 +314,7 @@ def _trainer(
         precision="bf16-mixed" if technique.autocast else None,
         plugins=[environments.LightningEnvironment()],  # a client is no rank of a Slurm job
         callbacks=[package.callbacks.LambdaCallback(**each) for each in hooks],
-        logger=False,
+        logger=import_module(f"{package.__name__}.loggers.logger").DummyLogger(),
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,

@@ -75,7 +75,7 @@ class Criterion:
         are_inputs = (targets == tokens) | (targets == (-100 if ignored is None else ignored))
         return NextToken(self) if bool(are_inputs.all()) else self
 
-    def aligned(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+    def shift_for_metrics(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
         """Return what `compared` does, for metrics that cannot shift labels themselves, as those of torchmetrics."""
         return self.compared(outputs, targets)
 
@@ -278,7 +278,7 @@ class NextToken(Criterion):
             return self._loss.compared(outputs, targets)
         return self._loss.compared(*_shifted(outputs, targets))
 
-    def aligned(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+    def shift_for_metrics(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
         return _shifted(outputs, targets) if isinstance(self._loss, OwnLoss) else self.compared(outputs, targets)
 
 

@@ -76,7 +76,9 @@ class Measurement:
         compared = _on_cpu(loss.compared(outputs, targets))
         for name, metric in self._objects.items():
             is_aligned = loss is not self._loss and type(metric).__module__.startswith("torchmetrics.")
-            _called(name, metric.update, *(_on_cpu(loss.aligned(outputs, targets)) if is_aligned else compared))
+            _called(
+                name, metric.update, *(_on_cpu(loss.shift_for_metrics(outputs, targets)) if is_aligned else compared)
+            )
         if self._functions:
             self._batches.append(compared)
 

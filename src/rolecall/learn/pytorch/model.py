@@ -18,7 +18,16 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
-from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, TrainingContext, Update, batch_size_for, personal
+from rolecall.learn.model import (
+    NO_TENSORS,
+    Gradient,
+    Score,
+    Trained,
+    TrainingContext,
+    Update,
+    personal,
+    resolve_batch_size,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -160,7 +169,11 @@ class TorchModel:
         self._loss = criterion_for(self._module, loss)
         self._is_lightning = train is None and loss is None and lightning.uses_lightning(self._module)
         self._has_own_optimizer = self._is_lightning and lightning.defines(self._module, "configure_optimizers")
-        if optimizer is not None or momentum is not None or weight_decay is not None:
+        option = next((name for name in ("momentum", "weight_decay") if given[name] is not None), None)
+        if self._has_own_optimizer and option and optimizer is None:
+            problem = f"{option}= replaces {type(self._module).__name__}.configure_optimizers by SGD"
+            logger.warning("TorchModel: %s. Leave it out, or name the optimizer with optimizer=.", problem)
+        if optimizer is not None or option:
             self._has_own_optimizer = False
         self._device = checked_device(device, self._module)
         self._module.cpu()
@@ -301,7 +314,7 @@ class TorchModel:
         The loss returned is the mean over the last epoch, without the proximal term of `mu` (see `fit_proximal`). In a
         worker thread of anyio, training stops between batches when the role that waits for it is cancelled.
         """
-        size = batch_size_for(dataset_of(data), batch_size)  # the `train` of a subclass may compute with it
+        size = resolve_batch_size(dataset_of(data), batch_size)  # the `train` of a subclass may compute with it
         return self.train(params, data, epochs=epochs, steps=steps, batch_size=size, lr=lr, mu=mu, seed=seed).update
 
     def fit_proximal(
@@ -351,8 +364,8 @@ class TorchModel:
             first = steps.start if isinstance(steps, range) else 0  # all rounds of numbered batches have one seed
             epochs = 1 if steps else epochs
             context = TrainingContext.of(data, batch_size, self._device_here, round, epochs, lr, seed + first)
-            optimizer = None if self._has_own_optimizer else self._optimizer
-            own = Training(optimizer, self._technique, keep_optimizer, memory, by_steps=isinstance(steps, range))
+            replacement = None if self._has_own_optimizer else self._optimizer
+            own = Training(replacement, self._technique, keep_optimizer, memory, by_steps=isinstance(steps, range))
             found = self._trained_by(self._train or own, params, data, steps, context, seed, mu, control, memory)
             return Trained(found.update, own.state | found.memory, found.steps)
         from rolecall.learn.pytorch import training
@@ -379,7 +392,7 @@ class TorchModel:
                 loss=self._loss.on(self._device_here),
                 optimizer=Stepper(optimizer, module, parameters),
                 measure=partial(Measurement, metrics, self._loss),
-                technique=self._technique._replace(part_size=batch_size),
+                technique=self._technique._replace(part_size=batch_size, repairs=self._batching.find_repairs(data)),
                 steering=steering,
             )
             read = samples if isinstance(steps, range) else len(data)
@@ -454,7 +467,7 @@ class TorchModel:
                 batch,
                 loss=self._loss.on(self._device_here),
                 stream=self._batching.stream(data, seed, step),
-                technique=self._technique._replace(part_size=batch_size),
+                technique=self._technique._replace(part_size=batch_size, repairs=self._batching.find_repairs(data)),
                 parts=shared,
             )
             return Gradient(values, samples=len(batch), loss=loss, buffers=training.buffers(module, shared))

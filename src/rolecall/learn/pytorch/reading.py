@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, cached_property
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
 import torch
@@ -29,27 +28,50 @@ _REFUSED_COLUMN: Final = re.compile(
     r"(?:unexpected keyword argument|multiple values for (?:keyword )?argument) '(\w+)'"
 )
 _WRONG_DTYPE: Final = re.compile(r"\b(?:Long|Int|Short|Char|Byte|Bool|long|int|short|char|bool|int\d+)\b")
-_TABLE_MOST: Final = 16
-_IMAGE_LEAST: Final = 128
+_FEWEST_PIXELS: Final = 16
+_DARKEST_IMAGE: Final = 16
+
+
+class InputRepairs(NamedTuple):
+    """What a module needs changed in its inputs: columns that it refuses, and integers as floats of a dtype."""
+
+    dropped: tuple[str, ...] = ()
+    dtype: torch.dtype | None = None
+
+    def apply(self, inputs: Inputs) -> Inputs:
+        """Return the inputs as the module takes them."""
+        if self.dropped and isinstance(inputs, dict):
+            inputs = {name: value for name, value in inputs.items() if name not in self.dropped}
+        return inputs if self.dtype is None else _as_floats(inputs, self.dtype)
+
+
+NO_REPAIRS: Final = InputRepairs()
 
 
 def run(module: nn.Module, inputs: Inputs) -> Any:
-    """Return what a module makes of a batch: `module(x)`, `module(*parts)` or `module(**columns)`.
+    """Return what a module makes of a batch: `module(x)`, `module(*parts)` or `module(**columns)`."""
+    return run_with_repairs(module, inputs)[0]
+
+
+def run_with_repairs(module: nn.Module, inputs: Inputs, repairs: InputRepairs = NO_REPAIRS) -> tuple[Any, InputRepairs]:
+    """Return the module's outputs, and the repairs that its inputs needed.
 
     The module gets the batch as plain torch would pass it. Only if it refuses that, it is called again: without a
-    column that `**kwargs` has passed to a layer that does not take it, or with integers as floats.
+    column that `**kwargs` has passed to a layer that does not take it, or with integers as floats. A call that fails
+    halfway may have changed running statistics, so training finds the repairs on a trial copy first.
     """
+    given = repairs.apply(inputs)
     try:
-        return _call(module, inputs)
+        return _call(module, given), repairs
     except TypeError as error:
         refused = _REFUSED_COLUMN.search(str(error))
-        if not isinstance(inputs, dict) or refused is None or refused[1] not in inputs:
+        if not isinstance(given, dict) or refused is None or refused[1] not in given:
             raise
-        return run(module, {name: value for name, value in inputs.items() if name != refused[1]})
+        return run_with_repairs(module, inputs, repairs._replace(dropped=(*repairs.dropped, refused[1])))
     except RuntimeError as error:
-        if not _WRONG_DTYPE.search(str(error)) or _has_embedding(module):
+        if repairs.dtype is not None or not _WRONG_DTYPE.search(str(error)) or _has_embedding(module):
             raise
-        return _call(module, _as_floats(inputs, _dtype_of(module)))
+        return run_with_repairs(module, inputs, repairs._replace(dtype=_dtype_of(module)))
 
 
 def _as_floats(inputs: Inputs, dtype: torch.dtype) -> Inputs:
@@ -155,21 +177,16 @@ class BatchReader:
         return value.to(self._dtype) if value.is_floating_point() else value
 
     def _holds_images(self, batch: torch.Tensor) -> bool:
-        """Return whether bytes are pixels, and not a table or tokens; raise `CallerError` where they may be either."""
-        most = int(batch.max() if isinstance(self._data, ItemDataset) else self._x[:1024].max())
-        if batch.ndim > 2:
-            return most != 1  # masks and one-hot codes
-        width = batch[0].numel()
-        is_square = any(side > 1 and side.is_integer() for side in (math.sqrt(width), math.sqrt(width / 3)))
-        if most <= _TABLE_MOST or _has_embedding(self._module) or not (is_square or width >= 256):
-            return most == 0 and is_square  # a black image
-        cure = "Convert them: x.astype('float32') for a table, x.astype('float32') / 255 for images"
-        if most < _IMAGE_LEAST:
-            problem = f"rows of {width} uint8 values up to {most} may be a table or flattened images"
-            raise CallerError(f"data set {self._name!r}: {problem}. {cure}.")
-        if width < 64:
-            warn_once(f"data set {self._name!r}: rows of {width} uint8 values are scaled as images are. {cure}.")
-        return True
+        """Return whether bytes are pixels, and warn where they may be something else.
+
+        The shape decides, not the values, so that all clients and the test set are read alike.
+        """
+        is_image = batch.ndim > 2 or (batch[0].numel() >= _FEWEST_PIXELS and not _has_embedding(self._module))
+        if batch.ndim <= 2 or 0 < batch.max() <= _DARKEST_IMAGE:
+            reading = "are taken for images and divided by 255" if is_image else "are not scaled"
+            cure = "To choose, give x.astype('int16') for a table or indices, x.astype('float32') / 255 for images"
+            warn_once(f"uint8 samples of shape {list(batch.shape[1:])} {reading}. {cure}.")
+        return is_image
 
     def _part(self, value: torch.Tensor) -> torch.Tensor:
         """Return one of several inputs, of which only images are scaled: bytes may also be a mask."""

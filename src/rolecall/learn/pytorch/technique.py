@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_map_only
 from rolecall.core.errors import ConfigError
 from rolecall.learn.data.dataset import Indices
 from rolecall.learn.pytorch.layout import run_channels_last
-from rolecall.learn.pytorch.reading import Inputs, run
+from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run
 
 Precision = Literal["bfloat16"]
 
@@ -27,6 +27,7 @@ class Technique(NamedTuple):
     accumulate: int = 1
     autocast: Precision | None = None
     part_size: int = 32
+    repairs: InputRepairs = NO_REPAIRS
     channels_last: bool = False
     """Whether convolutions use that memory format; for tests without `autocast`."""
 
@@ -42,6 +43,7 @@ class Technique(NamedTuple):
 
     def run(self, module: nn.Module, inputs: Inputs) -> Any:
         """Return what the module makes of a batch, numbers of less precision as float32."""
+        inputs = self.repairs.apply(inputs)
         if self.autocast is None:
             return run_channels_last(module, inputs) if self.channels_last else run(module, inputs)
         device = next((parameter.device.type for parameter in module.parameters()), "cpu")
