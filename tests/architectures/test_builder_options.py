@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import os
 import typing
 from importlib import import_module
+from logging.handlers import BufferingHandler
 
 import numpy as np
 import pytest
@@ -22,7 +24,16 @@ from rolecall.architectures.adpsgd import ExchangeAggregator
 from rolecall.architectures.dpsgd import AdaptThenCombine
 from rolecall.architectures.scaffold import ControlledTrainer
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ArrayDataset, EarlyStopping, FedAdam, FixedPlan, Median, TorchModel, shard
+from rolecall.learn import (
+    ArrayDataset,
+    EarlyStopping,
+    FedAdam,
+    FixedPlan,
+    LogisticRegression,
+    Median,
+    TorchModel,
+    shard,
+)
 
 SOAK = "ROLECALL_SOAK" in os.environ
 BUILDERS = {demo.module: import_module(f"rolecall.architectures.{demo.module}").app for demo in CATALOGUE.values()}
@@ -136,19 +147,26 @@ def changed_value(name, option):
 
 
 def check_option(name, option, seen, **roles):
-    """Assert that an option changes the run, and that `--set` does the same; return the error if it is refused.
+    """Assert that an option changes the run, and that `--set` does the same; return the error or warning if not.
 
     `seen` keeps the runs without the option, which most options share.
     """
     value = changed_value(name, option)
     plain = build(name, option, **roles)
+    logger, log = logging.getLogger("rolecall.architectures"), BufferingHandler(100)
+    logger.addHandler(log)
     try:
         app = build(name, option, **roles, **{option: value})
+        complaint = next((text for record in log.buffer if "has no effect" in (text := record.getMessage())), None)
     except ConfigError as error:
-        assert option in str(error)
+        complaint = str(error)
+    finally:
+        logger.removeHandler(log)
+    if complaint is not None:
+        assert option in complaint
         with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
             rc.expand(plain, [f"{option}=1"])
-        return error
+        return complaint
     setting = option if option in ("deadline_s", "mu", "quorum", "relocate") else None
     if setting not in seen:
         seen[setting] = observe(plain)
@@ -286,11 +304,26 @@ def test_a_worker_keeps_its_own_defaults_for_what_was_not_given():
     assert observe(build("dpsgd", trainer=Small)) == observe(build("dpsgd", adapt_first=True, batch_size=5))
 
 
-def test_a_partition_of_data_that_are_divided_already_is_refused():
+def test_a_partition_of_data_that_are_divided_already_is_reported(caplog):
     for data in ([DATA, TEST], lambda index: DATA):
         for builder in (fedavg.app, gossip.app):
-            with pytest.raises(ConfigError, match=r"partition: 'dirichlet\(0.1\)' would have no effect"):
-                builder(MODEL, data, partition="dirichlet(0.1)")
+            caplog.clear()
+            assert "partition" not in builder(MODEL, data, partition="dirichlet(0.1)").parameters
+            assert "partition: 'dirichlet(0.1)' has no effect" in caplog.text
+
+
+def test_a_parameter_of_ones_own_with_the_name_of_an_option_leaves_the_option_alone(tmp_path):
+    def rates(app, *overrides):
+        roles = rc.expand(app, overrides).roles
+        return roles["client1"]["trainer"].options["lr"], roles["client2"]["trainer"].options["lr"]
+
+    built = fedavg.app(LogisticRegression, "digits", clients=2, lr=0.05)
+    changed = structs.replace(built, parameters={**built.parameters, "lr": 1.0})
+    assert rates(changed) == (1.0, 1.0)
+    own = rc.replace(changed, "client2/trainer", lr="${lr}")
+    rc.save(own, tmp_path / "app.yaml")
+    assert rates(own) == rates(rc.load(tmp_path / "app.yaml")) == (0.05, 1.0)
+    assert rates(own, "lr=2.0") == (0.05, 2.0)
 
 
 def test_a_replaced_option_cannot_be_overridden_without_effect():

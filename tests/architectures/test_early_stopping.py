@@ -206,3 +206,10 @@ def test_invalid_settings_are_refused(options, problem):
 def test_an_invalid_override_is_refused():
     with pytest.raises(rc.errors.CallerError, match="patience is 0"):
         rc.run_sync(build("fedavg"), overrides=["early_stopping.patience=0"])
+
+
+@pytest.mark.parametrize("metric", [None, "client_accuracy", "accuracy"])
+def test_stopping_by_the_test_data_beside_validation_data_is_reported(metric, caplog):
+    train, validation, test = shares(3)
+    rc.run_sync(fedavg.app(MODEL, [(train, validation)], test=test, rounds=2, early_stopping=EarlyStopping(2, metric)))
+    assert caplog.text.count("metric='client_accuracy'") == (metric is None)

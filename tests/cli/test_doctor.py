@@ -81,3 +81,9 @@ def test_the_data_directory_is_looked_into(rolecall: Rolecall, tmp_path: Path) -
     done = rolecall("doctor", "--data-dir", tmp_path / "nowhere")
     assert done.code == 3
     assert done.err == f"error: {tmp_path}/nowhere: there is no such directory. Check what --data-dir names.\n"
+
+
+def test_without_torch_the_demo_is_not_promised(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend(monkeypatch, {"torch": None})
+    done = rolecall("doctor")
+    assert done.code == 0 and "`rolecall demo` needs torch" in done.out

@@ -138,3 +138,16 @@ def test_folders_with_other_numbers_are_refused(tmp_path, caplog):
         run(COLOURS[1:], 2)
     assert run(COLOURS[::2], 2).resumed_round == 1
     assert "class number 1 was 'green' and is now 'red'" in caplog.text
+
+
+def test_an_edited_graph_file_is_reported(tmp_path, caplog):
+    def run(edges, rounds):
+        (tmp_path / "graph.txt").write_text(edges)
+        app = dpsgd.app(make_net, [DATA] * 3, topology=f"file({tmp_path / 'graph.txt'})", rounds=rounds)
+        rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+
+    run("0 1\n1 2\n", 1)
+    run("1,2\n0,1\n", 2)
+    assert "graph.txt" not in caplog.text
+    run("0 1\n0 2\n", 3)
+    assert "the graph in graph.txt was 2 edges" in caplog.text

@@ -34,7 +34,6 @@ def labels_by_colour(data):
 
 KINDS = {
     "folder": Folder,
-    "classes": Listed,
     "table": table,
     "shuffled table": lambda names: table(names).shuffle(seed=1),
     "loader of a subset": lambda names: DataLoader(Subset(Folder(names), range(3, 10 * len(names))), 4),
@@ -79,12 +78,33 @@ class Shifted(Folder):
         lambda: [Folder(COLOURS), Folder(COLOURS[1:], target_transform=lambda label: label + 1)],
         lambda: [Folder(COLOURS), Shifted(COLOURS[1:])],
         lambda: [table(COLOURS), table(COLOURS, spelled=["b", "g", "red"])],
+        lambda: [Folder(COLOURS[:2]), Folder(COLOURS[::2])],  # green and red may be names of one class
+        lambda: [Listed(COLOURS), Listed(COLOURS[::-1])],
+        lambda: [Folder(COLOURS), Listed(COLOURS[::-1])],
     ],
 )
 def test_labels_that_are_right_already_stay(make):
     given = make()
     sites, _ = align_data(given, None)
     assert all(site.items is own for site, own in zip(sites, given, strict=True))
+
+
+def test_a_list_of_classes_is_no_proof_of_the_labels(caplog):
+    def read(index):
+        return Listed(COLOURS[:: -1 if index else 1])
+
+    for data in [read(0), read(1)], read:
+        caplog.clear()
+        assert rc.run_sync(fedavg.app(make_net, data, clients=2, rounds=1)).status == "ok"
+        assert "keep their own numbers" in caplog.text and "renumber_classes" in caplog.text
+
+
+def test_a_data_set_that_is_renumbered_on_request_keeps_its_attributes():
+    own = Listed(COLOURS[1:])
+    own.site, own.targets = "north", [0, 1] * 10
+    found = renumber_classes(own, COLOURS)
+    assert labels_by_colour(found) == {"green": 1, "red": 2}
+    assert (found.items.site, found.items.targets[:2]) == ("north", [1, 2])
 
 
 def test_personal_heads_keep_their_own_classes():

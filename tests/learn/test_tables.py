@@ -256,3 +256,10 @@ def test_names_that_look_like_missing_values_are_not_dropped(caplog):
     tables = read_tables(file, "y", client="region", missing="drop", classes=["None", "Mild"])
     assert dict(zip(tables.clients, map(values, tables), strict=True)) == {"EU": ([[2]], [1]), "NA": ([[1]], [0])}
     assert "'NA' is taken as the name of a client" in caplog.text and "'region', 'y'" in caplog.text
+
+
+def test_files_of_a_folder_that_may_be_sites_are_not_skipped_silently(caplog):
+    for name in "a.csv", "b.txt", "c.xlsx", "README.md", ".hidden":
+        write(f"sites/{name}", CLEAN)
+    assert len(read_tables("sites", "outcome")) == 1
+    assert "skipped 'b.txt', 'c.xlsx'." in caplog.text

@@ -226,3 +226,13 @@ def test_what_started_calls_returned_is_told() -> None:
     lines = [line for line in out.getvalue().splitlines() if " returned " in line]
     assert lines[0] == 'server/lead.run returned {"sum": 3}'
     assert len(lines) == 2 and lines[1].endswith("...")
+
+
+def test_the_first_line_of_peers_has_the_mean_of_all() -> None:
+    out = io.StringIO()
+    progress = PlainProgress(out)
+    progress.started(structs.replace(PLAN, nodes=2))
+    progress.record(metric("node1/worker", 1.0, round=8, accuracy=0.25))
+    progress.record(metric("node2/worker", 1.0, round=8, accuracy=0.75))
+    [_, line] = out.getvalue().splitlines()
+    assert "accuracy 0.5" in line

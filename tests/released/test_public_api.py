@@ -39,9 +39,14 @@ def is_public(path):
         return True
     if module not in (*PUBLIC_MODULES, *ARCHITECTURES):
         return False
-    found = importlib.import_module(module)
-    defined = [key for key, value in vars(found).items() if getattr(value, "__module__", None) == module]
-    return name in getattr(found, "__all__", defined)
+    return name in importlib.import_module(module).__all__
+
+
+@pytest.mark.parametrize("module", sorted(ARCHITECTURES))
+def test_a_star_import_of_an_architecture_binds_what_it_did_without_all(module):
+    found = {}
+    exec(f"from {module} import *", found)
+    assert {name for name in vars(importlib.import_module(module)) if not name.startswith("_")} <= found.keys()
 
 
 @pytest.mark.parametrize("name", PUBLIC_MODULES)

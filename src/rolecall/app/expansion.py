@@ -33,7 +33,7 @@ from rolecall.app.spec import (
     with_fields,
     with_source,
 )
-from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved
+from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
 from rolecall.core.errors import nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern
@@ -81,7 +81,9 @@ def _substituted(app: App, overrides: Iterable[str]) -> App:
     """Return the application with its parameters overridden and replaced, and its types checked again."""
     parameters = overridden(app.parameters, overrides)
     substitution = Substitution(parameters, app.source)
-    tree = substitution.of({**tree_of(app), "parameters": parameters, "presets": _presets(app)}, ())
+    tree = substitution.of(
+        {**separate_own_parameters(tree_of(app)), "parameters": parameters, "presets": _presets(app)}, ()
+    )
     return app_of(tree, app.source.moved(substitution.origins))
 
 

@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from rolecall.app import importing
-from rolecall.app.conversion import is_form, is_numbers, is_quoted, read_value, shown
+from rolecall.app.conversion import is_form, is_numbers, is_quoted, leaves, read_value, shown
 from rolecall.app.spec import KeyPath, SourceMap, dotted
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import seed_for
@@ -133,6 +133,35 @@ class ReferenceWithDefault(str):
         reference = cls(f"${{{name}}}")
         reference.default = default
         return reference
+
+
+def separate_own_parameters(tree: dict[str, Any]) -> dict[str, Any]:
+    """Return an application's tree without a builder's references to parameters that the user has redefined.
+
+    Such a parameter has another value than the builder gave it, and the user's own texts refer to it. In earlier
+    releases, builders had only the parameter `rounds`, so that programs may use any other name for themselves.
+    """
+    parameters = tree.get("parameters", {})
+    changed = {
+        value[2:-1]
+        for _, value in leaves(tree.get("roles", {}), ())
+        if isinstance(value, ReferenceWithDefault) and value != "${rounds}"
+        if plain(parameters.get(value[2:-1], value.default)) != value.default
+    }
+    if not changed:
+        return tree
+    texts = (part for path, value in leaves(tree, ()) for part in (*path, value) if type(part) is str)
+    own = changed & {name.strip().partition(".")[0] for text in texts for name in _REFERENCE.findall(text)}
+
+    def detach(value: Any) -> Any:
+        if isinstance(value, ReferenceWithDefault):
+            return value.default if value[2:-1] in own else value
+        if type(value) is not dict:
+            return value
+        found = {key: detach(item) for key, item in value.items()}
+        return value if all(found[key] is value[key] for key in value) else found  # other code may hold the dict
+
+    return {**tree, "roles": detach(tree["roles"])}
 
 
 class Substitution:

@@ -20,6 +20,8 @@ from rolecall.architectures.base.tolerance import Tolerant, merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 
+__all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")
+
 Mode = Literal["both", "active", "passive"]
 
 

@@ -18,6 +18,17 @@ from rolecall.architectures.base.peers import AllReduceAggregator, Common, Repli
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.learn import Gradient, apply_gradient, lr_at
 
+__all__ = (
+    "AllReduceWorker",
+    "ButterflyAllReduce",
+    "CoordinatorState",
+    "RingAllReduce",
+    "StepCoordinator",
+    "StopsWithWorkers",
+    "TreeAllReduce",
+    "app",
+)
+
 
 class RingAllReduce(AllReduceAggregator):
     """Sums chunks that travel round a ring (Patarasuk and Yuan 2009; Horovod, Sergeev and Del Balso 2018).

@@ -21,6 +21,17 @@ from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.core.tensors import Tensors
 
+__all__ = (
+    "AdaptThenCombine",
+    "DPSGDNode",
+    "DPSGDState",
+    "SharedModel",
+    "app",
+    "metropolis_hastings",
+    "mixed",
+    "stepped",
+)
+
 
 class SharedModel(msgspec.Struct, frozen=True):
     """A node's model before the mixing of a round, and the number of neighbours it goes to."""

@@ -30,7 +30,6 @@ from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
     Federated,
-    at_least_one,
     clients_test,
     coordinator,
     federated_data,
@@ -44,6 +43,8 @@ from rolecall.architectures.base.workloads import (
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE
+
+__all__ = ("Adopted", "Cluster", "ETreeCoordinator", "Relocated", "Reorganized", "app", "tree")
 
 
 class Adopted(msgspec.Struct):
@@ -86,7 +87,7 @@ class ETreeCoordinator(RoundCoordinator):
 
     def __init__(self, rounds: int = 20, organize_every: int = 5, cluster: Mapping[str, Any] | None = None) -> None:
         super().__init__(rounds)
-        at_least_one(type(self).__name__, organize_every=organize_every)
+        check_ranges(self, organize_every=organize_every)
         self.organize_every, self.cluster = organize_every, cluster or {"steps": 2}
 
     async def round(self, round: int, params: Tensors) -> Tensors:

@@ -50,7 +50,7 @@ from rolecall.architectures.base import (
     WorkerStatus,
     invert,
 )
-from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyDataset,
@@ -63,7 +63,6 @@ from rolecall.architectures.base.workloads import (
     instance,
     model_element,
     refer_to_batch_size,
-    require_memory,
     server_optimizer,
 )
 from rolecall.learn import DEFAULT_BATCH_SIZE, EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
@@ -163,7 +162,7 @@ def app(
             a `RoleSpec` with its options and elements. They take the options above that are given, such as `lr`.
     """
     if keep_optimizer:
-        require_memory(model)
+        require_kept_optimizer(model)
     common: Settings = {"partition": partition, "test": test, "seed": seed, "early_stopping": early_stopping}
     common |= {"trainer": trainer, "aggregator": aggregator, "selector": selector}
     parameters = BuilderParameters("fedavg")

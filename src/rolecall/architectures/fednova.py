@@ -19,6 +19,8 @@ from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyRole
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, mean_metrics
 
+__all__ = ("CountingTrainer", "NormalizingCoordinator", "app", "normalized")
+
 
 class CountingTrainer(Trainer):
     """Says how many steps it has made, as the metric `steps` of its update."""

@@ -18,6 +18,8 @@ from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyRole
 from rolecall.core.errors import ConfigError
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, ProximalModel
 
+__all__ = ("ProximalTrainer", "app")
+
 
 class ProximalTrainer(Trainer):
     """Trains while `mu` holds the model near to the one it was given."""

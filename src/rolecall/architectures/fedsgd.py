@@ -26,6 +26,8 @@ from rolecall.architectures.base.workloads import (
 from rolecall.core.tensors import Tensors
 from rolecall.learn import FULL_BATCH_SIZE, Gradient
 
+__all__ = ("GradientCoordinator", "app")
+
 
 class GradientCoordinator(ClientCoordinator[Gradient]):
     """Lets the selected clients compute gradients, and the aggregator apply their mean.

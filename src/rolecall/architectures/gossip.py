@@ -21,6 +21,8 @@ from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
+__all__ = ("AgedModel", "GossipNode", "GossipState", "PushAggregator", "app", "merged")
+
 
 class AgedModel(msgspec.Struct, frozen=True):
     """A model, and how many updates it has seen."""

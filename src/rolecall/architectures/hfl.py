@@ -47,6 +47,8 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Gradient, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
 
+__all__ = ("Cell", "app", "divided", "lr_of_step")
+
 
 class Cell(Learner, Tolerant, GradientStepper):
     """The aggregator of a cell: makes `steps` steps along the plain mean of its devices' gradients.

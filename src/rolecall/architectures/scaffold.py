@@ -21,6 +21,8 @@ from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ResumableModel, Update
 
+__all__ = ("ControlledCoordinator", "ControlledTrainer", "Variate", "Variates", "app", "differences")
+
 
 class Variate(msgspec.Struct, frozen=True):
     """The control variate of a client: the mean gradient of its last round, and how many samples that is of."""

@@ -18,13 +18,15 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.allreduce import ButterflyAllReduce
-from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import AllReduceAggregator, Common, Peer, peers_app
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel, at_least_one
+from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, validate_updates
+
+__all__ = ("Contribution", "GroupAggregator", "GroupMean", "WAGMAWorker", "app", "group_of")
 
 
 class Contribution(msgspec.Struct, frozen=True):
@@ -123,7 +125,7 @@ class WAGMAWorker(Peer):
         tau: int = 10,
     ) -> None:
         super().__init__(rounds, local_steps, batch_size, lr, test_every)
-        at_least_one("WAGMAWorker", tau=tau)
+        check_ranges("WAGMAWorker", tau=tau)
         self.tau = tau
 
     async def setup(self) -> None:

@@ -56,12 +56,15 @@ def doctor(format: FormatOption = Format.TEXT, data_dir: DataDir = None, debug: 
     with command(format, debug) as printer:
         use_data_dir(data_dir)
         troubled = []
+        ready = "Ready."
         for finding in _findings():
             printer.row("check", finding._asdict())
             if finding.state == "problem":
                 troubled.append(finding.what)
+            elif finding.state == "missing" and finding.what == "torch":
+                ready = "Ready for models without torch. `rolecall demo` needs torch: pip install 'rolecall[torch]'"
         code = ExitCode.MISSING if troubled else ExitCode.OK
-        text = f"\n{'Trouble with ' + ', '.join(troubled) + '.' if troubled else 'Ready.'}\n"
+        text = f"\n{'Trouble with ' + ', '.join(troubled) + '.' if troubled else ready}\n"
         printer.finish(text, status="failed" if troubled else "ok", exit_code=int(code))
     raise typer.Exit(int(code))
 

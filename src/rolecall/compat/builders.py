@@ -9,9 +9,15 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import allreduce
-from rolecall.architectures.base.workloads import at_least_one
 from rolecall.core.errors import ConfigError
 from rolecall.learn import Dataset, shard
+
+
+def at_least_one(who: str, **settings: int) -> None:
+    """Raise `ConfigError`, which names `who` and the setting, for one below 1: nothing would be done."""
+    for name, value in settings.items():
+        if value < 1:
+            raise ConfigError(who, f"{name} is {value}", hint="Give 1 or more")
 
 
 def ring_app(model: Any, data: Any, **common: Any) -> rc.App:

@@ -10,7 +10,7 @@ from typing import Any
 
 from rolecall.compat.members import resolve
 from rolecall.compat.star_imports import StarNames, quiet
-from rolecall.compat.table import MEMBERS, NAMES, REMOVED_PACKAGES, STAR_MODULES
+from rolecall.compat.table import MEMBERS, MODULES_WITHOUT_ALL, NAMES, REMOVED_PACKAGES, STAR_MODULES
 from rolecall.core.deprecation import warn_deprecated
 
 
@@ -19,14 +19,14 @@ def install() -> None:
     if _Finder in sys.meta_path:
         return
     sys.meta_path.insert(0, _Finder)
-    for name in (NAMES.keys() | MEMBERS.keys() | STAR_MODULES.keys()) & sys.modules.keys():
+    for name in (NAMES.keys() | MEMBERS.keys() | STAR_MODULES.keys() | MODULES_WITHOUT_ALL) & sys.modules.keys():
         _add_aliases(sys.modules[name])
 
 
 class _Finder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not any(name in table for table in (NAMES, MEMBERS, REMOVED_PACKAGES, STAR_MODULES)):
+        if not any(name in table for table in (NAMES, MEMBERS, REMOVED_PACKAGES, STAR_MODULES, MODULES_WITHOUT_ALL)):
             return None
         for finder in sys.meta_path:
             spec = None if finder is _Finder else finder.find_spec(name, path, target)
@@ -81,8 +81,9 @@ def _add_aliases(module: ModuleType) -> None:
         member.add_to(module)
     names = NAMES.get(module.__name__, {})
     submodules = STAR_MODULES.get(module.__name__, "").split()
-    if (names or submodules) and not isinstance(module.__loader__, _RemovedModuleLoader):
-        vars(module)["__all__"] = StarNames.of(module, names, submodules)
+    binds_all = module.__name__ in MODULES_WITHOUT_ALL
+    if (names or submodules or binds_all) and not isinstance(module.__loader__, _RemovedModuleLoader):
+        vars(module)["__all__"] = StarNames.of(module, names, submodules, binds_all)
     if not names:
         return
     fallback = vars(module).get("__getattr__")

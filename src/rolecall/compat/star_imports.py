@@ -21,7 +21,7 @@ class StarNames(tuple[str, ...]):
     submodules: frozenset[str]
 
     @classmethod
-    def of(cls, module: ModuleType, deprecated: Iterable[str], submodules: Iterable[str]) -> Self:
+    def of(cls, module: ModuleType, deprecated: Iterable[str], submodules: Iterable[str], binds_all: bool) -> Self:
         """Return the `__all__` of a module; for one that has none, the classes and functions that it defines."""
         visible = {name: value for name, value in vars(module).items() if not name.startswith("_")}
         declared = vars(module).get("__all__")
@@ -30,7 +30,7 @@ class StarNames(tuple[str, ...]):
         names.module = module
         names.submodules = frozenset(submodules)
         names.deprecated = names.submodules.union(deprecated)
-        names.extra = [*(visible if declared is None else ()), *sorted(names.deprecated)]
+        names.extra = [*(visible if declared is None or binds_all else ()), *sorted(names.deprecated)]
         return names
 
     def __getitem__(self, index: Any) -> Any:

@@ -128,7 +128,7 @@ NAMES: Final[dict[str, Names]] = {
         _ROLES, "ClientSelector CyclicSelector FastestSelector LossSelector RandomSelector TrainingTimeProber"
     ),
     "rolecall.architectures.roles.testing": only(_ROLES, "ClientTester DataReport Loader Tester"),
-    "rolecall.architectures.settings": moved(f"{_BASE}.workloads", "at_least_one"),
+    "rolecall.architectures.settings": adapted("at_least_one", "builders:at_least_one", "a check of your own"),
     "rolecall.architectures.wagma": adapted("GroupSum", "services:GroupSum", "rolecall.architectures.wagma:GroupMean"),
     "rolecall.architectures.workloads": (
         moved(_BASE, "made_model")
@@ -188,6 +188,25 @@ STAR_MODULES: Final = {
     )
 }
 """Submodules that a star import of their package bound."""
+
+MODULES_WITHOUT_ALL: Final = frozenset(
+    f"rolecall.architectures.{name}"
+    for name in [
+        "adpsgd",
+        "allreduce",
+        "dpsgd",
+        "etree",
+        "fedavg",
+        "fednova",
+        "fedprox",
+        "fedsgd",
+        "gossip",
+        "hfl",
+        "scaffold",
+        "wagma",
+    ]
+)
+"""Modules that had no `__all__`, so that a star import bound all their names."""
 
 _BAD: Final = "invalid updates are left out of a round; set `quorum=1.0` on the role that collects them to fail instead"
 

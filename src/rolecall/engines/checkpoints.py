@@ -20,6 +20,7 @@ import logging
 import os
 import re
 import shutil
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -28,7 +29,8 @@ from typing import Any
 import msgspec
 
 from rolecall.app.resolution import Deployment
-from rolecall.app.structure import calls
+from rolecall.app.spec import App, Topology
+from rolecall.app.structure import calls, graph_of
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, DataError, summary_of
 from rolecall.core.files import into_place, new_directory, remove_unfinished
@@ -55,6 +57,7 @@ class Checkpoints:
         every: the rounds from one to the next; with None, there is about one a minute.
         source: the file of the checkpoint that the run resumes from.
         data: what the data of each role is made of.
+        parameters: the application's settings, see `_describe_settings`.
     """
 
     def __init__(
@@ -64,7 +67,9 @@ class Checkpoints:
         resumed: Checkpoint | None,
         source: Path | None,
         data: dict[RoleId, str],
+        parameters: dict[str, str],
     ) -> None:
+        self._parameters = parameters
         self.directory, self.every, self.resumed, self._source, self._data = directory, every, resumed, source, data
         self._is_own = source is not None and source.parent.resolve() == directory.resolve()
         """Whether what is in the directory is of this run."""
@@ -164,7 +169,9 @@ class Checkpoints:
         if not self.roles <= roles.keys():
             before = self.last()
             roles = {**(before.roles if before is not None else {}), **roles}
-        return msgspec.structs.replace(checkpoint, roles=roles, best=best, data=self._data, frozen=self.frozen)
+        return msgspec.structs.replace(
+            checkpoint, roles=roles, best=best, data=self._data, parameters=self._parameters, frozen=self.frozen
+        )
 
     def _begin(self) -> Path | None:
         """Take over the best of the run that this goes on from; return where what another has left is now."""
@@ -237,13 +244,14 @@ def checkpoints_for(
     for used in {place, place if file is None else file.parent}:
         remove_unfinished(used, _FILES)
     data = _data_of(deployed)
+    parameters = _describe_settings(deployed.app)
     if file is None:
-        return Checkpoints(place, every, None, None, data)
+        return Checkpoints(place, every, None, None, data, parameters)
     resumed = _fitting(file, deployed)
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
-    _warn_of_other_parameters(resumed.parameters, describe_parameters(deployed.app.parameters))
-    return Checkpoints(place, every, resumed, file, data)
+    _warn_of_other_parameters(resumed.parameters, parameters)
+    return Checkpoints(place, every, resumed, file, data, parameters)
 
 
 def continue_time(metrics: Iterable[Metric], earlier: Sequence[Metric]) -> list[Metric]:
@@ -391,6 +399,17 @@ def _in_short(value: Any) -> str:
         return f"{type(value).__name__} of {len(value)}"
     except (TypeError, NotImplementedError):  # it has no length, such as a stream
         return type(value).__name__
+
+
+def _describe_settings(app: App) -> dict[str, str]:
+    """Return the parameters of an application as text, and a summary of each graph that it reads from a file."""
+    found = describe_parameters(app.parameters)
+    targets = (target for own in app.relationships.values() for target in own.values())
+    for target in {each for each in targets if isinstance(each, Topology) and each.topology.startswith("file(")}:
+        graph = graph_of(app, target)
+        summary = f"{sum(map(len, graph.values())) // 2} edges (checksum {zlib.crc32(repr(graph).encode()):08x})"
+        found[f"the graph in {Path(target.topology[5:-1]).name}"] = summary
+    return found
 
 
 def _warn_of_other_parameters(before: dict[str, str], now: dict[str, str]) -> None:

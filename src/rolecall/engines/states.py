@@ -16,7 +16,7 @@ from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record
 from rolecall.core.scores import SCORED_METRICS, score_of
 from rolecall.core.tensors import Tensors
-from rolecall.engines.checkpoint_file import Checkpoint, describe_parameters, is_after, pack_metrics
+from rolecall.engines.checkpoint_file import Checkpoint, is_after, pack_metrics
 from rolecall.engines.checkpoints import Checkpoints, continue_time
 from rolecall.engines.model_role import find_model_role, started_roles
 from rolecall.engines.moving import RolePlaces
@@ -428,7 +428,6 @@ class Checkpointer:
             round=self._round,
             roles=roles,
             best_model=self._run.best,
-            parameters=describe_parameters(app.parameters),
             legends=self._legends,
             criterion=self._criterion,
         )

@@ -61,6 +61,7 @@ class PlainProgress:
         self._dead_letters = 0
         self._latest: dict[RoleId, dict[str, Any]] = {}
         self._simulated = ""
+        self._is_numbered_node = False
 
     def started(self, plan: RunInfo) -> None:
         """Write the name and the size of the run."""
@@ -76,6 +77,7 @@ class PlainProgress:
                 self._latest.setdefault(record.role, {}).update(record.values)
                 x = self.series.add(record)
                 if x is not None:
+                    self._is_numbered_node = record.role.partition("/")[0][-1:].isdigit()
                     self.moved(x, record.time_s)
             case DeadLetter():
                 self._dead_letter(record)
@@ -95,7 +97,10 @@ class PlainProgress:
         self._latest_s = time_s
         # In the first round, other metrics may come before the accuracy.
         known = self._shown is not None or self.series.primary == PREFERRED[0]
-        if known and self._reports >= self.series.reporters():
+        reporters = self.series.reporters()
+        if self._shown is None and self.plan is not None and self._is_numbered_node:
+            reporters = max(reporters, self.plan.nodes)  # the other peers are not known before they report
+        if known and self._reports >= reporters:
             self._flush()
 
     def finished(self, summary: Summary) -> None:

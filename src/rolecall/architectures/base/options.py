@@ -17,6 +17,7 @@ _FINITE: _Range = (lambda value: 0 <= value < math.inf, "It must be finite, and 
 _FRACTION: _Range = (lambda value: 0 < value <= 1, "It is above 0 and at most 1")
 _RANGES: dict[str, _Range] = {
     "batch_size": _POSITIVE,
+    "clients": _POSITIVE,
     "deadline_s": (lambda value: value > 0, "Give a number of seconds above 0, or None to wait without a limit"),
     "epochs": _POSITIVE,
     "fanout": _POSITIVE,

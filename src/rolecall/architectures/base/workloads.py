@@ -14,7 +14,7 @@ from msgspec import UNSET, structs
 
 import rolecall as rc
 from rolecall.app import importing
-from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.stoppers import EarlyStopper
 from rolecall.architectures.base.testers import (
     ClientTester,
@@ -59,13 +59,6 @@ else:
     AnyModel = AnyData = AnyDataset = AnyRole = Any
 
 logger = logging.getLogger(__name__)
-
-
-def at_least_one(who: str, **settings: int) -> None:
-    """Raise `ConfigError`, which names `who` and the setting, for one below 1: nothing would be done."""
-    for name, value in settings.items():
-        if value < 1:
-            raise ConfigError(who, f"{name} is {value}", hint="Give 1 or more")
 
 
 # ----------------------------------------------------------------------------------------------------------- workloads
@@ -116,7 +109,7 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
             raise ConfigError("data", "there is no data set", hint="Give one for each client")
         return rc.ElementSpec(factory=dataset_of, options={"given": {"$cycle": parts}}), len(parts)
     count = 10 if clients is None else clients
-    at_least_one("data", clients=count)
+    check_ranges("data", clients=count)
     if callable(data):
         return rc.ElementSpec(factory=own_data, options={"read": data, "index": "$ordinal"}), count
     shared = {"dataset": data if isinstance(data, str) else dataset_of(data), "partition": partition}
@@ -173,15 +166,15 @@ def refer_to_batch_size(batch_size: int | None, share: rc.ElementSpec, parameter
 def refer_to_partition(
     share: rc.ElementSpec, common: Settings, parameters: BuilderParameters, test: rc.ElementSpec | None
 ) -> rc.ElementSpec:
-    """Return the element for the clients' data with `partition` as a parameter; refuse one that would have no effect.
+    """Return the element for the clients' data with `partition` as a parameter; warn of one that has no effect.
 
     The `held_out` of one data set for all is divided among the clients, unless it serves as the `test` data.
     """
     partition = common.get("partition", "iid")
     if "partition" not in share.options:
         if partition != "iid":
-            problem = f"{_shown(partition)} would have no effect: each client has its own data already"
-            raise ConfigError("partition", problem, hint="Leave it out, or give one data set to be partitioned")
+            text = "partition: %s has no effect, since each client has its own data. Give one data set to partition it."
+            logger.warning(text, _shown(partition))
         return share
     has_held_out = getattr(share.options.get("dataset"), "held_out", None) is not None
     if has_held_out and share.factory is shard and (test is None or common.get("test") is not None):
@@ -296,7 +289,7 @@ def with_roles(
 
 
 def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults: Mapping[str, Any]) -> None:
-    """Raise `ConfigError` where a role lacks or overrides what its builder was given for the role before.
+    """Raise `ConfigError` where a role lacks what its builder was given for the role before; warn if it overrides it.
 
     An option with its default value counts as not given.
     """
@@ -314,8 +307,8 @@ def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults:
     twice = [key for key in twice if key not in changed.parameters]  # else another role still uses the builder's
     twice += [key for key in objects if after.elements[key].value is not before.elements[key].value]
     if twice:
-        problem = f"the RoleSpec of {shown} overrides the builder's {', '.join(twice)}, which would have no effect"
-        raise ConfigError(f"{node}/{name}", problem, hint="Give each setting in one place")
+        text = "%s/%s: the RoleSpec of %s overrides the builder's %s, which has no effect."
+        logger.warning(text, node, name, shown, ", ".join(twice))
 
 
 def with_early_stopping(
@@ -333,11 +326,6 @@ def with_early_stopping(
         element = rc.ElementSpec(value=rule)
     elements = {**role.elements, "early_stopping": element}
     return structs.replace(role, elements=elements, extensions=[*role.extensions, stopper])
-
-
-def require_memory(model: AnyModel) -> None:
-    """Raise `ConfigError` for a model that has no optimizer whose state could be kept from round to round."""
-    require_kept_optimizer(model)
 
 
 def federated_data(

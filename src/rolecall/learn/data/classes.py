@@ -33,18 +33,20 @@ logger = logging.getLogger(__name__)
 class Numbering:
     """The number of each class of a data set.
 
-    A `ClassLabel` declares all classes of its task, whereas a folder lists only those that it has samples of.
+    It `is_certain` for a `ClassLabel`, and for folders whose labels were checked. Any other attribute `classes` may be
+    a mere list of names, beside labels that are right already.
     """
 
     numbers: dict[str, int]
-    is_declared: bool = False
+    is_certain: bool = False
 
 
 def renumber_classes(data: AnyDataset, classes: Sequence[str] | Mapping[str, int]) -> Dataset:
     """Return a data set in which each class has its position in `classes` as its label, or the number given there.
 
     The data set names its classes by `class_to_idx`, `classes` or a `ClassLabel` column, and is not changed. Builders
-    do this for a list of data sets; call it in a function that reads the data of one client.
+    do this for a list of `ImageFolder`s or Hugging Face data sets; call it for others, and in a function that reads the
+    data of one client.
 
     Raises:
         ConfigError: the data set does not name its classes, or has one that is not in `classes`.
@@ -54,7 +56,7 @@ def renumber_classes(data: AnyDataset, classes: Sequence[str] | Mapping[str, int
         hint = "Give one with `class_to_idx`, `classes` or a ClassLabel column, and without a target_transform"
         raise ConfigError("renumber_classes", "the data set does not name its classes", hint=hint)
     numbers = dict(classes) if isinstance(classes, Mapping) else {name: at for at, name in enumerate(classes)}
-    return _renumber(found, numbers)
+    return _renumber(found, numbers, is_requested=True)
 
 
 def align_data(data: Any, test: Any, *, is_personal: bool = False) -> tuple[Any, Any]:
@@ -99,33 +101,37 @@ class SiteReader:
         site = dataset_of(self._read(index=index))
         if self._tested is None:
             [site], _ = _align([site], None, is_personal=False)
-        elif not _agree(both := [*numberings_of(site), self._tested]):
-            if _may_be_synonyms(both):
-                _warn_of_other_names(both)
-            else:
+        else:
+            if self._tested.is_certain and _conflict([*numberings_of(site), self._tested]):
                 site = _renumber(site, self._tested.numbers, "those of the test data")
+            _warn_of_disagreement([*numberings_of(site), self._tested])
         if isinstance(site, ItemDataset) and not self._is_personal and (own := numberings_of(site)):
             site = copy.copy(site)
             numbers = {name: at for each in own for name, at in each.numbers.items()}
-            site.shared_classes = numbers, own[0].is_declared
+            site.shared_classes = numbers, all(each.is_certain for each in own)
         return site
 
 
 def _align(sites: list[Dataset], test: Dataset | None, is_personal: bool) -> tuple[list[Dataset], Dataset | None]:
     trained = _distinct(numbering for site in sites for numbering in numberings_of(site))
     every = _distinct([*trained, *numberings_of(test)])
-    if _agree(every):
-        return sites, test
-    keys = {key for numbering in every for key in _by_key(numbering.numbers)}
-    numbers = next((each.numbers for each in every if keys <= _by_key(each.numbers).keys()), None)
+    numbers = _choose_numbers(trained, every, is_personal) if _conflict(every) else None
     if numbers is None:
-        is_one_task = _agree(trained) or all(each.is_declared for each in every)
-        if is_personal or (is_one_task and _may_be_synonyms(every)):
-            _warn_of_other_names(every)
-            return sites, test
-        numbers = _join(trained, every)
-    logger.warning("The data sets number their classes differently. All now use: %s", _format(numbers))
+        _warn_of_disagreement(every)
+        return sites, test
+    logger.warning("The data sets number their classes differently. They now use: %s", _format(numbers))
+    _warn_of_disagreement([Numbering(numbers), *(each for each in every if not each.is_certain)])
     return [_renumber(site, numbers) for site in sites], None if test is None else _renumber(test, numbers)
+
+
+def _choose_numbers(trained: list[Numbering], every: list[Numbering], is_personal: bool) -> dict[str, int] | None:
+    """Return the first numbering that has all classes, or else a joint one, which personal heads do not get."""
+    certain = [each for each in every if each.is_certain]
+    keys = {key for numbering in certain for key in _by_key(numbering.numbers)}
+    numbers = next((each.numbers for each in certain if keys <= _by_key(each.numbers).keys()), None)
+    if numbers is None and not is_personal:
+        return _join([each for each in trained if each.is_certain], certain)
+    return numbers
 
 
 def require_same_classes(by_role: Mapping[str, tuple[dict[str, int], bool]]) -> None:
@@ -135,13 +141,11 @@ def require_same_classes(by_role: Mapping[str, tuple[dict[str, int], bool]]) -> 
         numbering = Numbering(*by_role[role])
         first.setdefault(frozenset(numbering.numbers.items()), (role, numbering))
     every = [numbering for _, numbering in first.values()]
-    if _agree(every):
-        return
-    if all(each.is_declared for each in every) and _may_be_synonyms(every):
-        _warn_of_other_names(every)
+    if not _conflict(every):
+        _warn_of_disagreement(every)
         return
     for (role, one), (other_role, other) in combinations(first.values(), 2):
-        if not _agree([one, other]):
+        if _conflict([one, other]):
             problem = f"{role} numbers its classes {_format(one.numbers)}, and {other_role} {_format(other.numbers)}"
             hint = "Return rolecall.learn.renumber_classes(data, ALL_CLASS_NAMES) from the function that reads them"
             raise ConfigError("data", problem, hint=hint)
@@ -151,7 +155,7 @@ def find_legend(data: Any) -> dict[str, dict[str, int]]:
     """Return the numbers of the names under "feature" and "class", as far as a data set has names for them."""
     if isinstance(data, ArrayDataset):
         return data.legend
-    numbers = {name: at for each in numberings_of(data) for name, at in each.numbers.items()}
+    numbers = {name: at for each in numberings_of(data) if each.is_certain for name, at in each.numbers.items()}
     return {"class": numbers} if numbers else {}
 
 
@@ -174,7 +178,7 @@ def _key(name: str) -> str:
 
 
 def _distinct(numberings: Iterable[Numbering]) -> list[Numbering]:
-    return list({frozenset(each.numbers.items()): each for each in numberings}.values())
+    return list({(frozenset(each.numbers.items()), each.is_certain): each for each in numberings}.values())
 
 
 def _pairs(numberings: Iterable[Numbering]) -> set[tuple[str, int]]:
@@ -187,10 +191,11 @@ def _agree(numberings: Iterable[Numbering]) -> bool:
     return len(pairs) == len({name for name, _ in pairs}) == len({number for _, number in pairs})
 
 
-def _may_be_synonyms(numberings: Sequence[Numbering]) -> bool:
-    """Return whether these could be the same classes under other names, such as `neg` and `negative`."""
-    pairs = _pairs(numberings)
-    return len({len(each.numbers) for each in numberings}) == 1 and len(pairs) == len(dict(pairs))
+def _conflict(numberings: Iterable[Numbering]) -> bool:
+    """Return whether a class certainly has two numbers. Two names with one number may be `neg` and `negative`."""
+    pairs = _pairs(each for each in numberings if each.is_certain)
+    is_single_label = len({number for _, number in pairs}) == 1  # a folder for each class, of which nothing is learnt
+    return len(pairs) > (1 if is_single_label else len(dict(pairs)))
 
 
 def _join(trained: Sequence[Numbering], every: Sequence[Numbering]) -> dict[str, int]:
@@ -206,8 +211,10 @@ def _join(trained: Sequence[Numbering], every: Sequence[Numbering]) -> dict[str,
     return numbers | dict(zip(sorted(others.values()), count(max(numbers.values(), default=-1) + 1)))
 
 
-def _warn_of_other_names(numberings: Sequence[Numbering]) -> None:
-    found = "; ".join(_format(each.numbers) for each in numberings[:3])
+def _warn_of_disagreement(numberings: Sequence[Numbering]) -> None:
+    if _agree(numberings):
+        return
+    found = "; ".join(_format(each.numbers) for each in _distinct(numberings)[:3])
     cure = "If equal numbers are different classes, call rolecall.learn.renumber_classes on each data set"
     logger.warning("The data sets name their classes differently, and keep their own numbers: %s. %s.", found, cure)
 
@@ -253,7 +260,7 @@ def _sources(data: Any) -> Iterator[Any]:
 def _numbering(source: Any) -> Numbering | None:
     """Return how a data set numbers its classes; None where it does not say, or its owner has changed the labels."""
     if column := _label_column(source):
-        return Numbering({name: at for at, name in enumerate(_class_columns(source)[column])}, is_declared=True)
+        return Numbering({name: at for at, name in enumerate(_class_columns(source)[column])}, is_certain=True)
     if getattr(source, "target_transform", None) is not None:
         return None
     numbers, names = getattr(source, "class_to_idx", None), getattr(source, "classes", None)
@@ -270,7 +277,7 @@ def _numbering(source: Any) -> Numbering | None:
     targets = targets.tolist() if hasattr(targets, "tolist") else targets
     if isinstance(targets, list) and any(isinstance(at, int) and at >= 0 and at not in name_of for at in targets):
         return None
-    return Numbering({name: at for at, name in name_of.items()})
+    return Numbering({name: at for at, name in name_of.items()}, is_certain=_is_folder(source))
 
 
 def _label_column(source: Any) -> str | None:
@@ -323,13 +330,18 @@ def _label_key(item: Mapping[str, Any]) -> str:
 # --------------------------------------------------------------------------------------------------------- renumbering
 
 
-def _renumber(data: Dataset, numbers: Mapping[str, int], whose: str = "those given") -> Dataset:
-    """Return data with these class numbers; raise `ConfigError` for a class that is not among them."""
+def _renumber(
+    data: Dataset, numbers: Mapping[str, int], whose: str = "those given", *, is_requested: bool = False
+) -> Dataset:
+    """Return data with these class numbers; raise `ConfigError` for a class that is not among them.
+
+    Labels whose numbering is not certain are changed only if that `is_requested`.
+    """
     by_key = _by_key(numbers)
 
     def renumber_source(source: Any) -> Any:
         numbering = _numbering(source)
-        if numbering is None:
+        if numbering is None or not (numbering.is_certain or is_requested):
             return source
         table = {}
         for name, old in numbering.numbers.items():
@@ -408,7 +420,14 @@ class Relabeled:
     def __init__(self, source: Any, table: dict[int, int], classes: list[str]) -> None:
         self.source = source
         self.classes = classes
+        self.class_to_idx = {name: at for at, name in enumerate(classes)}
         self._table = table
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name == "source":
+            raise AttributeError(name)
+        found = getattr(self.source, name)
+        return [*map(self._replace, found)] if name in ("targets", "labels", "y") else found
 
     def __len__(self) -> int:
         return len(self.source)

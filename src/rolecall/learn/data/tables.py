@@ -29,6 +29,7 @@ Files: TypeAlias = File | Sequence[File]
 SUFFIXES: Final = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".parquet", ".pq")
 """The files of a folder that are tables."""
 
+_OTHER_SUFFIXES: Final = (".txt", ".dat", ".data", ".xls", ".xlsx", ".xlsm", ".ods", ".json", ".jsonl", ".zip", ".gz")
 _TEST_NAME: Final = re.compile(r"(?i)(test|testing|holdout|held_out)([-_]?(set|data))?\.")
 
 logger = logging.getLogger(__name__)
@@ -199,6 +200,7 @@ def _find_files(files: Files, test: Path | None) -> list[Path]:
         path = Path(given).expanduser()
         if path.is_dir():
             found = [each for each in path.iterdir() if each.name.lower().endswith(SUFFIXES)]
+            _warn_of_skipped(path)
         else:
             found = [path] if path.exists() else [*map(Path, glob.glob(str(path), recursive=True))]
         found = [each for each in found if each == path or not (each.is_dir() or each.name.startswith((".", "~$")))]
@@ -213,6 +215,18 @@ def _find_files(files: Files, test: Path | None) -> list[Path]:
     if not paths:
         raise ConfigError("read_tables", "there is no file of a client", hint="Give one or more beside the test file")
     return list(paths.values())
+
+
+def _warn_of_skipped(folder: Path) -> None:
+    names = {path.name for path in folder.iterdir() if not path.name.lower().startswith((".", "~$", "readme"))}
+    skipped = {name for name in names if name.lower().endswith(_OTHER_SUFFIXES) and not name.lower().endswith(SUFFIXES)}
+    if skipped:
+        _log_skipped(folder.absolute(), ", ".join(map(repr, sorted(skipped)[:10])))
+
+
+@lru_cache(maxsize=16)  # each client of a process looks at the folder
+def _log_skipped(folder: Path, names: str) -> None:
+    logger.warning("%s: skipped %s. If they are clients, save them as .csv or .parquet.", folder, names)
 
 
 def _read_once(files: Files, label: str, options: Mapping[str, Any]) -> Tables:
