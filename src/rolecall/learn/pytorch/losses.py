@@ -17,6 +17,7 @@ from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 _ONE_LOGIT = "Use the loss 'bce' for two classes with one output, or for several labels a sample"
+_TABLE_CLASSES = "For `read_tables`, list the labels in classes="
 
 
 class Criterion:
@@ -213,7 +214,7 @@ class Classes(Criterion):
         if outputs.shape == targets.shape or not known.numel() or 0 <= known.min() <= known.max() < outputs.shape[1]:
             return super()._cause(error, outputs, targets)
         found = f"labels run from {known.min()} to {known.max()}, and the module has {outputs.shape[1]} classes"
-        return f"{found}. Number the labels from 0, and give the last layer an output for each"
+        return f"{found}. Number the labels from 0, and give the last layer an output for each. {_TABLE_CLASSES}"
 
 
 class OwnLoss(Criterion):
@@ -321,7 +322,7 @@ class Logits(Numbers):
         outputs, targets = super().fitted(outputs, targets)
         least, most = (value.item() for value in targets.aminmax())
         if not 0 <= least <= most <= 1:
-            raise self._error(f"labels are from 0 to 1, found {least:g} to {most:g}")
+            raise self._error(f"labels are from 0 to 1, found {least:g} to {most:g}. {_TABLE_CLASSES}")
         return outputs, targets
 
     def _hits(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
