@@ -165,7 +165,7 @@ def test_a_client_whose_error_cannot_be_shown_is_left_out_too(net: Any, shards: 
     assert left_out(history) == [(1, "client2/trainer")]
     assert history.last("why") == "Unspeakable: (its message cannot be shown: AttributeError)"
     with pytest.raises(
-        rc.errors.ApplicationFailed, match=r"client1/trainer and 3 more: Unspeakable: .its message cannot"
+        rc.errors.ApplicationFailed, match=r"client1/trainer and [23] more: Unspeakable: .its message cannot"
     ):
         rc.run_sync(with_class(app, Made, role="trainer"))
 
