@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import partial
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
@@ -124,13 +123,16 @@ class Tolerant(rc.Role):
         good: dict[rc.RoleId, Sent] = {}
         invalid: dict[rc.RoleId, InvalidUpdate] = {}
 
-        def receive(who: rc.RoleId, sent: Sent) -> None:
+        def add_if_valid(who: rc.RoleId, sent: Sent) -> None:
             valid, refused = split_updates({who: sent}, like)
             invalid.update(refused)
             if valid:
                 good[who] = add(valid[who])
 
-        replies = await self.answers(call.fold(partial(merging, self, like, receive)), round)
+        async def receive(who: rc.RoleId, sent: Sent) -> None:
+            await merging(self, like, add_if_valid, who, sent)
+
+        replies = await self.answers(call.fold(receive), round)
         result = await self.compute(lambda: finish() if good else None)
         self._close_round(good, {**replies.failures, **invalid}, round)  # raises if none is good
         return cast(T, result), good
