@@ -159,9 +159,9 @@ def choose_best(scores: Mapping[int, ScoredRound], best: BestModel | None, state
         kept[best.tested.round] = best.model
     chosen: BestModel | None = None
     for round in sorted(scores.keys() & kept.keys()):
-        if scores[round].is_better_than(chosen and chosen.tested):
+        if scores[round].is_better_than(None if chosen is None else chosen.tested):
             chosen = BestModel(scores[round], kept[round])
-    if lost := [each for each in scores.values() if each.is_better_than(chosen and chosen.tested)]:
+    if lost := [each for each in scores.values() if each.is_better_than(None if chosen is None else chosen.tested)]:
         round = max(lost, key=lambda each: each.score).round
         logger.warning("resume: by the new metric, round %d was the best so far, but its model was not kept", round)
     return chosen
