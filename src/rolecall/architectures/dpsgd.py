@@ -89,7 +89,7 @@ class DPSGDNode(Peer):
                     return await self.models.collect(self.neighbours.others, key=round)
                 except rc.errors.RoleLost as lost:
                     self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
-        found = dict[rc.RoleId, SharedModel]()
+        found = dict[rc.RoleId, SharedModel]()  # type: ignore[unreachable]  # reached at the deadline
         for who in self.neighbours.others:
             owed = self.state.owed.setdefault(who, [])
             owed.append(round)

@@ -130,7 +130,7 @@ class Tolerant(rc.Role):
                 good[who] = add(valid[who])
 
         async def receive(who: rc.RoleId, sent: Sent) -> None:
-            await merging(self, like, add_if_valid, who, sent)
+            await merging(self, like, lambda: add_if_valid(who, sent))
 
         replies = await self.answers(call.fold(receive), round)
         result = await self.compute(lambda: finish() if good else None)
