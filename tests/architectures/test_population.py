@@ -6,9 +6,11 @@ import asyncio
 import gc
 import itertools
 import logging
+import re
 import threading
 import weakref
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -17,7 +19,7 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import fedavg, fedprox, scaffold
 from rolecall.architectures.base import CollectiveAggregator, Coordinator, Trainer
-from rolecall.learn import ArrayDataset, Median, TorchModel, WeightedMean
+from rolecall.learn import ArrayDataset, Median, TorchModel, Update, WeightedMean
 
 X = np.random.default_rng(0).standard_normal((6_000, 4), dtype=np.float32)
 DATA = ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))
@@ -46,6 +48,12 @@ def make_model():
     return TorchModel(Net, optimizer=lambda parameters, lr: torch.optim.SGD(parameters, lr), seed=1)
 
 
+def make_recurrent():
+    net = Net()
+    net.unused = nn.LSTM(2, 2)
+    return net
+
+
 def read(index):
     return DATA.subset(range(index * 3, index * 3 + 3 + index % 4))
 
@@ -60,6 +68,7 @@ def with_threads(app, threads=2):
 MODELS = {
     "module": lambda: Net(),
     "class": lambda: Net,
+    "recurrent": lambda: make_recurrent,
     "function": lambda: lambda: Net(),
     "TorchModel": lambda: TorchModel(Net(), momentum=0.9),
     "TorchModel of a class": lambda: TorchModel(Net, loss=nn.CrossEntropyLoss()),
@@ -142,6 +151,9 @@ def test_a_finished_run_frees_its_models_without_a_collection(engine):
         before = len(MODULES)
         history = rc.run_sync(fedavg.app(Net, read, test=TEST, clients=6, rounds=2), engine=engine, seed=1)
         assert history.status == "ok" and len(MODULES) == before
+        final = weakref.ref(history.final)
+        del history
+        assert final() is None
     finally:
         gc.enable()
 
@@ -206,10 +218,12 @@ def unreadable_fourth(index):
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("engine", ["local", "sim", "processes"])
-def test_a_client_that_cannot_load_its_data_ends_the_run(engine):
+def test_a_client_that_cannot_load_its_data_ends_the_run(engine, caplog):
     app = fedavg.app(Net, unreadable_fourth, test=TEST, clients=6, rounds=1)
     with pytest.raises(rc.errors.ElementError, match=r"client4/trainer.*site4\.csv"):
         rc.run_sync(app, engine=engine, seed=1)
+    blamed = {name for record in caplog.records for name in re.findall(r"client\d", record.getMessage())}
+    assert blamed <= {"client4"}
 
 
 def test_an_error_that_all_clients_share_shows_before_the_first_round():
@@ -350,3 +364,117 @@ def test_roles_of_a_large_population_can_be_replaced(builder):
     assert epochs == [1, 3, 1]
     assert expanded.roles["client1400"]["trainer"].elements["data"].options["index"] == 1_399
     assert rc.run_sync(app, seed=1).last("clients") == 3
+
+
+def test_a_run_with_a_deadline_tests_between_rounds():
+    history = rc.run_sync(fedavg.app(Net, DATA.subset(range(9)), test=TEST, clients=3, rounds=3, deadline_s=60), seed=1)
+    rounds = [metric.values["round"] for metric in history.metrics]
+    assert rounds == sorted(rounds)
+
+
+# --------------------------------------------------------------------------------------- what must stay with one client
+
+
+def seen_by_clients(model, look, **options):
+    seen = []
+
+    class Looking(Trainer):
+        async def fitted(self, params, step, seed):
+            seen.append(look(self))
+            return await super().fitted(params, step, seed)
+
+    rc.run_sync(fedavg.app(model, read, test=TEST, clients=6, rounds=1, trainer=Looking, **options), seed=1)
+    return seen
+
+
+def test_a_layer_of_a_model_subclass_stays_with_its_client():
+    class Personal(TorchModel):
+        def __init__(self):
+            super().__init__(Net, seed=1)
+            self.own = nn.Linear(2, 2)
+
+    assert len(set(seen_by_clients(Personal, lambda trainer: trainer.model.own))) == 6
+
+
+@pytest.mark.parametrize("held", [torch.tensor, np.array, lambda n: lambda: n, lambda n: np.random.default_rng(0)])
+def test_modules_that_differ_in_any_attribute_are_not_shared(held):
+    numbers = itertools.count()
+
+    def make():
+        net = Net()
+        net.held = held(next(numbers))
+        return net
+
+    seen_by_clients(make, lambda trainer: None)
+    assert next(numbers) == 7
+
+
+@pytest.mark.parametrize("kind", ["frozen", "buffer", "unfrozen"])
+def test_what_forward_changes_outside_the_state_reaches_no_other_client(kind):
+    found = []
+
+    class Counting(Net):
+        def __init__(self):
+            super().__init__()
+            self.frozen = nn.Parameter(torch.zeros(1), requires_grad=False)
+            self.register_buffer("buffer", torch.zeros(1), persistent=False)
+
+        def forward(self, x):
+            if self.training and torch.is_grad_enabled():
+                found.append((float(self.frozen + self.buffer), self.layers[0].bias.requires_grad))
+            if self.training and kind == "unfrozen":
+                self.layers[0].bias.requires_grad_(False)
+            elif self.training:
+                getattr(self, kind).data += 1
+            return super().forward(x)
+
+    seen_by_clients(Counting, lambda trainer: None)
+    assert found == [(0.0, True)] * 6
+
+
+def test_a_data_function_has_random_generators_of_its_own():
+    def run(engine):
+        def draw(index):
+            drawn[index] = float(torch.rand(1))
+            return read(index)
+
+        drawn = {}
+        net = lambda: nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.Linear(8, 2))  # noqa: E731
+        return rc.run_sync(fedavg.app(net, draw, test=TEST, clients=8, rounds=1), engine=engine, seed=1).digest, drawn
+
+    first = run("local")
+    assert first == run("local") == run("sim") and len(set(first[1].values())) == 8
+
+
+class Budget(msgspec.Struct):
+    left: int = 0
+
+
+class WithState(Trainer):
+    budget = rc.State(Budget)
+
+
+class WithConstructedState(WithState):
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.budget.left = 8
+
+
+@pytest.mark.parametrize(("trainer", "left"), [(WithState, 0), (WithConstructedState, 8)])
+def test_clients_that_were_never_called_have_their_initial_states(trainer, left):
+    history = rc.run_sync(fedavg.app(Net, read, test=TEST, clients=6, fraction=0.2, rounds=1, trainer=trainer), seed=1)
+    assert [history.states[f"client{number}/trainer"].budget.left for number in range(1, 7)] == [left] * 6
+
+
+def test_an_aggregator_of_another_base_class_gets_all_updates():
+    class Plain(rc.Role):
+        @rc.service
+        async def aggregate(self, updates: dict[rc.RoleId, Update], params: rc.Tensors) -> rc.Tensors:
+            self.log(received=len(updates))
+            return params
+
+    class Asking(Coordinator):
+        aggregator: Plain = rc.one()
+
+    app = rc.replace(fedavg.app(Net, read, test=TEST, clients=3, rounds=1), "server/coordinator", Asking)
+    assert rc.run_sync(rc.replace(app, "server/aggregator", Plain), seed=1).last("received") == 3

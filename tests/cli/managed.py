@@ -70,3 +70,7 @@ class Failing(rc.Role):
 
     async def setup(self) -> None:
         raise RuntimeError("no setup today")
+
+
+class Dormant(Adder):
+    activate_on_call = True

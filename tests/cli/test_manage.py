@@ -439,3 +439,19 @@ def test_a_run_on_nodes_is_controlled_at_either_end(
     log = (Path(run["run_dir"]) / "log.txt").read_text()
     for said in ("edge1: adds [2]", "edge1/adder: adds", "calculator: is warm"):
         assert f"info     {said}\n" in log
+
+
+@pytest.mark.timeout(120)
+def test_a_large_run_is_found_and_its_dormant_nodes_stay_closed(
+    rolecall: Rolecall, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setenv("ROLECALL_STATE", str(tmp_path / "state"))
+    run = detached(tmp_path, application(tmp_path, "Dormant", "crowd", **{"nearly-idle[1-70000]": {}}))
+    try:
+        assert "ready (dormant)" in rolecall("status", "nearly-idle70000").out
+        shown = rolecall("status", "--format", "jsonl")
+        assert [event["node"] for event in shown.of("node")] == ["n1", "nearly-idle70000"]
+        assert shown.of("dormant")[0]["nodes"] == 70_000
+        assert Path(run["run_dir"], "app.yaml").stat().st_size < 2_000
+    finally:
+        os.kill(run["pid"], signal.SIGKILL)

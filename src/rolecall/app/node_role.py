@@ -195,6 +195,14 @@ class NodeRole(ManagementRole):
         )
 
     @service(allow=MANAGER)
+    async def open_nodes(self) -> list[str] | None:
+        """Return the nodes of this process that are open, if others are dormant; else None."""
+        directory = self._node.directory
+        if directory.dormant is None or not directory.dormant.roles:
+            return None
+        return [instance.id.home for instance in directory if instance.id.name == self.id.name]
+
+    @service(allow=MANAGER)
     async def contacts(self) -> dict[str, str]:
         """Return where other nodes listen, as far as this one knows; none where all are in one process."""
         return self.links.contacts if self.links is not None else {}

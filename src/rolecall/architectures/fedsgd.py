@@ -12,7 +12,7 @@ from typing import Unpack
 import rolecall as rc
 from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer, RandomSelector
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, ask_optional, overrides
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
@@ -47,7 +47,7 @@ class GradientCoordinator(ClientCoordinator[Gradient]):
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         needs_all = overrides(self, GradientCoordinator, ("ask", "merged", *UPDATE_HOOKS))
-        if needs_all or not await self.aggregator.accepts_mean():
+        if needs_all or not await ask_optional(lambda: self.aggregator.accepts_mean()):
             return await super()._train_round(chosen, round, params)
         call = self.patient(self.trainers.only(chosen)).call(GradientTrainer.gradient, params, round)
         mean, sent = await self.average_gradients(call, params, round)

@@ -177,9 +177,11 @@ async def status(
     for target in [run] if run is not None else targets.some() if name is None else [targets.of(name)]:
         async with target.connected() as client:
             wanted = name if name is not None and run is None else "*"
-            there = [node for node in client.nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]
-            for node in there:
+            nodes = await client.nodes_to_ask() if wanted == "*" else client.nodes
+            for node in [node for node in nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]:
                 _show_node(printer, await client.call(f"{node}/node", "status"))
+            if dormant := len(client.nodes) - len(nodes):
+                printer.event("dormant", {"nodes": dormant}, f"{dormant:,} more nodes are dormant; name one to see it.")
 
 
 def _status_of(role: dict[str, Any]) -> str:

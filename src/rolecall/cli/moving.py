@@ -73,7 +73,8 @@ async def drain(
     """
     async with targets.of(node).connected() as client:
         known = client.nodes  # one that joins later is started when the first role comes
-        there = {n: await client.roles_on(n) if n in known else [] for n in to or known if n != node}
+        candidates = to or await client.nodes_to_ask()
+        there = {n: await client.roles_on(n) if n in known else [] for n in candidates if n != node}
         leaving = [role for role in await client.roles_on(node) if role.name != "node"]
         if not to:  # a node that all its roles have left was drained, and may be switched off at any time
             homes = {role.home for roles in (leaving, *there.values()) for role in roles if role.name != "node"}

@@ -36,6 +36,9 @@ _REQUEST_ERRORS: Final = frozenset(
 )
 """Statuses of a request that would fail again."""
 
+_FEW_NODES = 100
+"""Up to so many nodes are all asked, dormant or not."""
+
 
 class Client:
     """A connection to the control service of a node, or of a run with all its nodes.
@@ -70,6 +73,14 @@ class Client:
             async for reply in self._stub.call(request, timeout=timeout_s):
                 yield json.loads(reply.result)
 
+    async def nodes_to_ask(self, pattern: str | None = None) -> list[str]:
+        """Return the nodes, but of a large run only those dormant ones that match a pattern: asking one opens it."""
+        opened = await self.call(f"{self.nodes[0]}/node", "open_nodes") if len(self.nodes) > _FEW_NODES else None
+        if opened is None:
+            return self.nodes
+        known = set(opened)
+        return [node for node in self.nodes if node in known or (pattern is not None and matches(pattern, node))]
+
     async def roles(self, pattern: str) -> dict[RoleId, str]:
         """Return the roles that match a pattern, without the nodes' own, and the node that each is on.
 
@@ -79,12 +90,13 @@ class Client:
         there: dict[RoleId, str] = {}
         if not is_pattern(pattern):
             role = RoleId(pattern)
-            for node in sorted(self.nodes, key=lambda node: node != role.home):  # most are where they began
+            nodes = await self.nodes_to_ask(role.home)
+            for node in sorted(nodes, key=lambda node: node != role.home):  # most are where they began
                 there.update(await self.roles_on(node))
                 if role in there:
                     break
             return {role: there.get(role, role.home)}
-        for node in self.nodes:
+        for node in await self.nodes_to_ask(pattern.partition("/")[0]):
             there.update(await self.roles_on(node))
         found = {role: node for role, node in there.items() if role.name != "node" and matches(pattern, role)}
         if not found:

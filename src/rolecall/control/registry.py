@@ -27,7 +27,7 @@ from rolecall.wire.transport.identity import NAMESPACE, birth, is_alive
 STATE: Final = "ROLECALL_STATE"
 """The environment variable that names the directory of the files."""
 _MACHINE: Final = NAMESPACE or platform.node()
-_BYTES_MAX: Final = 1 << 20
+_BYTES_MAX: Final = 64 << 20  # an entry names every node, of which there may be millions
 _SAFE = re.compile(r"[^A-Za-z0-9_.-]+")
 
 

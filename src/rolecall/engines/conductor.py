@@ -81,6 +81,8 @@ class Conductor:
         if run.checkpoints is not None:
             self._checkpointer = Checkpointer(run, run.checkpoints, self._call, self.places)
         self._classes: dict[str, tuple[dict[str, int], bool]] = {}
+        self._stop_first: set[str] = set()
+        """Nodes whose roles would otherwise report each client that stops before them as failed."""
         self._not_set_up: dict[RoleId, Exception] = {}
         self._admissions: dict[str, asyncio.Future[None]] = {}
         """The deployments to nodes that joined while others were at work."""
@@ -407,6 +409,8 @@ class Conductor:
         self._begun.set()
         self._connections.close()
         self.places.close()
+        if first := [node for node in self._nodes if node in self._stop_first]:
+            await self._call(Agent.finish, nodes=first, deadline_s=FINISH_S)
         _, failures = await self._call(Agent.finish, deadline_s=FINISH_S)
         for node in failures:
             if node not in self._lost:
@@ -452,11 +456,16 @@ class Conductor:
             try:
                 self._check_classes({record.role: record.classes})
             except RolecallError as error:
-                self._run.end(error)
+                self._end_early(error)
         elif isinstance(record, Logged):
             record.replay(node)
         else:
             self._run.observe(record)
+
+    def _end_early(self, failure: Exception) -> None:
+        """End the run in the middle of a round, because of a role that was dormant."""
+        self._stop_first = {RoleId(call.role).home for call in calls(self._run.app)}
+        self._run.end(failure)
 
     def routine_ended(self, role: RoleId, phase: str, error: Exception | None, policy: str | None) -> None:
         """Judge the end of a main routine, or a failed setup."""
@@ -468,7 +477,7 @@ class Conductor:
             try:
                 self._run.not_set_up(role, error)
             except Exception as failure:
-                self._run.end(failure)
+                self._end_early(failure)
             return
         if error is not None:
             self._run.fail(role, phase, error, policy)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from types import FunctionType
 
 from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId, select
+from rolecall.core.randomness import is_packaged
+from rolecall.core.role import Role, State
 from rolecall.engines.node.reports import DeclaredState
 from rolecall.engines.run_state import RunResult, RunState
 
@@ -23,7 +27,7 @@ def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:
     kinds = {}
     for node in sample_roles(run.app):
         hostings = run.deployed.hostings[node]
-        if all(hosting.may_be_dormant for hosting in hostings):
+        if all(hosting.may_be_dormant and not _may_set_state(hosting.role_class) for hosting in hostings):
             kinds[node] = tuple(hosting.id.name for hosting in hostings), tuple(hosting.kind for hosting in hostings)
     numbers = {kind: number for number, (_, kind) in enumerate(kinds.values())}
     numbered = {node: (names, numbers[kind]) for node, (names, kind) in kinds.items()}
@@ -39,6 +43,18 @@ def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:
     return found
 
 
+@lru_cache(maxsize=64)
+def _may_set_state(role_class: type[Role]) -> bool:
+    """Return whether a constructor of the user's names the role's state, or a method that may write it.
+
+    The state of such a role is known only once it has been constructed.
+    """
+    constructors = (vars(base).get("__init__") for base in role_class.__mro__ if not is_packaged(base))
+    names = {name for each in constructors for name in getattr(getattr(each, "__code__", None), "co_names", ())}
+    members = (getattr(role_class, name, None) for name in names - {"__init__"})
+    return any(isinstance(member, State | FunctionType) for member in members)
+
+
 def add_initial_states(run: RunState, dormant: Mapping[str, Iterable[str]], result: RunResult) -> None:
     """Add to a result the states of the roles of nodes that were never opened: those that they start with."""
     samples = samples_of(run.app)
@@ -50,7 +66,7 @@ def add_initial_states(run: RunState, dormant: Mapping[str, Iterable[str]], resu
             declared = declarations(hosting.role_class).state
             if declared is None:
                 continue
-            state = DeclaredState(declared.fresh(hosting.role_class), declared.type, has_main=False)
+            state = DeclaredState(declared.read(object.__new__(hosting.role_class)), declared.type, has_main=False)
             roles = [RoleId(f"{node}/{hosting.id.name}") for node in nodes]
             if digests := state.summary().digests:
                 result.digests |= dict.fromkeys(roles, digests)

@@ -142,7 +142,9 @@ async def run(
 
     async def body(trackers: list[Observer]) -> History:
         state.observers.extend(trackers)
-        state.may_work_ahead = engine != "sim" and not state.observers and on_control is None
+        is_watched = bool(state.observers) or on_control is not None
+        has_deadline = any(role.options.get("deadline_s") for role in deployed.samples())  # a test would use it up
+        state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline
         return await _run(state, engine, on_control, options)
 
     return await tracked(deployed.app, places, body)
@@ -180,7 +182,10 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
     try:
         found = importlib.import_module(f"rolecall.engines.{engine}")
         engine_class = getattr(found, ENGINES.get(engine, "MixedEngine"))
-        return history(await engine_class(state, on_control, **options).run())
+        ended = await engine_class(state, on_control, **options).run()
+        finished = history(ended)
+        ended.release()
+        return finished
     except ApplicationFailed as failure:
         result = left_by(failure)
         if result is not None:
@@ -194,6 +199,7 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         raise
     finally:
         state.cache.clear()
+        state.best = None
         if (training := sys.modules.get("rolecall.learn.pytorch.training")) is not None:
             training.give_back_threads()
 

@@ -53,6 +53,11 @@ class RunResult(msgspec.Struct):
     best: Tensors | None = None
     best_round: int | None = None
 
+    def release(self) -> None:
+        """Drop the models and states, which the engine's reference cycles would keep after the history is gone."""
+        self.returned, self.states = {}, {}
+        self.final = self.best = None
+
 
 class RunState:
     """One run: its application and observers; counts its routines, judges failures, and knows when it is over.

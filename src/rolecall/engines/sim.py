@@ -384,7 +384,10 @@ class _Aside:
             is_script=outer.is_script,
         )
         run.cache = outer.cache
-        return await WorldEngine(run, self._on_control).run()
+        try:
+            return await WorldEngine(run, self._on_control).run()
+        finally:
+            run.best = None  # reference cycles would keep that model
 
     def _observer(self, observer: Observer) -> Observer:
         def told(record: Record) -> None:

@@ -12,7 +12,7 @@ from rolecall.architectures.base.aggregators import CollectiveAggregator
 from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.selectors import ClientSelector
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, ask_optional, overrides
 from rolecall.architectures.base.trainers import Learner, Worker
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
@@ -126,7 +126,7 @@ class Coordinator(ClientCoordinator[Update]):
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         needs_all = overrides(self, Coordinator, ("ask", "merged", *UPDATE_HOOKS))
-        weighting = None if needs_all else await self.aggregator.streamed_weighting()
+        weighting = None if needs_all else await ask_optional(lambda: self.aggregator.streamed_weighting())
         if weighting is None:
             return await super()._train_round(chosen, round, params)
         call = self.patient(self.trainers.only(chosen)).call(Learner.train, params, round)

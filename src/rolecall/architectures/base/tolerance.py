@@ -199,6 +199,14 @@ async def merging(role: rc.Role, like: Tensors | Array, function: Callable[[*Ts]
         return await role.compute(function, *args, cost=0)
 
 
+async def ask_optional(call: Callable[[], Awaitable[T]]) -> T | None:
+    """Return the answer to a call, or None if the called role is of a class that has no such channel."""
+    try:
+        return await call()
+    except rc.errors.NotAChannel:
+        return None
+
+
 def overrides(role: rc.Role, base: type[rc.Role], names: Iterable[str]) -> bool:
     """Return whether a role, or one of its extensions, replaces any of these methods of a base class."""
     return any(getattr_static(role, name) is not getattr_static(base, name) for name in names)

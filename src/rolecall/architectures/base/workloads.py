@@ -116,9 +116,13 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
     return rc.ElementSpec(factory=shard, options={**shared, "index": "$ordinal", "of": "$count"}), count
 
 
-def own_data(read: Callable[..., Any], index: int) -> Dataset:
-    """Return what a function reads for a client; raise `ConfigError` if it is no data set."""
-    return read_site(read, index)
+def own_data(read: Callable[..., Any], index: int, seed: int = 0) -> Dataset:
+    """Return what a function reads for a client; raise `ConfigError` if it is no data set.
+
+    The function gets random generators of its own, since other clients may be training meanwhile.
+    """
+    with PrivateRandom.of_purpose(seed, index).drawing(once=True):
+        return read_site(read, index)
 
 
 def validated_shard(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int = 0) -> Dataset:

@@ -17,7 +17,7 @@ from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.pytorch.devices import CPU, Device, device_here, exclusive
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
-from rolecall.learn.pytorch.module_pool import DrawStream, draws
+from rolecall.learn.pytorch.module_pool import DrawStream, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
@@ -49,6 +49,7 @@ class Batching:
         self._repairs: dict[str, InputRepairs] = {}
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
+        self._writes_constants: bool | None = None
 
     def batch_size(self, data: Dataset, given: int | None) -> int:
         """Return the batch size of rolecall's own loop.
@@ -120,6 +121,20 @@ class Batching:
             return DrawStream()
         private = PrivateRandom.of_purpose(seed, _TRAINING + step, GENERATORS if has_items else of)
         return DrawStream(private) if of else DrawStream(items=private)
+
+    def writes_constants(self, data: Dataset) -> bool:
+        """Return whether a forward pass writes to frozen parameters or to buffers outside the state.
+
+        The teacher of a moving average does. Torch does not count writes to `.data`, so the values are compared.
+        """
+        if self._writes_constants is None and (True in self.settings[1] or not constants_of(self._module)):
+            self._writes_constants = False
+        if self._writes_constants is None:
+            with self._trial_copy() as module:
+                before = checksums_of_constants(module)
+                draws(module.train(), sample_inputs(data, module, count=8))
+                self._writes_constants = checksums_of_constants(module) != before
+        return self._writes_constants
 
     def find_repairs(self, data: Dataset) -> InputRepairs:
         """Return what has to change in batches of such data before the module takes them."""

@@ -614,14 +614,14 @@ class TorchModel:
         vars(self).update({name: getattr(other, name) for name in shared})
         return are_interchangeable_models(vars(self), vars(other))
 
-    def _unshare(self) -> None:
+    def _unshare(self, *, with_frozen: bool = False) -> None:
         """Take a copy of a shared module, before it is changed or handed out."""
         from rolecall.learn.pytorch.module_pool import in_common
         from rolecall.learn.pytorch.modules import duplicate
 
         if not self._is_shared:
             return
-        memo = in_common(self._module, self._entries.changing)
+        memo = {} if with_frozen else in_common(self._module, self._entries.changing)
         self._module = duplicate(self._module, memo)
         self._batching = copy.deepcopy(self._batching, memo)
         if self._loaded is not None:
@@ -659,6 +659,8 @@ class TorchModel:
         self.check(data)
         self._checked(params, "params")
         training.one_thread()
+        if self._is_shared and self._batching.writes_constants(data):
+            self._unshare(with_frozen=True)
         return self._copies.borrowed(params, self._device_here, reuse=reuse)
 
     @property

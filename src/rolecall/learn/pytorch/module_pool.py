@@ -149,8 +149,9 @@ class _Copy:
     """A copy of a module, what it kept beside its state when it was new, and how its state is written."""
 
     def __init__(self, module: nn.Module, changing: Container[str], device: torch.device) -> None:
-        self.module, self._changing, self._kept, self._device = module, changing, beside_state(module), device
+        self.module, self._changing, self._kept, self._device = module, changing, _beside_state(module), device
         self._modes = [(part, part.training) for part in module.modules()]
+        self._flags = self._gradient_flags()
         self._places = list[_Place]()
         frozen = ((name, value) for name, value in module.named_parameters() if name not in changing)
         self._frozen = [(name, value, value.detach(), value._version) for name, value in frozen]
@@ -207,7 +208,26 @@ class _Copy:
                     parameter.grad = None
 
     def is_as_new(self) -> bool:
-        return self._kept is not None and beside_state(self.module) == self._kept
+        is_kept = self._kept is not None and _beside_state(self.module) == self._kept
+        return is_kept and self._gradient_flags() == self._flags
+
+    def _gradient_flags(self) -> list[tuple[bool, int]]:
+        """Return for each parameter whether it is trained, and how many hooks its gradient has."""
+        parameters = (value for part, _ in self._modes for value in part._parameters.values() if value is not None)
+        return [(value.requires_grad, len(value._backward_hooks or ())) for value in parameters]
+
+
+def checksums_of_constants(module: nn.Module) -> list[int]:
+    """Return a checksum of each tensor that no loan resets: frozen parameters, and buffers outside the state."""
+    return [*map(_checksum, constants_of(module))]
+
+
+def constants_of(module: nn.Module) -> list[torch.Tensor]:
+    """Return the frozen parameters of a module, and its buffers that are not in its `state_dict()`."""
+    buffers = (
+        part._buffers.get(name) for part in module.modules() for name in sorted(part._non_persistent_buffers_set)
+    )
+    return [value for value in (*module.parameters(), *buffers) if value is not None and not value.requires_grad]
 
 
 def _checksum(value: torch.Tensor) -> int:
@@ -247,14 +267,14 @@ def _places(module: nn.Module) -> Iterator[_Place]:
 
 def memories(module: nn.Module) -> list[Any] | None:
     """Return all that a forward pass may change in a module, to be compared; None where that cannot be told."""
-    kept = beside_state(module)
+    kept = _beside_state(module)
     if kept is None or any(getattr(part, "max_norm", None) for part in module.modules()):  # nn.Embedding rescales rows
         return None
     persistent = module.state_dict()
     return [*kept, Tensors({name: value for name, value in module.named_buffers() if name in persistent})]
 
 
-def beside_state(module: nn.Module) -> list[Any] | None:
+def _beside_state(module: nn.Module) -> list[Any] | None:
     """Return what the module keeps beside its state, to be compared; None where that cannot be told."""
     found: list[Any] = []
     parts = [*module.modules()]

@@ -84,9 +84,15 @@ Ts = TypeVarTuple("Ts")
 
 def run_on_loop(function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
     """Run a coroutine function of the runtime on a new event loop, and return its result; see `anyio.run`."""
+    results: list[T] = []
+
+    async def main() -> None:
+        results.append(await function(*args))  # a task keeps its result, and reference cycles keep the task
+
     open_standard_streams()
     with of_a_task():
-        return anyio.run(function, *args, backend_options={"use_uvloop": has_uvloop()})
+        anyio.run(main, backend_options={"use_uvloop": has_uvloop()})
+    return results.pop()
 
 
 def has_uvloop() -> bool:
@@ -238,7 +244,20 @@ class Interrupts(AbstractContextManager["Interrupts"]):
 BLOCKED_S = 0.5
 LONG_S = 5.0
 _LIBRARIES: Final = frozenset(
-    {"rolecall", "anyio", "sniffio", "grpclib", "h2", "hpack", "hyperframe", "msgspec", "numpy", "torch", "rich"}
+    {
+        "rolecall",
+        "anyio",
+        "sniffio",
+        "grpclib",
+        "h2",
+        "hpack",
+        "hyperframe",
+        "betterproto",
+        "msgspec",
+        "numpy",
+        "torch",
+        "rich",
+    }
 )
 
 

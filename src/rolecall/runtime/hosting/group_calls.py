@@ -27,7 +27,7 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 BACKLOG = 2
-"""From this many answers waiting to be folded, members in the same process start no further computations."""
+"""From this many answers waiting to be folded, members in the same process pause, unless they have a deadline."""
 
 
 class LateAnswers:
@@ -95,7 +95,8 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
             while waiting and (waiting[0] in self.answers or waiting[0] in self.failures):
                 role = waiting.popleft()
                 if role in self.answers:
-                    is_behind = len(self.answers) + len(self._arrived) > BACKLOG
+                    has_time = min(self._end, effective_deadline(self._host.node.loop)) == inf
+                    is_behind = has_time and len(self.answers) + len(self._arrived) > BACKLOG
                     with prioritized(Priority.EXCLUSIVE if is_behind else Priority.FIRST):
                         folded[role] = await function(role, self.answers.pop(role))
 

@@ -306,6 +306,7 @@ class LinkManager:
             for link in list(self._table.links.values()):
                 link.close(reason)
             self.shared_memory.close()
+            self._buffer_pool.clear()
             await self._finish()
 
     def abandon(self, reason: str) -> None:
@@ -315,6 +316,7 @@ class LinkManager:
         for link in list(self._table.links.values()):
             link.end("closed", reason)
         self.shared_memory.close()
+        self._buffer_pool.clear()
         for listener in self._listeners:
             listener.abandon()
         for task in self._tasks:

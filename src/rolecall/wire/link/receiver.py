@@ -67,6 +67,10 @@ class BufferPool:
         elif self._kept and now_s - self._since_s > KEPT_S:
             self._kept = ()
 
+    def clear(self) -> None:
+        """Give back all buffers; those that are lent stay with their users."""
+        self._kept = ()
+
     def forget_free(self) -> None:
         """Give back what nobody has."""
         self._kept = tuple(buffer for buffer in self._kept if not buffer.free)
