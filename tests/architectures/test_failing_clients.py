@@ -15,7 +15,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import etree, fedavg, fedprox, fedsgd, gossip, hfl, scaffold
-from rolecall.architectures.base import GradientTrainer, Learner, Trainer
+from rolecall.architectures.base import CollectiveAggregator, GradientAggregator, GradientTrainer, Learner, Trainer
 from rolecall.learn import MLP, ArrayDataset, Gradient, Score, Update
 
 from . import serial_federated as serial
@@ -297,6 +297,33 @@ def test_the_others_go_on_without_a_node_whose_process_is_killed() -> None:
 
 
 # ---------------------------------------------------------------------------------------------- nodes that crash
+
+
+@pytest.mark.parametrize("name", ["fedavg", "fedsgd"])
+def test_a_client_that_leaves_after_its_selection_is_not_asked(name: str, net: Any, shards: Any) -> None:
+    trainer, aggregator, question = {
+        "fedavg": (Trainer, CollectiveAggregator, "streamed_weighting"),
+        "fedsgd": (GradientTrainer, GradientAggregator, "accepts_mean"),
+    }[name]
+    leaving: list[rc.Role] = []
+
+    async def setup(self: Any) -> None:
+        await trainer.setup(self)
+        leaving.append(self)
+
+    async def answer(self: Any) -> Any:
+        while leaving:
+            leaving.pop().leave()
+            await anyio.sleep(1)
+        return await getattr(super(type(self), self), question)()
+
+    members = {"activate_on_call": False, "setup": setup, "__module__": __name__}
+    app = BUILDS[name][0](net, data(shards), rounds=2, seed=7)
+    app = with_class(app, type("Leaving", (trainer,), members), "client2", role="trainer")
+    app = rc.replace(app, "server/aggregator", type("Slow", (aggregator,), {question: answer, "__module__": __name__}))
+    history = rc.run_sync(app, engine="sim")
+    assert history.curve("clients") == [(1, 3), (2, 3)]
+    assert left_out(history) == []
 
 
 def on_edge(net: Any, shards: Any) -> rc.App:

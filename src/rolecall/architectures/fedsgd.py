@@ -47,7 +47,9 @@ class GradientCoordinator(ClientCoordinator[Gradient]):
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         needs_all = overrides(self, GradientCoordinator, ("ask", "merged", *UPDATE_HOOKS))
-        if needs_all or not await ask_optional(lambda: self.aggregator.accepts_mean()):
+        accepts_mean = not needs_all and await ask_optional(lambda: self.aggregator.accepts_mean())
+        chosen = self._drop_departed(chosen)
+        if not accepts_mean:
             return await super()._train_round(chosen, round, params)
         call = self.patient(self.trainers.only(chosen)).call(GradientTrainer.gradient, params, round)
         mean, sent = await self.average_gradients(call, params, round)

@@ -87,11 +87,15 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Select, call, merge."""
         chosen = await self.selector.select(round, list(self.clients))
-        present = [who for who in chosen if who in self.clients]  # some may have left
-        self._selected = present
+        self._selected = present = self._drop_departed(chosen)
         params = await self._train_round(present, round, params)
         await self.after_round(round, params)
         return params
+
+    def _drop_departed(self, chosen: list[rc.RoleId]) -> list[rc.RoleId]:
+        """Return the clients that are still members; one may leave during any `await`."""
+        clients = self.clients
+        return [who for who in chosen if who in clients]
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         sent = await self.usable(self.ask(chosen, round, params), params, round)
@@ -127,6 +131,7 @@ class Coordinator(ClientCoordinator[Update]):
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         needs_all = overrides(self, Coordinator, ("ask", "merged", *UPDATE_HOOKS))
         weighting = None if needs_all else await ask_optional(lambda: self.aggregator.streamed_weighting())
+        chosen = self._drop_departed(chosen)
         if weighting is None:
             return await super()._train_round(chosen, round, params)
         call = self.patient(self.trainers.only(chosen)).call(Learner.train, params, round)
