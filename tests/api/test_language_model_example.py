@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,8 @@ import rolecall as rc
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
-def test_both_engines_give_one_model_with_the_loss_that_plain_torch_measures(monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples" / "language-model")
+def test_both_engines_give_one_model_with_the_loss_that_plain_torch_measures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", [str(Path(__file__).parents[2] / "examples" / "language-model"), *sys.path])
     example = importlib.import_module("finetune")
     app = example.application(rounds=1, count=12)
     local = rc.run_sync(app, seed=7)

@@ -157,7 +157,7 @@ def test_accepts_a_torch_module_and_shards_in_memory() -> None:
     assert len(history.curve("accuracy")) == 2
 
 
-def test_a_function_that_makes_a_module_is_called_once_under_its_seed() -> None:
+def test_a_function_that_makes_a_module_is_called_twice_under_its_seed() -> None:
     import torch
     from torch import nn
 
@@ -169,7 +169,7 @@ def test_a_function_that_makes_a_module_is_called_once_under_its_seed() -> None:
 
     app = fedavg.app(make, list(_parts([40, 40])), rounds=1, seed=1)
     assert len({rc.run_sync(app).digest for _ in range(3)}) == 1
-    assert len(calls) == 3 * 3, "once for each of the coordinator and two trainers"
+    assert len(calls) == 3 * 2, "twice in each run, to see that the roles can share its result"
     assert len(set(map(float, calls))) == 1
 
 

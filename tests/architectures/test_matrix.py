@@ -215,8 +215,9 @@ def learned(architecture: str, name: str) -> float:
     brought = BROUGHT[name]
     builder: Any = getattr(kinds, architecture, None) or import_module(f"rolecall.architectures.{architecture}")
     is_peer = architecture in ("gossip", "dpsgd", "adpsgd", "wagma") or architecture.endswith("allreduce")
+    model = TorchModel(brought.make, seed=0, **brought.options)  # the initial weights of `central`
     app = builder.app(
-        TorchModel(brought.make, **brought.options), list(shares(brought)), test=TEST, lr=brought.lr, batch_size=BATCH,
+        model, list(shares(brought)), test=TEST, lr=brought.lr, batch_size=BATCH,
         **({"test_every": 10} if is_peer else {}), **ROUNDS[architecture],
     )  # fmt: skip
     return rc.run_sync(app, engine="sim", seed=1).last("accuracy") or 0.0

@@ -332,10 +332,8 @@ def test_the_data_directory_is_passed_on(run: Run, tmp_path: Path) -> None:
 def test_without_matplotlib_there_is_a_hint_and_no_plot(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    import importlib.util
-
-    found = importlib.util.find_spec
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "matplotlib" else found(name))
+    for name in ("matplotlib", "matplotlib.figure"):
+        monkeypatch.setitem(sys.modules, name, None)
     done = run(application(tmp_path))
     assert done.code == 0
     assert done.err.startswith("the plot curve.png needs matplotlib, which is not installed. ")

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-import importlib.util
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -93,6 +93,7 @@ def test_a_figure(tmp_path: Path, ending: str) -> None:
 
 
 def test_without_matplotlib_it_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
+    for name in ("matplotlib", "matplotlib.figure"):
+        monkeypatch.setitem(sys.modules, name, None)
     with pytest.raises(MissingDependency, match=r"pip install 'rolecall\[plots\]'"):
         save_figure(tmp_path / "comparison.png", [result(1, 0.7)], title="digits")

@@ -208,7 +208,7 @@ def test_what_the_engine_cannot_do_is_named_with_what_helps(docker_engine: Any) 
         ({"gpus": 3}, "GPUs of the containers: each gets 3, and the machine has 2"),
         ({"mounts": []}, "its container .* ended with exit code 127; its last words: .*python"),
         ({"engine": "unix:///nowhere"}, "Docker Engine unix:///nowhere: it does not answer .No such file"),
-        ({"engine": "nowhere"}, "Docker Engine nowhere: Missing protocol"),
+        ({"engine": "nowhere"}, "Docker Engine nowhere: its settings cannot be used .Missing protocol"),
     ):
         with pytest.raises((rc.errors.ConfigError, rc.errors.ApplicationFailed), match=says):
             rc.run_sync(inside(docker_engine, **containers), engine="containers")

@@ -314,26 +314,26 @@ class Learner(rc.Role):
 
 def test_a_remote_call_takes_few_steps(cluster: Any) -> None:
     """Counted from `self.trainer.train(x)` to the handler and back, both ends in this process."""
-    steps = 0
+    steps: list[int] = []
 
     def count(frame: Any, event: str, arg: object) -> None:
-        nonlocal steps
-        steps += event == "call"
+        steps[-1] += event == "call"
 
     async def call(times: int) -> None:
         async with cluster("a", "b", trainer="a/learner") as nodes:
             await nodes.role("a/learner", Learner)
             caller = await nodes.role("b/caller", Caller)
             await caller.trainer.train(0)
-            sys.setprofile(count)
-            try:
-                for number in range(times):
+            for number in range(times):
+                steps.append(0)
+                sys.setprofile(count)
+                try:
                     await caller.trainer.train(number)
-            finally:
-                sys.setprofile(None)
+                finally:
+                    sys.setprofile(None)
 
     uvloop.run(call(100))
-    assert 80 <= steps / 100 <= 160
+    assert 80 <= min(steps) <= 160  # some calls also run the timers of the links, more on a busy machine
 
 
 class Large(rc.Role):

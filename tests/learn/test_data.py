@@ -13,7 +13,7 @@ import pytest
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.learn.data import loading as data
 from rolecall.learn.data.dataset import ArrayDataset
-from rolecall.learn.data.loading import partition
+from rolecall.learn.data.partitioning import unsorted_parts
 
 pytest.importorskip("sklearn")
 
@@ -127,9 +127,9 @@ class TestShards:
 
         def counted(scheme: str, labels: Any, parts: int, seed: int, users: Any = None) -> list[Any]:
             calls.append(scheme)
-            return partition(scheme, labels, parts, seed, users=users)
+            return unsorted_parts(scheme, labels, parts, seed, users)
 
-        monkeypatch.setattr(data, "partition", counted)
+        monkeypatch.setattr(data, "unsorted_parts", counted)
         for index in range(5):
             data.shard("small", "iid", index, 5)
         assert calls == ["iid"]

@@ -850,7 +850,7 @@ def test_a_module_with_nothing_to_train_is_refused() -> None:
         model.fit(model.parameters(), blobs())
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning", "ignore:.*torch.jit:FutureWarning")
 def test_a_scripted_module_is_refused_since_its_copies_do_not_train() -> None:
     scripted = torch.jit.script(plain())
     for given in (scripted, nn.Sequential(scripted), lambda: scripted):

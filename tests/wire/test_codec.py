@@ -449,7 +449,7 @@ def test_a_protocol_is_checked_where_that_is_possible() -> None:
         ([b""], "truncated"),
         ([b"\xc1"], "damaged"),
         ([b"\x01\x01"], "trailing"),
-        ([b"\xa1\xff"], "utf-8"),
+        ([b"\xa1\xff"], "(?i)utf-8"),
         ([msgspec.msgpack.encode(msgspec.msgpack.Ext(99, b""))], "extension 99 is not known"),
         ([msgspec.msgpack.encode(msgspec.msgpack.Ext(1, b"\xff"))], "header of an array is damaged"),
     ],
