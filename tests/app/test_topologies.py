@@ -244,7 +244,7 @@ def test_numbers_are_names_where_nodes_have_such_names():
 def test_edges_without_a_file():
     import networkx
 
-    for graph in PAIRS, networkx.Graph(PAIRS), KITE, "pairs(node1, node2; 1 2; 2 0; 2 3)", "edges(1, 2; 2; 3)":
+    for graph in PAIRS, networkx.from_edgelist(PAIRS), KITE, "pairs(node1, node2; 1 2; 2 0; 2 3)", "edges(1, 2; 2; 3)":
         assert neighbours(describe_graph(graph), NODES) == KITE
     with pytest.raises(ConfigError, match="not a list of edges"):
         describe_graph([(0, 1, 0.5)])
