@@ -105,4 +105,4 @@ def script_name() -> str | None:
     spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
     if spec is not None:
         return str(spec.name)
-    return None if file is None else Path(file).stem
+    return None if file is None else os.path.splitext(os.path.basename(file))[0]  # Path takes ten times as long
