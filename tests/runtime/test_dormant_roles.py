@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import AsyncIterator
 
 import anyio
@@ -133,3 +134,35 @@ def test_a_warning_that_repeats_for_many_roles_is_collapsed(caplog):
         rc.run_sync(rc.replace(application(main, 30), "n*/holder", Failing), engine="sim")
     levels = [record.levelname for record in caplog.records if "is full" in record.getMessage()]
     assert levels == ["WARNING"] * 5 + ["INFO"] * 25
+
+
+def test_active_roles_do_not_overtake_dormant_ones_that_were_called_before():
+    """Otherwise their answers pile up in `fold`, which waits for the first member."""
+    order = []
+
+    class Counter(rc.Role):
+        activate_on_call = True
+
+        @rc.service
+        async def count(self) -> None:
+            await self.compute(lambda: (time.sleep(0.02), order.append(str(self.id))))
+
+    class Driver(rc.Role):
+        counters: rc.Group[Counter] = rc.many()
+
+        @rc.task
+        async def run(self) -> None:
+            await self.counters.only(list(self.counters)[4:]).call(Counter.count)
+            order.clear()
+            await self.counters.call(Counter.count)
+
+    app = rc.App(
+        name="counters",
+        nodes={"hub": rc.NodeSpec(), "n[1-8]": rc.NodeSpec()},
+        roles={"hub": {"driver": rc.RoleSpec(Driver)}, "n*": {"counter": rc.RoleSpec(Counter)}},
+        relationships={"hub": {"counters": "n*/counter"}},
+        start="hub/driver.run",
+        limits={"compute_threads": 1},
+    )
+    rc.run_sync(app)
+    assert len(order) == 8 and order.index("n4/counter") < order.index("n8/counter")

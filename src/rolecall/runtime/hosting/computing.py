@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from math import inf
 from time import process_time, thread_time
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -17,6 +18,7 @@ import anyio.to_thread
 
 from rolecall.core.context import PRIORITY, Batchable, Computation, Priority
 from rolecall.core.ids import RoleId
+from rolecall.runtime.hosting.thread_queue import FRONT, ThreadQueue, take_place
 from rolecall.runtime.messaging.failures import contained
 
 SHORT_S: Final = 0.003
@@ -75,7 +77,8 @@ class Threads:
     def __init__(self, threads: int | None = None) -> None:
         self._least = threads or usable_cores()
         self._may_grow = threads is None
-        self._limiter = anyio.CapacityLimiter(self._least)
+        self._queue = ThreadQueue(self._least)
+        self._unlimited = anyio.CapacityLimiter(inf)  # the queue limits, in the place of anyio's default
         self._first = anyio.CapacityLimiter(self._least)  # for those with priority, which must not queue behind others
         self._exclusive = 0
         self._released = threading.Event()
@@ -103,7 +106,7 @@ class Threads:
         """Run the function in a worker thread, unless it is a `Computation`: such a one only copies references."""
         if isinstance(function, Computation):
             return function(*args)
-        return await self._in_thread(function, args)
+        return await self._in_thread(function, args, FRONT)  # the call that waits for it keeps its place
 
     async def save(self, role: RoleId, function: Callable[..., None], args: tuple[Any, ...]) -> None:
         """Run the function in a worker thread beyond those for other work."""
@@ -162,14 +165,18 @@ class Threads:
 
     # ------------------------------------------------------------------------------------------ threads
 
-    async def _in_thread(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    async def _in_thread(self, function: Callable[..., Any], args: tuple[Any, ...], place: int | None = None) -> Any:
         if (priority := PRIORITY.get()) is not Priority.NORMAL:
             return await self._ahead(function, args, priority)
         self._in_threads += 1
-        if self._may_grow and self._look_timer is None and self._in_threads > self._limiter.total_tokens:
+        if self._may_grow and self._look_timer is None and self._in_threads > self._queue.size:
             self._look_later()
         try:
-            return await anyio.to_thread.run_sync(self._when_released, function, args, limiter=self._limiter)
+            await self._queue.acquire(take_place() if place is None else place)
+            try:
+                return await anyio.to_thread.run_sync(self._when_released, function, args, limiter=self._unlimited)
+            finally:
+                self._queue.release()
         finally:
             self._in_threads -= 1
 
@@ -200,9 +207,9 @@ class Threads:
     def _look(self) -> None:
         """Add threads if functions wait for one while the process hardly computes; else go back to the least."""
         self._look_timer = None
-        waiting, idle = self._in_threads > self._limiter.total_tokens, process_time() - self._computed_s < LOOK_S / 2
-        more = min(2 * self._limiter.total_tokens, max(THREADS_MAX, self._least))
-        self._limiter.total_tokens = more if waiting and idle and not self._is_held_up() else self._least
+        waiting, idle = self._in_threads > self._queue.size, process_time() - self._computed_s < LOOK_S / 2
+        more = min(2 * self._queue.size, max(THREADS_MAX, self._least))
+        self._queue.resize(more if waiting and idle and not self._is_held_up() else self._least)
         if waiting:
             self._look_later()
 

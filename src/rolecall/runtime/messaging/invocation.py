@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from itertools import count
 from math import inf
 from typing import Any, Protocol
 
@@ -26,6 +27,8 @@ CANCEL_WAIT_S = 1.0
 GRACE_S = 0.05
 PATIENT_TURNS = 20
 PROGRESS_REPORTS = 256
+SERIALS = count()
+"""Orders the invocations of a process, and the computations that wait for a thread."""
 
 NEW, BLOCKED, WAITING, ASSIGNED, RUNNING, ENDED = range(6)
 
@@ -153,7 +156,7 @@ class Invocation:
     __slots__ = (
         "admission", "answer", "args", "attempts", "bytes", "call_id", "caller", "cancel_asked", "deadline", "ended",
         "frozen", "future", "items", "kwargs", "maybe_begun", "on_ended", "order", "parent", "reports", "segments",
-        "state", "target", "worker",
+        "serial", "state", "target", "worker",
     )  # fmt: skip
 
     def __init__(
@@ -173,6 +176,7 @@ class Invocation:
         self.state = NEW
         self.bytes = 0
         self.attempts = self.order = 0
+        self.serial: int | None = next(SERIALS)  # until its first computation has queued with it
         self.call_id = 0  # none yet: most calls never leave their node
         self.segments: Sequence[Segment] = ()  # encoded arguments
         self.maybe_begun = False  # an earlier attempt had reached a node that is lost
