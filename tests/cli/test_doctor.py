@@ -30,7 +30,8 @@ def test_all_is_well(rolecall: Rolecall) -> None:
     assert done.out.splitlines()[0].split() == ["what", "state", "detail"]
     assert done.out.splitlines()[1].startswith("python")
     assert "fashion-mnist" in done.out
-    assert done.out.endswith("\nReady.\n")
+    has_torch = doctor.installed_version("torch") is not None
+    assert done.out.splitlines()[-1].partition(".")[0] == ("Ready" if has_torch else "Ready for models without torch")
 
 
 def test_for_programs(rolecall: Rolecall) -> None:
