@@ -44,6 +44,8 @@ SMOKE_TESTS = (
     "tests/wire/test_tls.py",
 )
 """The tests that depend most on the version and the build of Python."""
+PORTABILITY_OPTIONS = ("--numprocesses=logical", "--dist=loadfile", "--timeout=120")
+"""The timeout is long because, in a new environment, the first test that imports a library also compiles it."""
 
 
 class Environment:
@@ -137,14 +139,14 @@ def portability(session: nox.Session, target: str) -> None:
         environment = Environment(session, "lowest", conda="3.11").install("--editable", ".[test]", pins=pins)
     else:
         environment = Environment(session, "newest", conda=target).install("--editable", ".[test]", pins=None)
-    environment.run("python", "-m", "pytest", "--numprocesses=logical", "--dist=loadfile", *session.posargs)
+    environment.run("python", "-m", "pytest", *PORTABILITY_OPTIONS, *session.posargs)
 
 
 @nox.session
 def smoke(session: nox.Session) -> None:
     """Run a minute of the tests that need no torch on conda-forge's Python 3.14."""
     environment = Environment(session, "smoke", conda="3.14").install("--editable", ".[test]")
-    environment.run("python", "-m", "pytest", "--numprocesses=logical", "--dist=loadfile", *SMOKE_TESTS)
+    environment.run("python", "-m", "pytest", *PORTABILITY_OPTIONS, *SMOKE_TESTS)
 
 
 @nox.session

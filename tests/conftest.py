@@ -127,8 +127,9 @@ def reaping() -> Iterator[None]:
     """Wait for runs that have detached themselves; the first process of a machine does, that of a container may not."""
     adopting = ctypes.CDLL(None).prctl
     adopting(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    earlier = set(psutil.Process().children())  # such as the service of wandb, which stays until this process ends
     yield
-    for child in psutil.Process().children():
+    for child in set(psutil.Process().children()) - earlier:
         if os.getsid(child.pid) == child.pid:  # nothing else here begins a session
             child.wait(timeout=20)
     adopting(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
@@ -375,7 +376,7 @@ class DockerEngine:
         linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=False).stdout
         for found in set(re.findall(r"(/\S+) \(0x", linked)):
             if not found.startswith(sys.prefix):  # packages bring theirs
-                files[found[1:]] = Path(found)
+                files[os.path.normpath(found)[1:]] = Path(found)  # conda's Python finds libraries through ".."
         self.make_image(name, files, PATH="/usr/local/bin:/bin", LD_LIBRARY_PATH=f"{sys.base_prefix}/lib")
 
 
