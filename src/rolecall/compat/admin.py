@@ -203,9 +203,9 @@ async def _answer(method: Callable[[Any, Any], Awaitable[Message]], stream: Stre
     await stream.send_message(reply)
 
 
-def _statuses(infos: list[RoleInfo], pattern: str) -> list[old.RoleStatus]:
+def _statuses(infos: list[RoleInfo], pattern: str) -> list[old.RoleStatusMessage]:
     return [
-        old.RoleStatus(info.role, info.class_, info.status, info.why, info.since_s)
+        old.RoleStatusMessage(info.role, info.class_, info.status, info.why, info.since_s)
         for info in infos
         if not pattern or matches(pattern, info.role)
     ]

@@ -42,7 +42,7 @@ class StatusRequest(Message):
 
 
 @dataclass(eq=False, repr=False)
-class RoleStatus(Message):
+class RoleStatusMessage(Message):
     """The status of a role."""
 
     role: str = pb.string_field(1)
@@ -79,11 +79,11 @@ class StatusReply(Message):
     node: str = pb.string_field(1)
     incarnation: int = pb.uint64_field(2)
     up_s: float = pb.double_field(3)
-    roles: list[RoleStatus] = pb.message_field(4)
+    roles: list[RoleStatusMessage] = pb.message_field(4)
     links: list[LinkStatus] = pb.message_field(5)
     counters: list[Counter] = pb.message_field(6)
     application: str = pb.string_field(7)
-    ended: list[RoleStatus] = pb.message_field(8)
+    ended: list[RoleStatusMessage] = pb.message_field(8)
     dead_letters: int = pb.uint64_field(9)
 
 
