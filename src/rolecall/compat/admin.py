@@ -79,6 +79,8 @@ class LegacyRoutes:
 
     async def _hello(self, request: old.HelloRequest, stream: Stream[Any, Any]) -> Message:
         now = await self._current.hello(proto.HelloRequest(nonce=request.nonce or request.name_or_nonce))
+        if not request.nonce and not _is_text(request.name_or_nonce):
+            return now  # a nonce, so today's client; the old fields would take long to skip in a large run
         reply = old.HelloReply(nonce=self._nonce, nodes=now.nodes, application=now.application)
         if not request.nonce:
             # Today's client, or an old one without a nonce, which finds what it needs in fields that are now unused.
@@ -201,6 +203,10 @@ async def _answer(method: Callable[[Any, Any], Awaitable[Message]], stream: Stre
     with service._errors_as_statuses():
         reply = await method(request, stream)
     await stream.send_message(reply)
+
+
+def _is_text(field: bytes) -> bool:
+    return field.decode(errors="ignore").encode() == field
 
 
 def _statuses(infos: list[RoleInfo], pattern: str) -> list[old.RoleStatusMessage]:
