@@ -101,7 +101,7 @@ class Replica(RoundHooks, Worker):
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         """Return `params` after the steps of a round, from 0.
 
-        Steps that end in NaN or infinite values, as after a bad batch, are left out: the node goes on from before them.
+        Steps that end in NaN or infinite values, as after a bad batch, are discarded: the node keeps its earlier model.
         Raises `CallerError` where those of the next round do, too.
         """
         steps = range(round * self.local_steps, (round + 1) * self.local_steps)

@@ -61,8 +61,8 @@ class TorchModel:
 
     `optimizer` is `sgd` (the default), `adam`, `adamw`, a class of `torch.optim` (not `LBFGS`, whose steps need a
     closure), or a function of (list of parameters, lr); `momentum` and `weight_decay` are passed on to it. It is made
-    anew for each `fit`. Its state goes on from one `train` or `apply_gradient` to the next where the caller hands it
-    over.
+    anew for each `fit`. Its state is kept from one `train` or `apply_gradient` to the next if the caller passes it
+    in.
 
     `metrics` are measured beside the loss, by name. Each is an object such as those of torchmetrics, or a function of
     (outputs, targets) that returns a number. All measure tests as a whole, objects also the last epoch of training.
