@@ -35,9 +35,11 @@ from rolecall.learn import (
     shard,
 )
 
+from . import families
+
 SOAK = "ROLECALL_SOAK" in os.environ
 BUILDERS = {demo.module: import_module(f"rolecall.architectures.{demo.module}").app for demo in CATALOGUE.values()}
-PEERS = ("gossip", "dpsgd", "adpsgd", "wagma", "allreduce")
+PEERS = [name for name, build in BUILDERS.items() if "peers" in str(typing.get_type_hints(build).get("common"))]
 
 
 def samples(count, seed):
@@ -107,7 +109,7 @@ CHANGED = {
 ROLE_OPTIONS = ("trainer", "aggregator", "selector")
 FIXED = {"adapt_first", "bipartite", "cells", "clients", "clusters", "kind", "nodes", "relocate"}
 """Options that decide which nodes and roles there are."""
-NO_PARAMETERS = {*FIXED, "early_stopping", "optimizer", "rule", "seed", "test"}
+NO_PARAMETERS = {*FIXED, *families.FIXED, "early_stopping", "optimizer", "rule", "seed", "test"}
 
 
 def build(name, option=None, **options):
@@ -120,6 +122,7 @@ def build(name, option=None, **options):
     }
     given |= {"test_every": 1} if name in PEERS else {}
     given |= {"organize_every": 2} if option == "relocate" else {}
+    given |= families.NEEDS.get((name, option), {})
     data = DATA
     if option == "quorum":
         data = [shard(DATA, "iid", index, 4) for index in range(4)]
@@ -143,7 +146,7 @@ def observe(app, overrides=()):
 
 
 def changed_value(name, option):
-    return (3,) if (name, option) == ("etree", "steps") else CHANGED[option]
+    return (CHANGED | families.CHANGED.get(name, {}))[option]
 
 
 def check_option(name, option, seen, **roles):
@@ -167,7 +170,8 @@ def check_option(name, option, seen, **roles):
         with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
             rc.expand(plain, [f"{option}=1"])
         return complaint
-    setting = option if option in ("deadline_s", "mu", "quorum", "relocate") else None
+    is_special = option in ("deadline_s", "mu", "quorum", "relocate") or (name, option) in families.NEEDS
+    setting = option if is_special else None
     if setting not in seen:
         seen[setting] = observe(plain)
     before, after = seen[setting], observe(app)
@@ -183,8 +187,9 @@ def check_option(name, option, seen, **roles):
     return None
 
 
-def test_every_option_has_a_case():
-    assert {option for name in BUILDERS for option in options_of(name)} == {*CHANGED, *ROLE_OPTIONS}
+@pytest.mark.parametrize("name", BUILDERS)
+def test_every_option_has_a_case(name):
+    assert set(options_of(name)) <= {*CHANGED, *ROLE_OPTIONS, *families.CHANGED.get(name, ())}
 
 
 @pytest.mark.parametrize("name", BUILDERS)

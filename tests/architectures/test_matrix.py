@@ -23,30 +23,12 @@ import rolecall as rc
 from rolecall.architectures import CATALOGUE
 from rolecall.learn import ArrayDataset, TorchModel
 
-from . import kinds
+from .families import MATRIX
 from .small import own_loop
 
 SOAK = "ROLECALL_SOAK" in os.environ
 NODES, CLASSES, SIDE, BATCH = 4, 4, 6, 16
 POINTS = 0.05
-
-ROUNDS: dict[str, dict[str, Any]] = {
-    "fedavg": {"rounds": 4},
-    "fedprox": {"rounds": 4, "mu": 0.01},
-    "scaffold": {"rounds": 4},
-    "fednova": {"rounds": 4},
-    "etree": {"rounds": 2},
-    "fedsgd": {"rounds": 20},
-    "hfl": {"rounds": 5},
-    "gossip": {"rounds": 30, "topology": "ring"},
-    "dpsgd": {"rounds": 30, "topology": "ring"},
-    "adpsgd": {"rounds": 30, "topology": "ring"},
-    "wagma": {"rounds": 30, "size": 2},
-    "ring_allreduce": {"rounds": 20},
-    "butterfly_allreduce": {"rounds": 20},
-    "tree_allreduce": {"rounds": 20},
-}
-"""Just enough rounds to learn the task: each architecture needs all of its steps for it."""
 
 
 # ------------------------------------------------------------------------------------------------------------- modules
@@ -173,11 +155,11 @@ BROUGHT = {
     "weights in half precision": Brought(lambda: ResNet().to(torch.bfloat16)),
     "a last batch of one sample": Brought(ResNet, shares=(5 * BATCH + 1, 4 * BATCH + 1, 6 * BATCH + 1, 5 * BATCH + 1)),
 }
-OTHERS = [name for name in ROUNDS if name != "fedavg"]
+OTHERS = [name for name in MATRIX if name != "fedavg"]
 USUAL = [("fedavg", name) for name in BROUGHT] + [
     (name, [*BROUGHT][at % len(BROUGHT)]) for at, name in enumerate(OTHERS)
 ]
-ALL = [(architecture, name) for architecture in ROUNDS for name in BROUGHT]
+ALL = [(architecture, name) for architecture in MATRIX for name in BROUGHT]
 TEST = ArrayDataset(*samples(400, seed=2), CLASSES)
 
 
@@ -213,13 +195,11 @@ def shares(brought: Brought) -> Iterator[Any]:
 def learned(architecture: str, name: str) -> float:
     """Return the accuracy of an architecture with what is brought."""
     brought = BROUGHT[name]
-    builder: Any = getattr(kinds, architecture, None) or import_module(f"rolecall.architectures.{architecture}")
-    is_peer = architecture in ("gossip", "dpsgd", "adpsgd", "wagma") or architecture.endswith("allreduce")
+    demo = CATALOGUE[architecture]
+    build = import_module(f"rolecall.architectures.{demo.module}").app
     model = TorchModel(brought.make, seed=0, **brought.options)  # the initial weights of `central`
-    app = builder.app(
-        model, list(shares(brought)), test=TEST, lr=brought.lr, batch_size=BATCH,
-        **({"test_every": 10} if is_peer else {}), **ROUNDS[architecture],
-    )  # fmt: skip
+    options = {"lr": brought.lr, "batch_size": BATCH} | {key: demo.fixed[key] for key in demo.fixed.keys() & {"kind"}}
+    app = build(model, list(shares(brought)), test=TEST, **options | MATRIX[architecture])
     return rc.run_sync(app, engine="sim", seed=1).last("accuracy") or 0.0
 
 
@@ -233,4 +213,4 @@ def test_the_task_takes_learning() -> None:
 
 
 def test_every_architecture_is_in_the_matrix() -> None:
-    assert {name.replace("-", "_") for name in CATALOGUE} == set(ROUNDS)
+    assert set(CATALOGUE) == set(MATRIX)

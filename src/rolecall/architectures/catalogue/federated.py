@@ -1,0 +1,50 @@
+"""Demos of synchronous federated learning."""
+
+from __future__ import annotations
+
+from rolecall.architectures.catalogue.demo import Demo
+
+DEMOS: dict[str, Demo] = {
+    "fedavg": Demo(
+        "federated averaging: ten clients with non-IID partitions of the digits learn one model",
+        "fedavg",
+        {"rounds": 30, "fraction": 0.5, "epochs": 3, "batch_size": 16, "lr": 0.2},
+        {"clients": 10},
+    ),
+    "fedprox": Demo(
+        "FedProx: federated averaging whose clients stay near to the global model",
+        "fedprox",
+        {"rounds": 30, "fraction": 0.5, "epochs": 3, "mu": 0.1, "batch_size": 16, "lr": 0.2},
+        {"clients": 10},
+    ),
+    "scaffold": Demo(
+        "SCAFFOLD: federated averaging whose clients know how their gradients differ from those of all",
+        "scaffold",
+        {"rounds": 30, "fraction": 0.5, "epochs": 3, "batch_size": 16, "lr": 0.2},
+        {"clients": 10},
+    ),
+    "fednova": Demo(
+        "FedNova: federated averaging in which clients that make more steps do not count for more",
+        "fednova",
+        {"rounds": 30, "fraction": 0.5, "epochs": 3, "batch_size": 16, "lr": 0.2},
+        {"clients": 10},
+    ),
+    "fedsgd": Demo(
+        "FedSGD: clients send gradients, the server makes the steps",
+        "fedsgd",
+        {"rounds": 200, "fraction": 1.0, "batch_size": 32, "lr": 0.3},
+        {"clients": 10},
+    ),
+    "hfl": Demo(
+        "hierarchical federated learning: devices in cells, cells below a macro cell",
+        "hfl",
+        {"rounds": 60, "steps": 4, "batch_size": 32, "lr": 0.3},
+        {"clients": 10},
+    ),
+    "etree": Demo(
+        "E-Tree learning: clusters of devices below a root on one of them, rebuilt while they learn",
+        "etree",
+        {"rounds": 20, "organize_every": 5, "epochs": 2, "batch_size": 16, "lr": 0.2},
+        {"nodes": 10},
+    ),
+}

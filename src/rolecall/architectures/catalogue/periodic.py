@@ -1,0 +1,7 @@
+"""Demos of periodic averaging."""
+
+from __future__ import annotations
+
+from rolecall.architectures.catalogue.demo import Demo
+
+DEMOS: dict[str, Demo] = {}

@@ -1,0 +1,16 @@
+"""What the tests that cover every architecture need to know about each, one module for each family.
+
+`MATRIX` maps a demo's name to the options with which it learns the task of `test_matrix`. `CHANGED` maps a builder's
+module to a value, other than the default, for each option of its own. `FIXED` names the options that `--set` cannot
+change. `NEEDS` maps a module and an option to the other options without which that one makes no difference.
+"""
+
+from __future__ import annotations
+
+from . import adaptive, asynchronous, federated, groups, peers, periodic, servers
+
+FAMILIES = (federated, servers, asynchronous, adaptive, peers, periodic, groups)
+MATRIX = {name: options for family in FAMILIES for name, options in family.MATRIX.items()}
+CHANGED = {name: options for family in FAMILIES for name, options in family.CHANGED.items()}
+FIXED = {option for family in FAMILIES for option in family.FIXED}
+NEEDS = {key: options for family in FAMILIES for key, options in family.NEEDS.items()}

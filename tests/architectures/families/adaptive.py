@@ -1,0 +1,6 @@
+from __future__ import annotations
+
+MATRIX = {}
+CHANGED = {}
+FIXED = set()
+NEEDS = {}
