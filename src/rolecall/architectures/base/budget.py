@@ -1,0 +1,36 @@
+"""Work that is bounded by time: a fast node makes more steps than a slow one, and both finish together."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from numbers import Real
+
+import anyio
+
+from rolecall.core.errors import ConfigError
+
+__all__ = ("check_budget", "steps_within")
+
+_ROUNDING = 1e-9  # virtual time is a sum of floats: five steps of 0.2 s must fit into 1 s
+
+
+def steps_within(budget_s: float, max_steps: int) -> Iterator[int]:
+    """Yield 0, 1, ... for as long as another step is expected to end within `budget_s` seconds.
+
+    A step is the body of the caller's loop, timed on the node's clock, virtual or real. The next one is expected to
+    take as long as the earlier ones did on average. There is always a first step, however long it takes. `max_steps`
+    ends the loop where steps take no time, as on a simulated node without a device.
+    """
+    began_s = anyio.current_time()
+    for step in range(max_steps):
+        yield step
+        elapsed_s = anyio.current_time() - began_s
+        if elapsed_s + elapsed_s / (step + 1) > budget_s * (1 + _ROUNDING):
+            return
+
+
+def check_budget(who: str, budget_s: float | None) -> None:
+    """Raise `ConfigError` for a budget that is not a positive, finite number of seconds; None passes."""
+    if isinstance(budget_s, Real) and not 0 < budget_s < math.inf:
+        raise ConfigError(who, f"budget_s is {budget_s}", hint="Give a number of seconds above 0, or None for no limit")
