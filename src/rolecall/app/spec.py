@@ -36,6 +36,7 @@ class NodeSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     """A node of an application.
 
     - `device`, `network`: profiles that the engine `sim` models; `network` also serves `App.emulate_network`.
+      A device may have a speed, as in `phone*0.5`.
     - `address`: `host:port` at which the engine `nodes` finds the node.
     - `engine`: what runs the node, if not the engine of the run: `processes`, `containers`, `swarm`, `nodes` or
       `local`. The engine `sim` simulates it all the same.

@@ -31,7 +31,7 @@ from rolecall.runtime.hosting import context as runtime
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.sim.models.devices import Device
 from rolecall.sim.models.network import LinkModel, NetworkModel
-from rolecall.sim.models.profiles import NETWORKS, device_for, devices, network_for, networks
+from rolecall.sim.models.profiles import NETWORKS, check_profile, device_for, network_for
 from rolecall.wire.transport.connection import Pace
 from rolecall.wire.transport.identity import NodeIdentity
 
@@ -228,10 +228,8 @@ def _check_nodes(app: App) -> None:
 
 
 def _check_profile(app: App, kind: str, profile: str | None, path: KeyPath) -> None:
-    known = devices() if kind == "device" else networks()
-    if profile is not None and profile not in known:
-        hint = f"{nearest(profile, known)} There are: {', '.join(known)}"
-        raise app.source.error(path, f"there is no {kind} profile {profile!r}", hint)
+    if profile is not None:
+        check_profile(kind, profile, app.source.where(path))
 
 
 def _check_link(app: App, link: LinkSpec, path: KeyPath) -> None:

@@ -13,6 +13,7 @@ import msgspec
 import rolecall as rc
 from rolecall.architectures.base.coordinators import FederationState, RoundCoordinator
 from rolecall.architectures.base.replicas import PeerState, Replica
+from rolecall.architectures.base.testers import PeriodicTests
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.core.records import Loggable
 from rolecall.core.tensors import Tensors
@@ -94,7 +95,8 @@ class EarlyStopper(_Stopper, RoundCoordinator):
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         params = await super().round(round, params)  # type: ignore[safe-super]
-        self._judge(round, self._values_of(round))
+        if not isinstance(self, PeriodicTests) or self.is_test_due(round):
+            self._judge(round, self._values_of(round))
         return params
 
 

@@ -41,7 +41,24 @@ __all__ = (
 )
 
 
-class Tester(RoundHooks):
+class PeriodicTests(RoundHooks):
+    """Base of testers that may skip rounds."""
+
+    test_interval: int | None = rc.element(optional=True)
+    """The number of rounds from one test to the next; the last round is always tested."""
+
+    def is_test_due(self, round: int) -> bool:
+        """Return whether the model of a round, from 1, is tested."""
+        return not self.test_interval or round % self.test_interval == 0 or round == getattr(self, "rounds", None)
+
+
+def make_test_interval(test_every: int) -> int:
+    """Return the element `test_interval` of a tester."""
+    check_ranges("test_interval", test_every=test_every)
+    return test_every
+
+
+class Tester(PeriodicTests):
     """Extends a role with rounds: tests the model of each round on test data of its own.
 
     Where nothing can depend on the result, a coordinator starts its next round while the test runs.
@@ -52,6 +69,9 @@ class Tester(RoundHooks):
 
     async def after_round(self, round: int, params: Tensors) -> None:
         """Log accuracy, loss and further metrics of the round."""
+        if not self.is_test_due(round):
+            await super().after_round(round, params)
+            return
         own = self.personal(params)
         if own is params and getattr(self.model, "has_personal_layers", False):
             hint = "Give the architecture the TorchModel itself, and no test data: each client then holds out its own"
@@ -78,7 +98,7 @@ class Tester(RoundHooks):
         self.log(**{**score.metrics, "round": round, "accuracy": score.accuracy, "loss": score.loss})
 
 
-class ClientTester(RoundHooks):
+class ClientTester(PeriodicTests):
     """Extends a coordinator: the clients test the global model on held-out data; the mean is weighted by samples.
 
     Clients that fail are left out, with the quorum and the deadline of the coordinator's rounds, and so are those that
@@ -102,6 +122,9 @@ class ClientTester(RoundHooks):
 
     async def after_round(self, round: int, params: Tensors) -> None:
         """Log the means of the round, such as `client_accuracy`, and their spread, where anything is held out."""
+        if not self.is_test_due(round):
+            await super().after_round(round, params)
+            return
         testers = await self.select_testers()
         if self.testers and not testers:
             await super().after_round(round, params)

@@ -14,6 +14,10 @@ from msgspec import UNSET, structs
 
 import rolecall as rc
 from rolecall.app import importing
+from rolecall.app.hardware import Devices as Devices
+from rolecall.app.hardware import Networks as Networks
+from rolecall.app.hardware import with_hardware
+from rolecall.app.spec import with_fields
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.stoppers import EarlyStopper
 from rolecall.architectures.base.testers import (
@@ -23,6 +27,7 @@ from rolecall.architectures.base.testers import (
     OnDemandValidator,
     Tester,
     limit_tests,
+    make_test_interval,
 )
 from rolecall.architectures.base.trainers import GradientTrainer, LocalTester
 from rolecall.core.annotations import signature_of
@@ -229,8 +234,17 @@ class Settings(TypedDict, total=False):
     of a named data set. `trainer`, `aggregator` and `selector` take the place of the architecture's own roles of that
     kind: a class, or a `RoleSpec` with its options and elements. `early_stopping` ends the run when its tests no longer
     improve: an `EarlyStopping`, or an int for its patience.
+
+    `clients` (10) is the number of nodes that hold data. The model is tested every `test_every` rounds, and after the
+    last. `devices` and `network` are the clients' hardware on the engine `sim`: a profile (`"phone"`, `"lte"`), a mix
+    (`"edge-mixed"`), or a list with an entry for each client, which is repeated if it is shorter. A device can also be
+    a speed relative to `edge`, as in `devices=[1, 1, 0.2]`. A client gets the same hardware in every architecture.
     """
 
+    clients: int | None
+    devices: Devices | None
+    network: Networks | None
+    test_every: int
     rounds: int
     lr: LearningRate
     test: str | AnyDataset | None
@@ -272,7 +286,8 @@ def with_roles(
 ) -> rc.App:
     """Return an application with the roles that its builder was given; the others say where their places are.
 
-    `defaults` are the builder's, where they differ from those of its own roles.
+    It also applies `devices` and `network`, with the nodes of `trainer` as the clients, and `test_every`. `defaults`
+    are the builder's, where they differ from those of its own roles.
     """
     for kind, place, role in (
         ("trainer", trainer, given.get("trainer")),
@@ -289,7 +304,37 @@ def with_roles(
             for name in specs:
                 _require_taken(app, changed, node, name, defaults or {})
         app = changed
-    return app
+    if (test_every := given.get("test_every")) is not None:
+        app = with_test_every(app, test_every)
+    return with_hardware(app, given.get("devices"), given.get("network"), clients=trainer.partition("/")[0])
+
+
+def with_test_every(app: rc.App, test_every: int) -> rc.App:
+    """Return an application whose testers skip rounds; a role with an option `test_every` does that by itself."""
+    check_ranges(app.name, test_every=test_every)
+    parameters = BuilderParameters(app.name)
+
+    def change(spec: rc.RoleSpec) -> rc.RoleSpec:
+        is_tested = any(issubclass(role_class(each), Tester | ClientTester) for each in spec.extensions)
+        if not is_tested or "test_every" in spec.options:
+            return spec
+        if "test_every" in signature_of(role_class(spec)).parameters:
+            return structs.replace(spec, options={**spec.options, **parameters.refer(test_every=test_every)})
+        if test_every == 1:
+            return spec
+        element = rc.ElementSpec(factory=make_test_interval, options=parameters.refer(test_every=test_every))
+        return structs.replace(spec, elements={**spec.elements, "test_interval": element})
+
+    roles = {key: {name: change(spec) for name, spec in specs.items()} for key, specs in app.roles.items()}
+    return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+
+
+def count_clients(clients: int | None, common: Settings) -> int | None:
+    """Return the number of clients: a builder's own argument, such as `nodes`, or else the option `clients`."""
+    given = common.get("clients")
+    if None not in (clients, given) and clients != given:
+        raise ConfigError("clients", f"clients={given} contradicts nodes={clients}", hint="Give only `clients`")
+    return given if clients is None else clients
 
 
 def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults: Mapping[str, Any]) -> None:
@@ -342,7 +387,7 @@ def federated_data(
     check_options(common, Federated)
     is_personal = getattr(model, "has_personal_layers", False) is True
     data, given = align_data(data, common.get("test"), is_personal=is_personal)
-    share, count = client_data(data, common.get("partition", "iid"), clients)
+    share, count = client_data(data, common.get("partition", "iid"), count_clients(clients, common))
     if is_personal and given is not None:
         hint = "Leave test= out: each client then holds out its own"
         raise ConfigError("test", "the model has personal layers, which the server lacks", hint=hint)

@@ -1,15 +1,19 @@
 """Named devices and networks, with their numbers; docs/simulation-models.md says where these come from.
 
 A profile is one kind of access line or device, or a mix of several. Each node draws its own from the seed and its name,
-so that it stays the same when other nodes are added.
+so that it stays the same when other nodes are added. With an index, as in `edge-mixed@3`, the draw depends on the index
+instead of the name. A device may have a speed: `phone*0.5` is a phone that computes half as fast.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, TypeVar
+
+from msgspec import structs
 
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.sim.models.devices import DeviceProfile, Throttle
@@ -93,15 +97,40 @@ def network_for(name: str, node: str, seed: int = 0) -> AccessLine:
 
 def device_for(name: str, node: str, seed: int = 0) -> DeviceProfile:
     """Return the device of a node with the device profile `name`; raise `ConfigError` for an unknown name."""
-    return _drawn("device", name, DEVICES, MIXED_DEVICES, node, seed)
+    profile, star, text = name.partition("*")
+    device = _drawn("device", profile, DEVICES, MIXED_DEVICES, node, seed)
+    if not star:
+        return device
+    try:
+        speed = float(text)
+    except ValueError:
+        speed = math.nan
+    if not 0 < speed < math.inf:
+        hint = f"Give a finite number above 0, as in {profile}*0.5"
+        raise ConfigError(f"node {node!r}: device {name!r}", f"its speed is {text!r}", hint=hint)
+    return structs.replace(device, flops_per_s=device.flops_per_s * speed)
+
+
+def check_profile(kind: str, name: str, where: str) -> None:
+    """Raise `ConfigError` unless `name` is a valid profile of the kind `device` or `network`."""
+    try:
+        (device_for if kind == "device" else network_for)(name, "")
+    except ConfigError:
+        known = devices() if kind == "device" else networks()
+        hint = f"{nearest(name, known)} There are: {', '.join(known)}"
+        if kind == "device" and "*" in name:
+            hint += ". A speed is a number above 0, as in edge*0.5"
+        raise ConfigError(where, f"there is no {kind} profile {name!r}", hint=hint) from None
 
 
 def _drawn(
     kind: str, name: str, single: Mapping[str, P], mixed: Mapping[str, Mapping[str, float]], node: str, seed: int
 ) -> P:
-    if name in mixed:
-        shares = mixed[name]
-        name = random.Random(f"{seed} {kind} {node}").choices(list(shares), list(shares.values()))[0]
+    mix, _, index = name.partition("@")
+    if name in mixed or (mix in mixed and index.isdecimal()):
+        shares = mixed[mix]
+        drawer = f"@{index}" if index else node
+        name = random.Random(f"{seed} {kind} {drawer}").choices(list(shares), list(shares.values()))[0]
     if name not in single:
         known = [*single, *mixed]
         raise ConfigError(

@@ -1,0 +1,114 @@
+"""Give the clients of an application their simulated devices and access lines, by the index of their data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from numbers import Real
+from typing import Any, Final, TypeAlias
+
+from msgspec import structs
+
+from rolecall.app.spec import App, NodeSpec, with_fields
+from rolecall.core.errors import ConfigError
+from rolecall.core.ids import expand_range, select
+from rolecall.sim.models.profiles import MIXED_DEVICES, MIXED_NETWORKS, NETWORKS, check_profile
+
+Devices: TypeAlias = str | float | Sequence[str | float]
+Networks: TypeAlias = str | Sequence[str]
+
+UNIT_DEVICE: Final = "edge"
+"""The device that a bare speed refers to."""
+SERVER_DEVICE: Final = "server"
+SERVER_NETWORK: Final = "lan"
+
+
+def with_hardware(
+    app: App, devices: Devices | None = None, network: Networks | None = None, *, clients: str | None = None
+) -> App:
+    """Return the application with a device and an access line for each node, for the engine `sim`.
+
+    Client number i gets the same hardware in every application with the same seed, whatever its node is called.
+
+    Args:
+        devices: a profile (`"phone"`), a mix (`"edge-mixed"`), a profile with a speed (`"phone*0.5"`), a speed relative
+            to `edge` (`0.2`), or a list of these, which is repeated if it is shorter than the number of clients. Other
+            nodes, such as servers, get the device `server` unless they have one.
+        network: a profile, a mix, or a list of these. Other nodes get the same profile if all clients have one, and
+            otherwise `lan`, unless they have one.
+        clients: a pattern of the clients' nodes. By default, they are the nodes with a role that has an element `data`.
+
+    Raises:
+        ConfigError: a profile is unknown, a list is longer than the number of clients, or there are no clients.
+    """
+    if devices is None and network is None:
+        return app
+    ranges = {key: expand_range(key) for key in app.nodes}
+    members = client_nodes(app, [name for names in ranges.values() for name in names], clients)
+    nodes = dict(app.nodes)
+    if devices is not None:
+        of_clients = _assign("device", _read_profiles("device", devices), members)
+        nodes = {key: _set(nodes[key], "device", names, of_clients, SERVER_DEVICE) for key, names in ranges.items()}
+    if network is not None:
+        lines = _read_profiles("network", network)
+        of_clients = _assign("network", lines, members)
+        other = lines[0] if len(set(lines)) == 1 and lines[0] in NETWORKS else SERVER_NETWORK
+        nodes = {key: _set(nodes[key], "network", names, of_clients, other) for key, names in ranges.items()}
+    return with_fields(app, nodes=nodes)
+
+
+def client_nodes(app: App, names: Sequence[str], pattern: str | None = None) -> list[str]:
+    """Return the nodes of the clients, in the order of their data; raise `ConfigError` if there are none."""
+    if pattern is not None and (found := select(pattern, names)):
+        return found
+    keys = [key for key, roles in app.roles.items() if any("data" in role.elements for role in roles.values())]
+    known = set(names)
+    holders = {name for key in keys for name in ([key] if key in known else select(key, names))}
+    if not holders:
+        hint = "Give the role that trains an element `data`, or set `device` and `network` of each node"
+        raise ConfigError(app.name, "no node holds data, so there are no clients to give devices to", hint=hint)
+    return select("*", holders)
+
+
+def _read_profiles(kind: str, given: Any) -> list[str]:
+    """Return a list of valid profiles, from the option `devices` or `network`."""
+    where = "devices" if kind == "device" else kind
+    given = given.tolist() if hasattr(given, "tolist") else given
+    items = list(given) if isinstance(given, Sequence) and not isinstance(given, str) else [given]
+    if not items:
+        raise ConfigError(where, "the list is empty", hint="Give a profile for each client, or one for all")
+    profiles = []
+    for item in items:
+        if kind == "device" and isinstance(item, Real) and not isinstance(item, bool):
+            if not 0 < float(item) < math.inf:
+                raise ConfigError(where, f"a speed is {item}", hint="Give a finite number above 0, such as 0.5")
+            profile = UNIT_DEVICE if item == 1 else f"{UNIT_DEVICE}*{float(item)!r}"
+        elif isinstance(item, str):
+            profile = item
+        else:
+            raise ConfigError(where, f"found {item!r}, expected the name of a {kind} profile")
+        check_profile(kind, profile, where)
+        profiles.append(profile)
+    return profiles
+
+
+def _assign(kind: str, profiles: Sequence[str], clients: Sequence[str]) -> dict[str, str]:
+    """Return the profile of each client; a mix gets the client's index, which decides what is drawn from it."""
+    if len(profiles) > len(clients):
+        where = "devices" if kind == "device" else kind
+        problem = f"found {len(profiles)} entries for {len(clients)} clients"
+        raise ConfigError(where, problem, hint="Give at most one for each client, or raise `clients`")
+    mixes = MIXED_DEVICES if kind == "device" else MIXED_NETWORKS
+    found = {}
+    for index, node in enumerate(clients):
+        name, star, speed = profiles[index % len(profiles)].partition("*")
+        found[node] = f"{name}@{index}{star}{speed}" if name in mixes else f"{name}{star}{speed}"
+    return found
+
+
+def _set(node: NodeSpec, field: str, names: Sequence[str], of_clients: Mapping[str, str], other: str) -> NodeSpec:
+    """Return the spec of a node, or of a range of nodes, with its device or its network."""
+    own = getattr(node, field)
+    values = [of_clients.get(name) or own or other for name in names]
+    value: Any = values[0] if all(each == values[0] for each in values) else {"$cycle": values}
+    return structs.replace(node, **{field: value})
