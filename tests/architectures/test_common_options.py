@@ -1,4 +1,5 @@
 """The options that every builder takes: `clients`, `devices`, `network` and `test_every`."""
+
 from __future__ import annotations
 
 import pytest
