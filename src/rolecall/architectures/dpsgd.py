@@ -8,15 +8,16 @@ neighbours send; they are symmetric, so that mixing keeps the mean of all models
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Unpack
+from functools import partial
+from typing import Any, Unpack
 
-import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.exchange import take_now
+from rolecall.architectures.base.graphs import GraphPeer
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, Peer, PeerState, carried, peers_app
+from rolecall.architectures.base.peers import Common, PeerState, carried, peers_app
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.core.tensors import Tensors
@@ -42,12 +43,12 @@ class SharedModel(msgspec.Struct, frozen=True):
 
 
 class DPSGDState(PeerState):
-    """The rounds done, the node's model, and the rounds whose models have not come in time, and are to be dropped."""
+    """The rounds done and the node's model; `owed` is unused, and only lets older checkpoints open."""
 
     owed: dict[rc.RoleId, list[int]] = {}
 
 
-class DPSGDNode(Peer):
+class DPSGDNode(GraphPeer):
     """Mixes its model with its neighbours' and makes its own step: `x_i <- sum_j w_ij x_j - lr * g_i(x_i)`.
 
     The gradient is that of the model before mixing, so that computing and sending overlap. A round goes on without a
@@ -65,14 +66,16 @@ class DPSGDNode(Peer):
         received = await self.received(round, params)
         return await merging(self, params, stepped, mine, received, trained)
 
+    async def mix_with_neighbours(self, params: Tensors, round: int) -> Tensors:
+        """Send a model to the neighbours and return it mixed with theirs; all must call this in the same rounds."""
+        mine = await self.share(params, round)
+        return await merging(self, params, mixed, mine, await self.received(round, params))
+
     async def share(self, params: Tensors, round: int) -> SharedModel:
         """Send a model to the neighbours there are now, and return what was sent."""
-        mine = SharedModel(round, params, len(self.neighbours.others))
-        try:
-            with self._until_deadline():  # the inbox of one that hangs is full after a while
-                await self.neighbours.others.put(DPSGDNode.models, mine)
-        except rc.errors.RoleLost as lost:  # the others have it
-            self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
+        neighbours = await self.neighbours_in(round)
+        mine = SharedModel(round, params, len(neighbours))
+        await self.send_messages(DPSGDNode.models, [(neighbours, mine)], round)
         return mine
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
@@ -83,42 +86,19 @@ class DPSGDNode(Peer):
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
         """Return the models of a round, at the deadline those that are there."""
-        with self._until_deadline():
-            while True:
-                try:
-                    return await self.models.collect(self.neighbours.others, key=round)
-                except rc.errors.RoleLost as lost:
-                    self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
-        found = dict[rc.RoleId, SharedModel]()  # type: ignore[unreachable]  # reached at the deadline
-        for who in self.neighbours.others:
-            owed = self.state.owed.setdefault(who, [])
-            owed.append(round)
-            for due in [*owed]:  # one whose sending was given up never comes
-                if (shared := await self.there(due, who)) is not None:
-                    owed.remove(due)
-                    if due == round:
-                        found[who] = shared
-        late = [who for who in self.neighbours.others if who not in found]
-        self.leave_out({who: rc.errors.DeadlineExceeded(who, self.deadline_s or 0) for who in late}, round + 1)
-        return found
+        sources = await self.neighbours_in(round)
+        return await self.collect_messages(self.models, round, sources, poll=partial(self.there, round))
 
     async def there(self, round: int, source: rc.RoleId) -> SharedModel | None:
         """Take the model of a round that a neighbour has sent; return None where it has not come yet."""
-        with anyio.move_on_after(0), suppress(rc.errors.RoleLost):
-            return await self.models.take(round, source=source)
-        return None
-
-    def _until_deadline(self) -> AbstractContextManager[object]:
-        """Return a scope that is left at the deadline; without one, spare a small round the cost of a cancel scope."""
-        return nullcontext() if self.deadline_s is None else anyio.move_on_after(self.deadline_s)
+        return await take_now(self.models, round, source)
 
 
 class AdaptThenCombine(DPSGDNode):
     """Mixes what the steps of a round made of the models: `x_i <- sum_j w_ij (x_j - lr * g_j(x_j))`."""
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
-        mine = await self.share(await self.run_local_steps(params, round), round)
-        return await merging(self, params, mixed, mine, await self.received(round, params))
+        return await self.mix_with_neighbours(await self.run_local_steps(params, round), round)
 
 
 def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
@@ -164,13 +144,36 @@ def app(
         hint = "Derive the trainer from AdaptThenCombine, or leave adapt_first out"
         raise rc.errors.ConfigError("dpsgd", "trainer= overrides adapt_first=True", hint=hint)
     parameters = BuilderParameters("dpsgd", rounds=100, lr=0.3)
+    worker = AdaptThenCombine if adapt_first else DPSGDNode
+    return mixing_app(worker, model, data, common, parameters, topology=topology, deadline_s=deadline_s)
+
+
+def mixing_app(
+    worker: type[DPSGDNode],
+    model: AnyModel,
+    data: AnyData,
+    common: Common,
+    parameters: BuilderParameters,
+    *,
+    topology: Any,
+    deadline_s: float | None,
+    sharing: Any = None,
+    options: Mapping[str, Any] | None = None,
+    beside: Mapping[str, rc.RoleSpec] | None = None,
+    related: Mapping[str, Mapping[str, rc.Topology | str]] | None = None,
+) -> rc.App:
+    """Build an application whose workers mix with their neighbours; the other arguments are those of `peers_app`."""
+    related = dict(related or {})
+    graph = rc.Topology(**parameters.refer(topology=topology), of="node*/worker")
+    related["worker"] = {**related.get("worker", {}), "neighbours": graph}
     return peers_app(
-        "dpsgd",
-        AdaptThenCombine if adapt_first else DPSGDNode,
+        parameters.builder,
+        worker,
         model,
         data,
         common,
-        options=parameters.refer(deadline_s=deadline_s),
-        related={"worker": {"neighbours": rc.Topology(**parameters.refer(topology=topology), of="node*/worker")}},
+        options=parameters.refer(deadline_s=deadline_s) | dict(options or {}),
+        beside=beside,
+        related=related,
         parameters=parameters,
     )

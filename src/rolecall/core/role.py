@@ -127,6 +127,14 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
         """Return a generator that depends on the application's seed, the role, `purpose` and `step` alone."""
         return generator(self._host.seed, self._host.id, purpose, step)
 
+    def common_rng(self, purpose: str, step: int = 0) -> np.random.Generator:
+        """Return a generator that gives every role of the application the same numbers, on every node and engine.
+
+        It depends on the application's seed, `purpose` and `step` alone, so roles can agree on a graph or on groups
+        without a message. Whoever knows the seed can repeat the numbers: do not use them for keys or privacy noise.
+        """
+        return generator(self._host.seed, "*", purpose, step)  # no role has this name
+
     def seed(self, purpose: str, step: int = 0) -> int:
         """Return the seed that `rng` would use, for libraries that take one."""
         return seed_for(self._host.seed, self._host.id, purpose, step)

@@ -28,6 +28,7 @@ from rolecall.architectures.base.workloads import (
     Settings,
     check_options,
     client_data,
+    count_clients,
     default_batch_size,
     may_hold_out,
     model_element,
@@ -158,13 +159,12 @@ def neighbours(topology: str, of: str, parameters: BuilderParameters | None = No
 class Common(Settings, total=False):
     """Options of the builders of these architectures, beside their own.
 
-    `rounds`, `local_steps`, `batch_size`, `lr` and `test_every` are those of `Replica`. `nodes` (10) share the data,
-    unless there is a data set for each.
+    `rounds`, `local_steps`, `batch_size`, `lr` and `test_every` are those of `Replica`. `nodes` is another name for
+    `clients`.
     """
 
     local_steps: int
     batch_size: int
-    test_every: int
     nodes: int | None
 
 
@@ -197,7 +197,7 @@ def peers_app(
     parameters = parameters or BuilderParameters(name)
     is_personal = getattr(model, "has_personal_layers", False) is True
     data, test = align_data(data, common.get("test"), is_personal=is_personal)
-    share, count = client_data(data, common.get("partition", "iid"), common.get("nodes"))
+    share, count = client_data(data, common.get("partition", "iid"), count_clients(common.get("nodes"), common))
     tested = test_element(data, test)
     share = refer_to_partition(share, common, parameters, tested)
     taken = signature_of(role_class(common.get("trainer") or worker)).parameters

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
 from functools import partial
+from typing import Any, TypeVar
 
 import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.exchange import RoundExchange
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.tolerance import RoundHooks, merging
 from rolecall.architectures.base.trainers import Worker
@@ -29,13 +32,20 @@ from rolecall.learn import (
 from rolecall.learn.model import NO_TENSORS, computation, resolve_batch_size, training
 from rolecall.learn.stopping import StoppingState
 
+T = TypeVar("T")
+
 
 class _WithStopping(msgspec.Struct, kw_only=True):
-    stopping: StoppingState | None = None  # by keyword, so that it comes after the fields of subclasses
+    # By keyword, so that these come after the fields of subclasses.
+    stopping: StoppingState | None = None
+    rejoined: dict[rc.RoleId, int] = {}
 
 
 class PeerState(_WithStopping):
-    """The rounds done, the node's own model after them, and what its training remembers."""
+    """The rounds done, the node's own model after them, and what its training remembers.
+
+    `rejoined` has, for each neighbour that was lost and has returned, the round from which the two exchange again.
+    """
 
     round: int = 0
     params: Tensors | None = None
@@ -85,41 +95,31 @@ class Replica(RoundHooks, Worker):
             self.state.params = self.model.parameters()
         return self.state.params
 
-    async def gradient(self, params: Tensors, step: int) -> Gradient:
-        """Return the mean gradient at `params` of the node's batch number `step`, from 0."""
-        lr, seed = lr_at(self.lr, step + 1), self.seed("batches")
-        batch_size = resolve_batch_size(self.data, self.batch_size)
-        batch = partial(gradient_at, step=step, batch_size=batch_size, lr=lr, seed=seed, round=step + 1)
-        with self.busy():
-            cost = min(batch_size, len(self.data))
-            compute = computation(batch, self.model, self.data)
-            found = await self.compute(compute, self.model, params, self.data, cost=cost)
+    async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
+        """Return the mean gradient at `params` of batch number `step`, from 0, of `data` or else the node's own."""
+        data = self.data if data is None else data
+        batch = partial(gradient_at, self.model, params, data, step=step, **self._batch_settings(data, step))
+        found = await self._compute_steps(computation(batch, self.model, data), data, 1)
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
         await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
         return found
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        """Return `params` after the steps of a round, from 0.
+        """Return `params` after the `local_steps` steps of a round, from 0; see `run_steps`."""
+        return await self.run_steps(params, round, range(round * self.local_steps, (round + 1) * self.local_steps))
+
+    async def run_steps(self, params: Tensors, round: int, steps: range, data: Dataset | None = None) -> Tensors:
+        """Return `params` after a step on each of the batches with these numbers, of `data` or else the node's own.
 
         Steps that end in NaN or infinite values, as after a bad batch, are discarded: the node keeps its earlier model.
         Raises `CallerError` where those of the next round do, too.
         """
-        steps = range(round * self.local_steps, (round + 1) * self.local_steps)
-        batch_size = resolve_batch_size(self.data, self.batch_size)
+        data = self.data if data is None else data
+        settings = self._batch_settings(data, round)
         train = training(
-            self.model,
-            params,
-            self.data,
-            steps=steps,
-            batch_size=batch_size,
-            lr=lr_at(self.lr, round + 1),
-            seed=self.seed("batches"),
-            round=round + 1,
-            keep_optimizer=True,
-            memory=self.state.memory,
+            self.model, params, data, steps=steps, keep_optimizer=True, memory=self.state.memory, **settings
         )
-        with self.busy():
-            found = await self.compute(train, cost=min(batch_size, len(self.data)) * len(steps))
+        found = await self._compute_steps(train, data, len(steps))
         self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
         what = f"{self.id}: the model after the steps of round {round}"
         try:
@@ -132,6 +132,19 @@ class Replica(RoundHooks, Worker):
             return params
         self.state.memory = found.memory
         return trained
+
+    def _batch_settings(self, data: Dataset, round: int) -> dict[str, Any]:
+        return {
+            "batch_size": resolve_batch_size(data, self.batch_size),
+            "lr": lr_at(self.lr, round + 1),
+            "seed": self.seed("batches"),
+            "round": round + 1,
+        }
+
+    async def _compute_steps(self, work: Callable[[], T], data: Dataset, steps: int) -> T:
+        samples = min(resolve_batch_size(data, self.batch_size), len(data)) * steps
+        with self.busy():
+            return await self.compute(work, cost=samples)
 
     async def finish_round(self, params: Tensors) -> None:
         """Make `params` the node's model after one more round."""
@@ -155,8 +168,11 @@ class Replica(RoundHooks, Worker):
             await self.after_round(round, params)
 
 
-class Peer(Replica):
-    """Makes round after round at its own pace: derive, and say what a round is."""
+class Peer(Replica, RoundExchange):
+    """Makes round after round at its own pace: derive, and say what a round is.
+
+    `exchange` sends a value to other peers and waits for theirs.
+    """
 
     async def main(self) -> None:
         while self.state.round < self.rounds:

@@ -1,0 +1,188 @@
+"""The exchange of one message per round between peers, with deadlines and lost peers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from math import inf
+from typing import Any, NamedTuple, TypeVar
+
+import anyio
+import msgspec
+
+import rolecall as rc
+from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.core.endpoints import InboxEnd
+from rolecall.wire import decode, encode
+
+M = TypeVar("M")
+
+
+class PeerMessage(msgspec.Struct, frozen=True):
+    """A value that a peer sends in a round; `phase` tells several exchanges of one round apart."""
+
+    round: int
+    phase: str
+    value: Any
+
+
+class _Key(NamedTuple):
+    round: int
+    phase: str
+
+
+class _RoundsBefore:
+    """An inbox key that matches the messages of all earlier rounds."""
+
+    def __init__(self, round: int) -> None:
+        self.round = round
+
+    def __eq__(self, key: object) -> bool:
+        round = key.round if isinstance(key, _Key) else key
+        return isinstance(round, int) and round < self.round
+
+    def __hash__(self) -> int:
+        return hash(self.round)
+
+
+class RoundExchange(Tolerant):
+    """Exchanges messages with other peers, round by round.
+
+    A peer that is lost, or whose message has not come after `deadline_s`, is excluded from that round and reported by
+    name. Its message is dropped if it comes later. Messages of later rounds wait in the inbox until they are needed.
+    """
+
+    peer_messages = rc.Inbox(PeerMessage, key=lambda message: _Key(message.round, message.phase))
+    _sent_round = -1
+    _wait: anyio.CancelScope | None = None
+
+    async def exchange(
+        self, value: M, round: int, *, to: rc.Group[Any], sources: Iterable[rc.RoleId] | None = None, phase: str = ""
+    ) -> dict[rc.RoleId, M]:
+        """Send a value to some peers, and return the values that `sources` send in the same round, in their order.
+
+        Args:
+            value: `Tensors`, an array, plain data, or a `msgspec.Struct` of these. A peer that sends another type is
+                excluded.
+            round: from 0.
+            to: the receivers, a group of peers without this one.
+            sources: the senders to wait for; by default those in `to`.
+            phase: a name for this exchange, where a round has several.
+        """
+        await self.send_value(value, round, to=to, phase=phase)
+        return await self.receive_values(type(value), round, sources=to if sources is None else sources, phase=phase)
+
+    async def send_value(self, value: object, round: int, *, to: rc.Group[Any], phase: str = "") -> None:
+        """Do the first half of `exchange`, so that the peer can compute while the value is sent."""
+        await self.send_messages(RoundExchange.peer_messages, [(to, PeerMessage(round, phase, value))], round)
+
+    async def send_values(
+        self, values: Mapping[rc.RoleId, object], round: int, *, to: rc.Group[Any], phase: str = ""
+    ) -> None:
+        """Like `send_value`, with a value of its own for each receiver."""
+        messages = [(to.only([who]), PeerMessage(round, phase, values[who])) for who in to]
+        await self.send_messages(RoundExchange.peer_messages, messages, round)
+
+    async def receive_values(
+        self, type_: type[M], round: int, *, sources: Iterable[rc.RoleId], phase: str = ""
+    ) -> dict[rc.RoleId, M]:
+        """Do the second half of `exchange`, for values of this type."""
+        found: dict[rc.RoleId, M] = {}
+        for who, message in (await self.collect_messages(self.peer_messages, round, sources, phase=phase)).items():
+            try:
+                found[who] = _convert(message.value, type_, f"{who}: its message")
+            except rc.errors.RolecallError as error:
+                self.leave_out({who: error}, round + 1)
+        return found
+
+    async def send_messages(
+        self, inbox: Callable[[Any], InboxEnd[M]], messages: Iterable[tuple[rc.Group[Any], M]], round: int
+    ) -> None:
+        """Put each message into an inbox of its receivers; for peers with an inbox of their own, keyed by the round."""
+
+        async def send(to: rc.Group[Any], message: M) -> None:
+            try:
+                await self._in_step(to, round).put(inbox, message)
+            except rc.errors.RoleLost as lost:  # the others have it
+                self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
+
+        self._sent_round = round
+        messages = list(messages)
+        with self._until_deadline():  # the inbox of a peer that hangs is full after a while
+            if len(messages) == 1:
+                await send(*messages[0])
+                return
+            async with anyio.create_task_group() as tasks:
+                for to, message in messages:
+                    tasks.start_soon(send, to, message)
+
+    async def collect_messages(
+        self,
+        inbox: InboxEnd[M],
+        round: int,
+        sources: Iterable[rc.RoleId],
+        *,
+        phase: str | None = None,
+        poll: Callable[[rc.RoleId], Awaitable[M | None]] | None = None,
+    ) -> dict[rc.RoleId, M]:
+        """Return the message of each source that sends one in time; the counterpart of `send_messages`.
+
+        At the deadline, `poll` takes the message of a source if it is there.
+        """
+        key = round if phase is None else _Key(round, phase)
+        expected = list(sources)
+        due_s = inf if self.deadline_s is None else anyio.current_time() + self.deadline_s
+        found: dict[rc.RoleId, M] | None = None
+        while found is None:
+            expected = [who for who in expected if self.is_in_step(who, round)]
+            with anyio.CancelScope(deadline=due_s) as self._wait:
+                try:
+                    found = await inbox.collect(expected, key=key)
+                except rc.errors.RoleLost as lost:
+                    if lost.role not in expected:
+                        raise
+                    expected.remove(rc.RoleId(lost.role))
+                    self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
+            if found is None and anyio.current_time() >= due_s:
+                found = await self._take_punctual(expected, round, poll or partial(take_now, inbox, key))
+        if self.may_have_late_messages():
+            while len(inbox) and await take_now(inbox, _RoundsBefore(round)) is not None:
+                pass
+        return found
+
+    def is_in_step(self, who: rc.RoleId, round: int) -> bool:
+        """Return whether this peer and another exchange messages in a round."""
+        return True
+
+    def may_have_late_messages(self) -> bool:
+        """Return whether messages of past rounds may arrive, which would fill the inbox."""
+        return self.deadline_s is not None
+
+    def _in_step(self, group: rc.Group[Any], round: int) -> rc.Group[Any]:
+        some = [who for who in group if self.is_in_step(who, round)]
+        return group if len(some) == len(group) else group.only(some)
+
+    async def _take_punctual(
+        self, sources: list[rc.RoleId], round: int, poll: Callable[[rc.RoleId], Awaitable[M | None]]
+    ) -> dict[rc.RoleId, M]:
+        found = {who: message for who in sources if (message := await poll(who)) is not None}
+        late = {who: rc.errors.DeadlineExceeded(who, self.deadline_s or 0) for who in sources if who not in found}
+        self.leave_out(late, round + 1)
+        return found
+
+    def _until_deadline(self) -> AbstractContextManager[object]:
+        """Return a scope that is left at the deadline; without one, spare a small round the cost of a cancel scope."""
+        return nullcontext() if self.deadline_s is None else anyio.move_on_after(self.deadline_s)
+
+
+async def take_now(inbox: InboxEnd[M], key: Hashable, source: rc.RoleId | None = None) -> M | None:
+    """Take a message that is in an inbox already; return None if there is none."""
+    with anyio.move_on_after(0), suppress(rc.errors.RoleLost):
+        return await inbox.take(key, source=source)
+    return None
+
+
+def _convert(value: object, type_: type[M], where: str) -> M:
+    """Return a value as its type; a struct from another process has arrived as a dictionary."""
+    return value if isinstance(value, type_) else decode(encode(value, where=where), type_, where=where)
