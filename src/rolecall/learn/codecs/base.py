@@ -1,0 +1,161 @@
+"""What a codec is, what it sends, and the base class of codecs that compress one vector."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, Protocol, runtime_checkable
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from rolecall.core.errors import CallerError, ConfigError, WrongType
+from rolecall.core.tensor_buffers import DTYPES, Array, Spec, layout_of
+from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs.vectors import plan_of
+
+
+class MalformedUpdate(CallerError):
+    """Raised when a message cannot be decoded. The role that receives it excludes the sender."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"the encoded update is malformed: {problem}")
+
+
+class Encoded(msgspec.Struct, frozen=True, array_like=True):
+    """A message as it is sent: named numpy arrays and named byte strings.
+
+    It comes from another node, so read it with `array` and `blob`, which raise `MalformedUpdate`.
+    """
+
+    arrays: dict[str, npt.NDArray[Any]] = {}
+    blobs: dict[str, bytes] = {}
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the contents. Names and headers add about 20 bytes for each entry on the wire."""
+        return sum(array.nbytes for array in self.arrays.values()) + sum(map(len, self.blobs.values()))
+
+    def array(self, name: str, dtype: npt.DTypeLike, size: int | None = None) -> Array:
+        """Return a vector of this dtype, and of this size if one is given."""
+        found = self.arrays.get(name)
+        if not isinstance(found, np.ndarray):
+            raise MalformedUpdate(f"it has no array {name!r}")
+        if found.dtype != dtype or found.ndim != 1 or size not in (None, found.size):
+            expected = f"{np.dtype(dtype)} [{'n' if size is None else size}]"
+            raise MalformedUpdate(f"array {name!r} is {found.dtype} {list(found.shape)}, expected {expected}")
+        return found
+
+    def blob(self, name: str, size: int | None = None) -> bytes:
+        """Return a byte string, of this length if one is given."""
+        found = self.blobs.get(name)
+        if not isinstance(found, bytes):
+            raise MalformedUpdate(f"it has no bytes {name!r}")
+        if size not in (None, len(found)):
+            raise MalformedUpdate(f"{name!r} has {len(found):,} bytes, expected {size:,}")
+        return found
+
+    def __or__(self, other: Encoded) -> Encoded:
+        """Return the entries of both, whose names must differ."""
+        if twice := (self.arrays.keys() & other.arrays.keys()) | (self.blobs.keys() & other.blobs.keys()):
+            raise ConfigError("Encoded", f"two parts of a codec both send {min(twice)!r}", hint="Rename one entry")
+        return Encoded(self.arrays | other.arrays, self.blobs | other.blobs)
+
+
+@runtime_checkable
+class UpdateCodec(Protocol):
+    """Turns an update, which is the difference of two models, into a message and back.
+
+    Both methods are pure functions and may run in any thread: what a sender remembers is in `state`, and random numbers
+    come from `rng`. A codec that keeps every value approximately, and so can also encode a model itself, says so with
+    the attribute `encodes_models = True`.
+    """
+
+    def encode(self, delta: Tensors, state: Tensors | None, rng: np.random.Generator) -> tuple[Encoded, Tensors | None]:
+        """Return the message and the sender's next state; the first state is None."""
+        ...
+
+    def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
+        """Return the update, with the names, dtypes and shapes of `like`; raise `MalformedUpdate`."""
+        ...
+
+
+Codec = UpdateCodec  # the public name; in errors, the class's own tells it from the wire's codec of any value
+
+
+class VectorCodec(ABC):
+    """Base class of codecs that compress all trained parameters as one vector: implement `pack` and `unpack`.
+
+    The vector is float32, or float64 if a parameter is. Other tensors, such as BatchNorm statistics and counters, are
+    sent exactly. Frozen tensors are omitted if they are zero, as they are in an update.
+    """
+
+    @abstractmethod
+    def pack(self, vector: Array, rng: np.random.Generator) -> Encoded:
+        """Return the message for a read-only vector."""
+
+    @abstractmethod
+    def unpack(self, encoded: Encoded, size: int, dtype: np.dtype[Any]) -> Array:
+        """Return a vector of `size` values; `dtype` is that of the vector that was packed."""
+
+    def encode(self, delta: Tensors, state: Tensors | None, rng: np.random.Generator) -> tuple[Encoded, Tensors | None]:
+        """Return the message, and the state unchanged."""
+        plan = plan_of(delta.spec)
+        encoded = self.pack(plan.vector(delta), rng) | pack_exactly("buffers", plan.buffers(delta))
+        frozen = delta.only("frozen")
+        if any(np.frombuffer(raw, np.uint8).any() for _, raw in frozen.buffers()):
+            encoded |= pack_exactly("frozen", frozen)
+        return encoded, state
+
+    def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
+        """Return the update; raise `MalformedUpdate`."""
+        plan = plan_of(like.spec)
+        with np.errstate(all="ignore"):  # whoever validates the update names values that are not finite
+            vector = np.asarray(self.unpack(encoded, plan.size, plan.dtype))
+            if vector.shape != (plan.size,):
+                raise MalformedUpdate(f"it decodes to shape {list(vector.shape)}, expected [{plan.size}]")
+            frozen = [unpack_exactly(encoded, "frozen", plan.frozen)] if "frozen" in encoded.arrays else []
+            return plan.assemble(vector, unpack_exactly(encoded, "buffers", plan.buffer_spec), *frozen)
+
+
+def decode_update(codec: Codec, encoded: Encoded, like: Tensors) -> Tensors:
+    """Return `codec.decode(encoded, like)`; raise `MalformedUpdate` for whatever goes wrong, also in a user's codec."""
+    require_message(encoded)
+    try:
+        decoded = codec.decode(encoded, like)
+        if not isinstance(decoded, Tensors):
+            raise WrongType("its result", "rc.Tensors", type(decoded).__name__)
+        return decoded.of_spec(like.spec, "its result")
+    except MalformedUpdate:
+        raise
+    except Exception as error:
+        raise MalformedUpdate(f"{type(codec).__name__}.decode failed with {type(error).__name__}: {error}") from error
+
+
+def require_message(encoded: object) -> None:
+    """Raise `MalformedUpdate` for anything but an `Encoded`: between roles of one process nothing else checks it."""
+    if not isinstance(encoded, Encoded) or not isinstance(encoded.arrays, dict) or not isinstance(encoded.blobs, dict):
+        raise MalformedUpdate(f"it is of type {type(encoded).__name__}, expected Encoded with two dicts")
+
+
+def pack_exactly(name: str, tensors: Tensors) -> Encoded:
+    """Return the bytes of tensors as one entry, without their names and shapes, which the receiver knows."""
+    if not tensors.size:
+        return Encoded()
+    parts = [np.frombuffer(raw, np.uint8) for _, raw in tensors.buffers()]
+    return Encoded({name: parts[0] if len(parts) == 1 else np.concatenate(parts)})
+
+
+def unpack_exactly(encoded: Encoded, name: str, spec: Spec) -> Tensors:
+    """Return the tensors that `pack_exactly` packed."""
+    lengths = {dtype: size * DTYPES[dtype].itemsize for dtype, size in layout_of(spec).sizes.items()}
+    total = sum(lengths.values())
+    raw = encoded.array(name, np.uint8, total) if total else np.empty(0, np.uint8)
+    buffers, start = [], 0
+    for dtype, length in lengths.items():
+        part = raw[start : start + length]
+        if dtype == "bool" and part.max(initial=0) > 1:
+            raise MalformedUpdate(f"{name!r} holds a boolean that is neither 0 nor 1")
+        buffers.append((dtype, np.require(np.ascontiguousarray(part).view(DTYPES[dtype]), requirements="A").data))
+        start += length
+    return Tensors.from_buffers(spec, buffers)

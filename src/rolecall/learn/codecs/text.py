@@ -1,0 +1,100 @@
+"""Codecs and sharing methods written as text, such as `ef(topk(0.1, values=half))`. Nothing is evaluated."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
+
+from rolecall.core.errors import ConfigError, RolecallError, nearest, summary_of
+
+Makers: TypeAlias = Mapping[str, Callable[..., Any]]
+
+_LONGEST = 2_000
+_COLON = re.compile(r"(?<=\w):(?=[^\W\d])")  # of `module:Class`, which Python's parser reads with a dot
+_METHODS = (("encode", "decode"), ("share", "merge"))
+
+
+def build(text: str, kind: str, makers: Makers, arguments: Makers) -> Any:
+    """Return the object that a text describes; raise `ConfigError`.
+
+    Args:
+        text: a name, or a call whose arguments are literals, words and further calls.
+        kind: what it is, for errors.
+        makers: the names that it may begin with, besides `module:Class`.
+        arguments: the names that stand for objects in arguments; any other word there is a string.
+    """
+    where = f"{kind} {text[:100]!r}"
+    try:
+        return _call(_parse(text), makers, arguments)
+    except ConfigError as error:
+        raise ConfigError(where, str(error)) from error
+    except RolecallError:
+        raise
+    except (SyntaxError, RecursionError, MemoryError) as error:
+        raise ConfigError(where, "it is not a name or a call", hint="Write it like topk(0.1)") from error
+    except (ValueError, TypeError) as error:
+        raise ConfigError(where, str(error)) from error
+
+
+def imported_names(text: str) -> list[str]:
+    """Return the `module:Class` names that building a text imports, for the import policy of a node."""
+    try:
+        nodes = list(ast.walk(_parse(text)))
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
+        return []
+    inner = [node.value for node in nodes if isinstance(node, ast.Attribute)]
+    return [_import_name(node) for node in nodes if isinstance(node, ast.Attribute) and node not in inner]
+
+
+def _parse(text: str) -> ast.expr:
+    if len(text) > _LONGEST:
+        raise ValueError(f"it has {len(text):,} characters, at most {_LONGEST:,} are allowed")
+    return ast.parse(_COLON.sub(".", text.strip()), mode="eval").body
+
+
+def _import_name(node: ast.Attribute) -> str:
+    return f"{ast.unparse(node.value)}:{node.attr}"
+
+
+def _call(node: ast.expr, makers: Makers, arguments: Makers) -> Any:
+    call = node if isinstance(node, ast.Call) else ast.Call(node, [], [])
+    if isinstance(call.func, ast.Attribute):
+        make = _import_class(_import_name(call.func))
+    elif (name := ast.unparse(call.func)) in makers:
+        make = makers[name]
+    else:
+        known = f"Known are {', '.join(makers)}; write your own as module:Class"
+        raise ValueError(f"{name[:100]!r} is unknown.{nearest(name.lower(), makers)} {known}")
+    keywords = {str(keyword.arg): _argument(keyword.value, arguments) for keyword in call.keywords}
+    if len(keywords) < len(call.keywords):
+        raise ValueError("an argument is given twice")
+    return make(*(_argument(argument, arguments) for argument in call.args), **keywords)
+
+
+def _argument(node: ast.expr, arguments: Makers) -> Any:
+    if isinstance(node, ast.Name) and node.id not in arguments:
+        return {"true": True, "false": False}.get(node.id, node.id)
+    if isinstance(node, ast.Name | ast.Attribute | ast.Call):
+        return _call(node, arguments, arguments)
+    try:
+        return ast.literal_eval(node)
+    except ValueError:
+        raise ValueError(f"{ast.unparse(node)[:100]} is not a number, a word, a list or a call") from None
+
+
+def _import_class(name: str) -> Callable[..., Any]:
+    """Return a class of codecs or sharing methods. Text can call nothing else."""
+    module, _, attribute = name.partition(":")
+    try:
+        loaded = importlib.import_module(module)
+    except Exception as error:
+        raise ValueError(f"importing {module} failed: {summary_of(error)}") from error
+    if not hasattr(loaded, attribute):
+        raise ValueError(f"{module} has no {attribute}.{nearest(attribute, vars(loaded))}")
+    found = getattr(loaded, attribute)
+    if not isinstance(found, type) or not any(all(hasattr(found, one) for one in pair) for pair in _METHODS):
+        raise ValueError(f"{name} is not a class with the methods encode and decode, or share and merge")
+    return found

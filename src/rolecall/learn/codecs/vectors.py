@@ -1,0 +1,74 @@
+"""A model as the vector that is compressed, and the tensors beside it that are not."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from rolecall.core.tensor_buffers import DTYPES, Array, Spec, TensorSpec, layout_of
+from rolecall.core.tensors import Tensors
+
+
+class VectorPlan:
+    """Splits models of one spec into the vector of trained floats, the buffers and the frozen tensors.
+
+    Buffers are statistics, counters, and any other tensor of integers or booleans that is not frozen.
+    """
+
+    def __init__(self, spec: Spec) -> None:
+        self.spec = spec
+        self._split = tuple(map(_as_buffer_unless_float, spec))
+        self.trained = tuple(entry for entry in self._split if entry.part == "trained")
+        self.buffer_spec = tuple(entry for entry in self._split if entry.part in ("statistics", "counter"))
+        self.frozen = tuple(entry for entry in spec if entry.part == "frozen")
+        dtypes = list(layout_of(self.trained).sizes)
+        self.dtype: np.dtype[Any] = np.dtype(np.float64 if "float64" in dtypes else np.float32)
+        self.layer_sizes = [entry.size for dtype in dtypes for entry in self.trained if entry.dtype == dtype]
+        self.size = sum(self.layer_sizes)
+
+    def vector(self, model: Tensors) -> Array:
+        """Return the trained floats, in the order of `Tensors.flat`."""
+        return model.of_spec(self._split, "the model").only("trained").flat.astype(self.dtype, copy=False)
+
+    def buffers(self, model: Tensors) -> Tensors:
+        """Return the tensors that are sent exactly."""
+        return model.of_spec(self._split, "the model").only("statistics", "counter")
+
+    def assemble(self, vector: Array, *others: Tensors, base: Tensors | None = None) -> Tensors:
+        """Return a model of a vector, which it takes over, and other tensors; the rest is that of `base`, or zero."""
+        sizes = layout_of(self.trained).sizes
+        if list(sizes) == [vector.dtype.name] and vector.flags.c_contiguous:
+            model = Tensors.from_buffers(self.trained, [(vector.dtype.name, vector.data)])
+        else:
+            model = Tensors.from_flat(self.trained, vector)
+        if len(self.trained) == len(self.spec):
+            return model
+        arrays = {**(base or {}), **model}
+        for other in others:
+            arrays.update(other)
+        layout = layout_of(self.spec)
+        buffers = [np.zeros(size, DTYPES[dtype]) for dtype, size in layout.sizes.items()]
+        for name, view in layout.views(buffers).items():
+            if name in arrays:
+                np.copyto(view, arrays[name])
+        return Tensors.from_buffers(self.spec, [(d, b.data) for d, b in zip(layout.sizes, buffers, strict=True)])
+
+
+@lru_cache(maxsize=64)
+def plan_of(spec: Spec) -> VectorPlan:
+    """Return the plan of a spec."""
+    return VectorPlan(spec)
+
+
+def hold(vector: Array, name: str = "vector") -> Tensors:
+    """Return a vector as `Tensors`, the form of role state, without a copy; the caller must not write to it again."""
+    dtype = vector.dtype.name
+    return Tensors.from_buffers([TensorSpec(name, dtype, vector.shape)], [(dtype, np.ascontiguousarray(vector).data)])
+
+
+def _as_buffer_unless_float(entry: TensorSpec) -> TensorSpec:
+    is_whole = entry.part == "trained" and "float" not in entry.dtype
+    return msgspec.structs.replace(entry, part="statistics") if is_whole else entry

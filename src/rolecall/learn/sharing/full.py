@@ -1,0 +1,64 @@
+"""Sharing of whole models."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensor_buffers import layout_of
+from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs.base import Codec, Encoded, decode_update, pack_exactly, unpack_exactly
+from rolecall.learn.codecs.vectors import hold, plan_of
+from rolecall.learn.sharing.base import SharingNeeds, SharingState, average, check_finite
+
+_SENT = ("trained", "statistics", "counter")
+
+
+class Full:
+    """Sends the whole model, apart from frozen tensors, and takes the weighted mean.
+
+    Args:
+        codec: one that keeps every value approximately, such as `Half()` or `Quantize(8)`. The node then adds
+            `sum_j w_j (Q(x_j) - Q(x))` to its model, so that rounding does not move the mean of all models.
+    """
+
+    needs = SharingNeeds()
+
+    def __init__(self, codec: Codec | None = None) -> None:
+        if codec is not None and (isinstance(codec, type) or not isinstance(codec, Codec)):
+            raise ConfigError("Full", f"codec is {codec!r}", hint="Give a codec, such as Half()")
+        if not getattr(codec, "encodes_models", True):
+            problem = f"{type(codec).__name__} is for updates, and would drop most of a model"
+            raise ConfigError("Full", problem, hint="Use TopK, or Choco(codec=...), which compresses differences")
+        self.codec = codec
+
+    def start(self, params: Tensors) -> SharingState:
+        return {}
+
+    def share(
+        self, params: Tensors, state: SharingState, round: int, rng: np.random.Generator
+    ) -> tuple[Encoded, SharingState]:
+        model = params.only(*_SENT)
+        if self.codec is None:
+            return pack_exactly("model", model), state
+        encoded, kept = self.codec.encode(model, state.get("codec"), rng)
+        plan = plan_of(model.spec)
+        error = plan.vector(model) - plan.vector(self.codec.decode(encoded, model))
+        return encoded, {"error": hold(error)} | ({} if kept is None else {"codec": kept})
+
+    def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
+        if self.codec is None:
+            return check_finite(unpack_exactly(encoded, "model", layout_of(like.spec).only(_SENT).spec))
+        return check_finite(decode_update(self.codec, encoded, like.only(*_SENT)))
+
+    def merge(
+        self, params: Tensors, received: Mapping[str, Tensors], weights: Mapping[str, float], state: SharingState
+    ) -> tuple[Tensors, SharingState]:
+        mean = average(params.only(*_SENT), received, weights)
+        if "error" in state:
+            plan = plan_of(mean.spec)
+            theirs = float(sum(weights[sender] for sender in received))
+            mean = plan.assemble(plan.vector(mean) + theirs * state["error"].flat, base=mean)
+        return params.replace(mean), {name: kept for name, kept in state.items() if name != "error"}
