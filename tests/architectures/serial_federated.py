@@ -148,6 +148,25 @@ def fednova(
     return x
 
 
+def qfedavg(
+    module: nn.Module, shards: Sequence[Shard], *, seed: int, rounds: int, count: int, epochs: int, size: int, lr: float
+) -> Params:
+    """q-FedAvg with q = 1: `x - sum_i F_i g_i / sum_i (|g_i|^2 + F_i / lr)`, with `g_i = (x - y_i) / lr`."""
+    x = of(module)
+    for round in range(1, rounds + 1):
+        step, curvature = {name: np.zeros_like(value) for name, value in x.items()}, 0.0
+        for k in chosen(seed, "server/selector", round, len(shards), count):
+            module.load_state_dict({name: torch.from_numpy(value.copy()) for name, value in x.items()})
+            samples, labels = map(torch.from_numpy, shards[k])
+            loss = nn.functional.cross_entropy(module(samples), labels).item() + 1e-10
+            own = seed_for(seed, f"client{k + 1}/trainer", "fit", round)
+            y = trained(module, x, shards[k], epochs=epochs, size=size, lr=lr, seed=own)
+            step = {name: value + loss * (x[name] - y[name]) / lr for name, value in step.items()}
+            curvature += sum(np.sum(((x[name] - y[name]) / lr) ** 2) for name in x) + loss / lr
+        x = {name: value - step[name] / curvature for name, value in x.items()}
+    return x
+
+
 def fedsgd(
     module: nn.Module, shards: Sequence[Shard], *, seed: int, rounds: int, count: int, size: int | None, lr: float
 ) -> Params:

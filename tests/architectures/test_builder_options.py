@@ -77,6 +77,7 @@ CHANGED = {
     "clients": 5,
     "clusters": (3,),
     "deadline_s": 1e-6,
+    "devices": [1, 0.2],
     "early_stopping": EarlyStopping(1, min_delta=1.0),
     "epochs": 2,
     "fanout": 3,
@@ -86,6 +87,7 @@ CHANGED = {
     "local_steps": 2,
     "lr": 0.03,
     "mu": 0.9,
+    "network": "lte",
     "nodes": 5,
     "optimizer": FedAdam(),
     "organize_every": 1,
@@ -107,7 +109,7 @@ CHANGED = {
 """A value for each option, other than its default. A builder's new option needs one."""
 
 ROLE_OPTIONS = ("trainer", "aggregator", "selector")
-FIXED = {"adapt_first", "bipartite", "cells", "clients", "clusters", "kind", "nodes", "relocate"}
+FIXED = {"adapt_first", "bipartite", "cells", "clients", "clusters", "devices", "kind", "network", "nodes", "relocate"}
 """Options that decide which nodes and roles there are."""
 NO_PARAMETERS = {*FIXED, *families.FIXED, "early_stopping", "optimizer", "rule", "seed", "test"}
 
@@ -115,7 +117,7 @@ NO_PARAMETERS = {*FIXED, *families.FIXED, "early_stopping", "optimizer", "rule",
 def build(name, option=None, **options):
     """Return a small application in which `option` can make a difference."""
     given = {
-        "nodes" if name in (*PEERS, "etree") else "clients": 4,
+        "nodes" if option == "nodes" else "clients": 4,
         "rounds": 4 if name in PEERS else 3,
         "test": TEST,
         "seed": 1,
@@ -170,7 +172,7 @@ def check_option(name, option, seen, **roles):
         with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
             rc.expand(plain, [f"{option}=1"])
         return complaint
-    is_special = option in ("deadline_s", "mu", "quorum", "relocate") or (name, option) in families.NEEDS
+    is_special = option in ("deadline_s", "mu", "nodes", "quorum", "relocate") or (name, option) in families.NEEDS
     setting = option if is_special else None
     if setting not in seen:
         seen[setting] = observe(plain)
@@ -197,7 +199,7 @@ def test_every_option_takes_effect(name):
     options = [option for option in options_of(name) if option not in ROLE_OPTIONS]
     seen = {}
     refused = [option for option in options if check_option(name, option, seen)]
-    assert refused == (["local_steps"] if name == "allreduce" else [])
+    assert sorted(refused) == sorted(families.REFUSED.get(name, ["local_steps"] if name == "allreduce" else []))
 
 
 @pytest.mark.parametrize("kind", ROLE_OPTIONS)

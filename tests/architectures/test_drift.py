@@ -1,4 +1,4 @@
-"""SCAFFOLD and FedNova, which mend what non-IID data and unequal numbers of steps do to federated averaging."""
+"""SCAFFOLD, FedNova and q-FedAvg, which correct what non-IID data and unequal numbers of steps do to FedAvg."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import fedavg, fednova, scaffold
+from rolecall.architectures import fedavg, fednova, qfedavg, scaffold
 from rolecall.learn import ArrayDataset, LogisticRegression, PlanStep, TorchModel, Update
 
 from . import serial_federated as serial
@@ -22,7 +22,9 @@ def data(shards: list[tuple[Any, Any]]) -> list[ArrayDataset]:
     return [ArrayDataset(x, y, 3, held_out=ArrayDataset(x, y, 3)) for x, y in shards]
 
 
-@pytest.mark.parametrize(("architecture", "reference"), [(scaffold, serial.scaffold), (fednova, serial.fednova)])
+@pytest.mark.parametrize(
+    ("architecture", "reference"), [(scaffold, serial.scaffold), (fednova, serial.fednova), (qfedavg, serial.qfedavg)]
+)
 def test_it_computes_what_the_paper_says(architecture: Any, reference: Any, net: Any, shards: Any) -> None:
     options = {"rounds": 5, "epochs": 2, "lr": 0.3, "seed": 7}
     app = architecture.app(net, data(shards), fraction=0.5, batch_size=5, **options)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from rolecall.core.errors import CallerError, ConfigError, WrongType
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Krum, Median, Rule, TrimmedMean, Update, WeightedMean
+from rolecall.learn import Bulyan, Krum, Median, Rule, TrimmedMean, Update, WeightedMean
 from rolecall.learn.merging import krum_scores
 
 COUNTS = st.integers(5, 9)
@@ -129,3 +129,25 @@ def test_what_cannot_be_merged() -> None:
     unlike = [Update(Tensors({"w": np.zeros(size)}), 1, 0.0) for size in (2, 2, 3)]
     with pytest.raises(WrongType, match=r"Tensors\.reduce"):
         Median()(unlike)
+
+
+@pytest.mark.parametrize(("count", "faulty"), [(3, 0), (7, 1), (9, 1), (11, 2), (16, 3)])
+def test_bulyan_is_the_published_rule(count: int, faulty: int) -> None:
+    values = rows(count, seed=count)
+    left, picked = list(values), []
+    for _ in range(count - 2 * faulty):
+        nearest = [sorted(np.sum((one - other) ** 2) for other in left) for one in left]
+        picked.append(left.pop(np.argmin([sum(row[1 : 1 + max(1, len(left) - faulty - 2)]) for row in nearest])))
+    expected = [
+        np.mean(sorted(column, key=lambda value: abs(value - np.median(column)))[: count - 4 * faulty])
+        for column in np.array(picked).T
+    ]
+    np.testing.assert_allclose(Bulyan(faulty)(updates(values)).flat, expected, atol=1e-12)
+
+
+def test_bulyan_excludes_a_liar_and_refuses_too_few() -> None:
+    values = rows(7)
+    values[2] = 1e9
+    assert np.abs(Bulyan(1)(updates(values)).flat).max() < 10
+    with pytest.raises(ConfigError, match=r"6 updates cannot tolerate 1 faulty ones\. Give 7"):
+        Bulyan(1)(updates(values[:6]))

@@ -56,6 +56,8 @@ from rolecall.architectures.base.workloads import (
     AnyDataset,
     AnyModel,
     AnyRole,
+    Devices,
+    Networks,
     Settings,
     coordinator,
     federated_data,
@@ -126,7 +128,10 @@ def app(
     lr: LearningRate = 0.1,
     keep_optimizer: bool = False,
     test: str | AnyDataset | None = None,
+    test_every: int = 1,
     clients: int | None = None,
+    devices: Devices | None = None,
+    network: Networks | None = None,
     partition: Partition = "iid",
     quorum: int | float = 0.5,
     deadline_s: float | None = None,
@@ -148,6 +153,9 @@ def app(
         test: what the global model is tested on after each round; by default the test part of a named data set.
             Without either, every client holds out a fifth of its data, and the metrics `client_accuracy` and
             `client_loss` are measured on that. What clients hold out themselves is tested on in either case.
+        test_every: the number of rounds from one test to the next; the last round is always tested.
+        devices, network: the clients' hardware on the engine `sim`: a profile, a mix, or a list with an entry for
+            each client. A device can also be a relative speed: `devices=[1, 1, 0.2]`.
         batch_size: by default that of the `DataLoader` that the data came in, or else 32.
         lr: the learning rate, or a function of the round: `lambda round: 0.1 * 0.99**round`.
         keep_optimizer: the optimizer of a client goes on from its state after its last round, and does not start anew.
@@ -165,6 +173,7 @@ def app(
         require_kept_optimizer(model)
     common: Settings = {"partition": partition, "test": test, "seed": seed, "early_stopping": early_stopping}
     common |= {"trainer": trainer, "aggregator": aggregator, "selector": selector}
+    common |= {"devices": devices, "network": network, "test_every": test_every}
     parameters = BuilderParameters("fedavg")
     share, count, tested = federated_data(model, data, clients, common, parameters)
     given = {"rule": instance("rule", rule), "optimizer": server_optimizer(optimizer)}

@@ -64,7 +64,6 @@ def app(
     *,
     fraction: float = 1.0,
     batch_size: int | None = FULL_BATCH_SIZE,
-    clients: int | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 100 rounds.
@@ -73,7 +72,7 @@ def app(
     is that of the `DataLoader` that the data came in, or else all. `lr` is the learning rate of the server.
     """
     parameters = BuilderParameters("fedsgd", rounds=100, lr=0.1, quorum=0.5, deadline_s=None)
-    share, count, tested = federated_data(model, data, clients, common, parameters)
+    share, count, tested = federated_data(model, data, None, common, parameters)
     own = parameters.refer_to(common, "rounds", "quorum", "deadline_s")
     lr = parameters.refer_to(common, "lr")
     server = {

@@ -94,7 +94,6 @@ def app(
     cells: int = 2,
     steps: int = 4,
     batch_size: int | None = DEFAULT_BATCH_SIZE,
-    clients: int | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 50 rounds.
@@ -105,7 +104,7 @@ def app(
     waits for the devices, None for as long as they take.
     """
     parameters = BuilderParameters("hfl", rounds=50, lr=0.1, quorum=0.5, deadline_s=None)
-    share, count, tested = federated_data(model, data, clients, common, parameters)
+    share, count, tested = federated_data(model, data, None, common, parameters)
     limits = parameters.refer_to(common, "quorum", "deadline_s")
     first = coordinator(Coordinator, parameters.refer_to(common, "rounds", "quorum"), model, tested, tester=LeafTester)
     first = with_test_limits(with_validation(first, share, common, in_tree=True), limits)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from rolecall.core.randomness import seed_for
 from rolecall.core.running_mean import RunningMean
+from rolecall.learn.benchmark_models import CelebaCNN, FemnistCNN, MatrixFactorization, RedditLSTM, ShakespeareLSTM
 from rolecall.learn.data.classes import renumber_classes
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, as_float
 from rolecall.learn.data.items import ItemDataset, dataset_of
+from rolecall.learn.data.leaf import read_leaf
 from rolecall.learn.data.loading import DatasetInfo, datasets, load, register, shard, test_set
+from rolecall.learn.data.movielens import read_movielens
 from rolecall.learn.data.partitioning import Partition, partition
 from rolecall.learn.data.tables import Tables, read_tables, table_shard, table_test_set
 from rolecall.learn.data.views import batches, hold_out, label_histogram, mapped, sample
 from rolecall.learn.merging import (
+    Bulyan,
     FedAdagrad,
     FedAdam,
     FedAvgM,
@@ -74,6 +78,8 @@ __all__ = (
     "FULL_BATCH_SIZE",
     "MLP",
     "ArrayDataset",
+    "Bulyan",
+    "CelebaCNN",
     "Dataset",
     "DatasetInfo",
     "Differentiable",
@@ -83,6 +89,7 @@ __all__ = (
     "FedAdam",
     "FedAvgM",
     "FedYogi",
+    "FemnistCNN",
     "FixedPlan",
     "Gradient",
     "InvalidUpdate",
@@ -91,6 +98,7 @@ __all__ = (
     "LeNet5",
     "LearningRate",
     "LogisticRegression",
+    "MatrixFactorization",
     "Median",
     "Model",
     "OptimizerState",
@@ -100,6 +108,7 @@ __all__ = (
     "Predictable",
     "Proximal",
     "ProximalModel",
+    "RedditLSTM",
     "ResNet8",
     "Resumable",
     "ResumableModel",
@@ -108,6 +117,7 @@ __all__ = (
     "Scorable",
     "Score",
     "ServerOptimizer",
+    "ShakespeareLSTM",
     "StepResult",
     "Tables",
     "TorchModel",
@@ -135,6 +145,8 @@ __all__ = (
     "metrics_spread",
     "partition",
     "personal",
+    "read_leaf",
+    "read_movielens",
     "read_tables",
     "register",
     "renumber_classes",

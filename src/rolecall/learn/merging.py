@@ -19,9 +19,9 @@ from rolecall.learn.metrics import mean_metrics, metrics_fault
 from rolecall.learn.model import Gradient, Update
 
 __all__ = (
-    "FedAdagrad", "FedAdam", "FedAvgM", "FedYogi", "InvalidUpdate", "Krum", "Median", "OptimizerState", "Rule",
-    "ServerOptimizer", "TrimmedMean", "WeightedMean", "discount", "mean_gradient", "split_updates", "validate_updates",
-    "weighted_mean",
+    "Bulyan", "FedAdagrad", "FedAdam", "FedAvgM", "FedYogi", "InvalidUpdate", "Krum", "Median", "OptimizerState",
+    "Rule", "ServerOptimizer", "TrimmedMean", "WeightedMean", "discount", "mean_gradient", "split_updates",
+    "validate_updates", "weighted_mean",
 )  # fmt: skip
 
 K = TypeVar("K", bound=str)
@@ -244,6 +244,34 @@ class Krum:
         return Tensors.mean([models[at] for at in best]).replace(buffers)
 
 
+class Bulyan:
+    """Krum's winners, one after the other, then the mean of the values nearest to their median (El Mhamdi et al. 2018).
+
+    Tolerates `faulty` updates of n where n >= 4 * faulty + 3; raises `ConfigError` for fewer. Krum picks n - 2 * faulty
+    updates, and of each value the n - 4 * faulty nearest to their median are averaged. For buffers, see `Krum`.
+    """
+
+    def __init__(self, faulty: int = 1) -> None:
+        if faulty < 0:
+            raise ConfigError("Bulyan", f"faulty is {faulty}", hint="Give 0 or more")
+        self.faulty = faulty
+
+    def __call__(self, updates: Sequence[Update]) -> Tensors:
+        models = [update.params for update in updates]
+        _require_count("Bulyan", len(models), self.faulty, 4 * self.faulty + 3)
+        squares = _squared_distances(models)
+        left, picked = list(range(len(models))), list[Tensors]()
+        while len(left) > 2 * self.faulty:
+            scores = _sum_nearest(squares[np.ix_(left, left)], max(1, len(left) - self.faulty - 2))
+            picked.append(models[left.pop(int(np.argmin(scores)))])
+        buffers = median([model.only("statistics", "counter") for model in models])
+        return Tensors.reduce(picked, self._average_near_median).replace(buffers)
+
+    def _average_near_median(self, rows: Array) -> Array:
+        nearest_first = np.argsort(np.abs(rows - np.median(rows, axis=0)), axis=0, kind="stable")
+        return np.asarray(np.take_along_axis(rows, nearest_first[: len(rows) - 2 * self.faulty], axis=0).mean(axis=0))
+
+
 def median(models: Sequence[Tensors]) -> Tensors:
     """Return the median of every value; of an even number of models, the mean of the middle two."""
     return Tensors.reduce(models, lambda rows: np.median(rows, axis=0))
@@ -265,17 +293,26 @@ def krum_scores(models: Sequence[Tensors], faulty: int) -> list[float]:
 
     Raises `ConfigError` for fewer than 2 * faulty + 3 models: they prove nothing.
     """
-    count = len(models)
-    if count < 2 * faulty + 3:
-        raise ConfigError(
-            "Krum", f"{count} updates cannot tolerate {faulty} faulty ones", hint=f"Give {2 * faulty + 3}"
-        )
-    squares = np.zeros((count, count))
-    for i in range(count):
+    _require_count("Krum", len(models), faulty, 2 * faulty + 3)
+    return _sum_nearest(_squared_distances(models), len(models) - faulty - 2)
+
+
+def _squared_distances(models: Sequence[Tensors]) -> Array:
+    squares = np.zeros((len(models), len(models)))
+    for i in range(len(models)):
         for j in range(i):
             squares[i, j] = squares[j, i] = models[i].distance(models[j]) ** 2
+    return squares
+
+
+def _sum_nearest(squares: Array, neighbours: int) -> list[float]:
     nearest_first = np.sort(squares, axis=1)[:, 1:]  # the first is the model itself
-    return [float(total) for total in nearest_first[:, : count - faulty - 2].sum(axis=1)]
+    return [float(total) for total in nearest_first[:, :neighbours].sum(axis=1)]
+
+
+def _require_count(rule: str, count: int, faulty: int, least: int) -> None:
+    if count < least:
+        raise ConfigError(rule, f"{count} updates cannot tolerate {faulty} faulty ones", hint=f"Give {least}")
 
 
 def _require_three(rule: str, updates: Sequence[Update]) -> None:

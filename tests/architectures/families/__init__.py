@@ -3,6 +3,7 @@
 `MATRIX` maps a demo's name to the options with which it learns the task of `test_matrix`. `CHANGED` maps a builder's
 module to a value, other than the default, for each option of its own. `FIXED` names the options that `--set` cannot
 change. `NEEDS` maps a module and an option to the other options without which that one makes no difference.
+`REFUSED`, which is optional, maps a module to the options that its builder refuses by name.
 """
 
 from __future__ import annotations
@@ -14,3 +15,4 @@ MATRIX = {name: options for family in FAMILIES for name, options in family.MATRI
 CHANGED = {name: options for family in FAMILIES for name, options in family.CHANGED.items()}
 FIXED = {option for family in FAMILIES for option in family.FIXED}
 NEEDS = {key: options for family in FAMILIES for key, options in family.NEEDS.items()}
+REFUSED = {name: options for family in FAMILIES for name, options in getattr(family, "REFUSED", {}).items()}

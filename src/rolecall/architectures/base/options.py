@@ -29,6 +29,7 @@ _RANGES: dict[str, _Range] = {
     "mu": _FINITE,
     "organize_every": _POSITIVE,
     "period_s": _FINITE,
+    "q": _FINITE,
     "quorum": (
         lambda value: 0 < value <= 1 or (value >= 0 and isinstance(value, Integral)),
         "Give a fraction above 0 and at most 1, or an int for a number of answers",

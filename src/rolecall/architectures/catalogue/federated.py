@@ -29,6 +29,12 @@ DEMOS: dict[str, Demo] = {
         {"rounds": 30, "fraction": 0.5, "epochs": 3, "batch_size": 16, "lr": 0.2},
         {"clients": 10},
     ),
+    "qfedavg": Demo(
+        "q-FedAvg: federated averaging that gives more weight to the clients with a high loss",
+        "qfedavg",
+        {"rounds": 40, "fraction": 0.5, "epochs": 3, "q": 0.01, "batch_size": 16, "lr": 0.2},
+        {"clients": 10},
+    ),
     "fedsgd": Demo(
         "FedSGD: clients send gradients, the server makes the steps",
         "fedsgd",

@@ -80,6 +80,58 @@ def resnet8(channels: int, size: int, classes: int) -> nn.Module:
     )
 
 
+def femnist_cnn() -> nn.Module:
+    """Return two 5x5 convolutions and two dense layers, for 28x28 pixels and 62 classes."""
+    return nn.Sequential(
+        *_pooled_convolution(1, 32, 5),
+        *_pooled_convolution(32, 64, 5),
+        nn.Flatten(),
+        nn.Linear(64 * 7 * 7, 512),
+        nn.ReLU(),
+        nn.Linear(512, 62),
+    )
+
+
+def celeba_cnn() -> nn.Module:
+    """Return four 3x3 convolutions and a dense layer, for 3x84x84 pixels and 2 classes."""
+    layers = [layer for before in (3, 32, 32, 32) for layer in _pooled_convolution(before, 32, 3)]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(32 * 5 * 5, 2))
+
+
+def _pooled_convolution(before: int, width: int, kernel: int) -> list[nn.Module]:
+    return [nn.Conv2d(before, width, kernel, padding=kernel // 2), nn.MaxPool2d(2), nn.ReLU()]
+
+
+class NextTokenLSTM(nn.Module):
+    """An embedding, two LSTM layers of 256, and scores for the next token from the last output."""
+
+    def __init__(self, tokens: int, width: int) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(tokens, width)
+        self.lstm = nn.LSTM(width, 256, num_layers=2, batch_first=True)
+        self.output = nn.Linear(256, tokens)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        states, _ = self.lstm(self.embedding(x.long()))
+        scores: torch.Tensor = self.output(states[:, -1])
+        return scores
+
+
+class DotProductOfFactors(nn.Module):
+    """Maps pairs of (user, movie) to the dot product of their factors."""
+
+    def __init__(self, users: int, movies: int, factors: int) -> None:
+        super().__init__()
+        self.users, self.movies = nn.Embedding(users, factors), nn.Embedding(movies, factors)
+        for table in self.users, self.movies:
+            nn.init.uniform_(table.weight, -0.05, 0.05)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        pairs = x.long()
+        products: torch.Tensor = self.users(pairs[:, 0]) * self.movies(pairs[:, 1])
+        return products.sum(dim=1)
+
+
 class _Block(nn.Module):
     """Two convolutions, and what came in added to what comes out."""
 

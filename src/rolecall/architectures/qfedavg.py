@@ -1,0 +1,88 @@
+"""q-FedAvg (Li, Sanjabi, Beirami and Smith 2020, algorithm 2): federated averaging that favours clients with high loss.
+
+With F_k the loss of the received model on client k and `g_k = (w - w_k) / lr`, the server makes the step
+`w <- w - sum F_k^q g_k / sum (q F_k^(q-1) |g_k|^2 + F_k^q / lr)`. With `q` 0 that is the plain mean of the models.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.architectures.base import Coordinator, Trainer
+from rolecall.architectures.base.options import BuilderParameters, check_ranges
+from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyRole
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import PlanStep, Update, weighted_mean
+from rolecall.learn.model import computation
+
+__all__ = ("FairCoordinator", "LossReportingTrainer", "app", "fair_step")
+
+_TINY_LOSS = 1e-10  # as in the authors' code, so that a loss of 0 can be raised to q - 1
+
+
+class LossReportingTrainer(Trainer):
+    """Adds the metrics `initial_loss`, that of the received model on the training data, and `lr` to its update."""
+
+    async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
+        evaluate = computation(self.model.evaluate, self.model, self.data)
+        score = await self.compute(evaluate, self.personal(params), self.data, cost=len(self.data) / 3)
+        update = await super().fitted(params, step, seed)
+        return structs.replace(update, metrics={**update.metrics, "initial_loss": score.loss, "lr": step.lr})
+
+
+class FairCoordinator(Coordinator):
+    """Merges the updates by the step of q-FedAvg."""
+
+    def __init__(self, rounds: int, q: float = 1.0, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
+        super().__init__(rounds, quorum, deadline_s)
+        check_ranges(self, q=q)
+        self.q = q
+
+    def fault(self, sent: Update, like: Tensors) -> str | None:
+        loss, lr = (sent.metrics.get(name, math.nan) for name in ("initial_loss", "lr"))
+        if 0 <= loss < math.inf and 0 <= lr < math.inf:
+            return None
+        return f"its metrics `initial_loss` and `lr` are {loss} and {lr}, and q-FedAvg needs two finite numbers from 0"
+
+    async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
+        model = await self.compute(fair_step, list(sent.values()), params, self.q)
+        return await super().merged({self.id: Update(model, sum(update.samples for update in sent.values()))}, params)
+
+
+def fair_step(updates: Sequence[Update], params: Tensors, q: float) -> Tensors:
+    """Return the model after one step from `params`; running statistics are averaged by samples."""
+    start = params.only("trained")
+    models = [update.params.only("trained") for update in updates]
+    losses = [update.metrics["initial_loss"] + _TINY_LOSS for update in updates]
+    weights = [(loss / max(losses)) ** q for loss in losses]  # the common factor cancels, and could overflow
+    rates = [update.metrics["lr"] for update in updates]
+    # Multiplied by lr, the step is a weighted mean in which the curvature terms are the weight of the old model.
+    curvature = sum(
+        q * weight * model.distance(start) ** 2 / (loss * lr)
+        for model, weight, loss, lr in zip(models, weights, losses, rates, strict=True)
+        if lr > 0
+    )
+    return weighted_mean(updates).replace(Tensors.mean([start, *models], [curvature, *weights]))
+
+
+def app(
+    model: AnyModel, data: AnyData, *, q: float = 1.0, trainer: AnyRole = LossReportingTrainer, **options: Any
+) -> rc.App:
+    """Build an application; a larger `q` gives more weight to clients with a high loss.
+
+    `options` are those of `fedavg.app`, except `rule`.
+    """
+    if options.get("rule") is not None:
+        raise ConfigError("rule", "q-FedAvg merges updates by a rule of its own", hint="Leave rule= out")
+    parameters = BuilderParameters("qfedavg")
+    own = parameters.refer(q=q)
+    plain = fedavg.app(model, data, trainer=trainer, **options)
+    plain = structs.replace(plain, name="qfedavg", parameters={**plain.parameters, **parameters.values})
+    return rc.replace(plain, "server/coordinator", FairCoordinator, **own)

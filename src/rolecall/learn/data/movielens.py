@@ -1,0 +1,79 @@
+"""Read the ratings of MovieLens (Harper and Konstan 2015), as `ratings.csv` of GroupLens has them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensor_buffers import Array
+from rolecall.learn.data.dataset import ArrayDataset
+
+if TYPE_CHECKING:
+    from rolecall.learn.data.table_files import TableFile
+
+__all__ = ("read_movielens",)
+
+
+def read_movielens(
+    path: str | os.PathLike[str], *, test_fraction: float = 0.3, seed: int = 0
+) -> tuple[ArrayDataset, ArrayDataset]:
+    """Return the training and the test ratings.
+
+    A sample is (user, movie), each numbered from 0 in ascending order of its id; the target is the rating. Both parts
+    know the user of each sample, so `partition="users"` gives whole users to the clients.
+
+    Args:
+        path: `ratings.csv`, with the columns `userId`, `movieId` and `rating`, or the directory that holds it.
+        test_fraction: the fraction of each user's ratings that is tested on, rounded down.
+        seed: decides which ratings those are.
+
+    Raises:
+        DataError: the file is missing or damaged, or holds a value that is no id or no rating.
+    """
+    from rolecall.learn.data.table_files import read_file  # pyarrow is an extra
+
+    if not 0 < test_fraction < 1:
+        raise ConfigError("read_movielens", f"test_fraction is {test_fraction}", hint="It is above 0 and below 1")
+    file = Path(path).expanduser()
+    table = read_file(file / "ratings.csv" if file.is_dir() else file, "rating", None, None)
+    users, movies = (np.unique(_read_ids(table, name), return_inverse=True)[1] for name in ("userId", "movieId"))
+    ratings = _read_ratings(table)
+    order = np.lexsort((movies, users))  # so that the order of the rows does not decide the split
+    users, movies, ratings = users[order], movies[order], ratings[order]
+    counts = np.bincount(users)
+    shuffled = np.lexsort((np.random.default_rng(seed % 2**64).random(len(users)), users))
+    rank = np.empty(len(users), np.int64)
+    rank[shuffled] = np.arange(len(users)) - np.repeat(np.cumsum(counts) - counts, counts)
+    is_test = rank < np.floor(counts * test_fraction + 1e-9)[users]
+    whole = ArrayDataset(np.stack([users, movies], axis=1), ratings, 0, users=users, name="movielens")
+    return whole.subset(np.flatnonzero(~is_test)), whole.subset(np.flatnonzero(is_test))
+
+
+def _read_ids(table: TableFile, name: str) -> Array:
+    values = _read_numbers(table, name)
+    _require(table, name, (values >= 0) & (values < 2**53) & (values == np.floor(values)), "a whole number from 0")
+    return values.astype(np.int64)
+
+
+def _read_ratings(table: TableFile) -> Array:
+    values = _read_numbers(table, "rating")
+    _require(table, "rating", (values >= 0.5) & (values <= 5), "a rating from 0.5 to 5")
+    return values.astype(np.float32)
+
+
+def _read_numbers(table: TableFile, name: str) -> Array:
+    from rolecall.learn.data.table_values import find_decimal, parse_numbers
+
+    columns = [table.require(each) for each in ("userId", "movieId", "rating")]
+    return parse_numbers(table, table.require(name), find_decimal(table, columns))[0]
+
+
+def _require(table: TableFile, name: str, is_valid: Array, expected: str) -> None:
+    if not is_valid.all():
+        row, column = int(is_valid.argmin()), table.require(name)
+        found = table.columns[column][row].as_py()
+        raise table.error(row, column, f"found {found!r}, expected {expected}", "Correct the value, or remove the row")
