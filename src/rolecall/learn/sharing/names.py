@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.base import Codec
 from rolecall.learn.codecs.names import CODECS
@@ -9,8 +12,43 @@ from rolecall.learn.codecs.text import Makers, build
 from rolecall.learn.sharing.base import Sharing
 from rolecall.learn.sharing.choco import Choco
 from rolecall.learn.sharing.full import Full
+from rolecall.learn.sharing.partial import FixedSets, RandomSubset, RoundRobin
+from rolecall.learn.sharing.schedules import GrowingFraction, ManualFraction, RandomFraction, RandomGrowingFraction
+from rolecall.learn.sharing.topk import JWINS, TopK
 
-METHODS: Makers = {"full": Full, "choco": Choco}
+SCHEDULES: Makers = {
+    "growing": GrowingFraction,
+    "manual": ManualFraction,
+    "random_fraction": RandomFraction,
+    "random_growing": RandomGrowingFraction,
+}
+
+
+def _scheduled(schedule: str) -> Callable[..., TopK]:
+    return lambda *arguments, **options: TopK(SCHEDULES[schedule](*arguments, **options))
+
+
+METHODS: Makers = {
+    "full": Full,
+    "topk": TopK,
+    "topk_accumulated": partial(TopK, accumulate="training"),
+    "topk_normalized": partial(TopK, rank_by="relative"),
+    "topk_per_layer": partial(TopK, per_layer=True),
+    "topk_plus_random": partial(TopK, random_part=0.5),
+    "topk_lower_bound": partial(TopK, lower_bound=0.05),
+    "topk_per_parameter": partial(TopK, averaging="senders"),
+    "subsampling": RandomSubset,
+    "round_robin": RoundRobin,
+    "fixed_sets": FixedSets,
+    "growing": _scheduled("growing"),
+    "manual": lambda fractions=None: TopK(ManualFraction({1: 0.5, 20: 0.25} if fractions is None else fractions)),
+    "random_fraction": _scheduled("random_fraction"),
+    "random_growing": _scheduled("random_growing"),
+    "choco": Choco,
+    "fft": partial(TopK, transform="fft"),
+    "wavelet": partial(TopK, transform="haar"),
+    "jwins": JWINS,
+}
 _MEMBERS = ("needs", "start", "share", "decode", "merge")
 
 
@@ -27,7 +65,9 @@ def make_sharing(given: Sharing | Codec | str | None = None) -> Sharing:
     """
     if given is None or (isinstance(given, str) and given.strip().lower() == "none"):
         return Full()
-    made: object = build(given, "sharing", {**CODECS, **METHODS}, CODECS) if isinstance(given, str) else given
+    made: object = given
+    if isinstance(given, str):
+        made = build(given, "sharing", {**CODECS, **METHODS}, {**CODECS, **SCHEDULES})
     if isinstance(made, type):
         raise ConfigError("sharing", f"{made.__name__} is a class", hint=f"Give an instance: {made.__name__}()")
     if isinstance(made, Sharing):
