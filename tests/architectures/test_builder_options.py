@@ -78,6 +78,7 @@ CHANGED = {
     "clusters": (3,),
     "deadline_s": 1e-6,
     "devices": [1, 0.2],
+    "download": "bf16",
     "early_stopping": EarlyStopping(1, min_delta=1.0),
     "epochs": 2,
     "fanout": 3,
@@ -105,6 +106,7 @@ CHANGED = {
     "test_every": 2,
     "topology": "line",
     "tries": 0,
+    "upload": "topk(0.5)",
 }
 """A value for each option, other than its default. A builder's new option needs one."""
 
@@ -124,6 +126,7 @@ def build(name, option=None, **options):
     }
     given |= {"test_every": 1} if name in PEERS else {}
     given |= {"organize_every": 2} if option == "relocate" else {}
+    given |= {option: "none"} if option in ("upload", "download") else {}  # else they are no parameters
     given |= families.NEEDS.get((name, option), {})
     data = DATA
     if option == "quorum":
@@ -172,7 +175,10 @@ def check_option(name, option, seen, **roles):
         with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
             rc.expand(plain, [f"{option}=1"])
         return complaint
-    is_special = option in ("deadline_s", "mu", "nodes", "quorum", "relocate") or (name, option) in families.NEEDS
+    is_special = (
+        option in ("deadline_s", "download", "mu", "nodes", "quorum", "relocate", "upload")
+        or (name, option) in families.NEEDS
+    )
     setting = option if is_special else None
     if setting not in seen:
         seen[setting] = observe(plain)
@@ -420,7 +426,7 @@ def batch_sizes(app, overrides=()):
 
 @pytest.mark.parametrize("name", BUILDERS)
 def test_the_batch_size_is_the_one_given_or_else_the_loaders(name):
-    count = {"nodes" if name in (*PEERS, "etree") else "clients": 2, "rounds": 1, "test": TEST}
+    count = {"clients": 2, "rounds": 1, "test": TEST} | families.NEEDS.get((name, "loader"), {})
     for data, own in ((loader(6), {6}), ([loader(6), loader(8)], {6, 8}), (read_loader, {6, 8})):
         app = BUILDERS[name](Counts(3, 2), data, **count)
         assert batch_sizes(app) == own

@@ -25,6 +25,7 @@ from rolecall.architectures.base import (
     RoundCoordinator,
     Trainer,
 )
+from rolecall.architectures.base.compression import AnyCodec, CompressingClient, CompressingRelay, with_codecs
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.workloads import (
     AnyData,
@@ -161,6 +162,8 @@ def app(
     epochs: int = 1,
     batch_size: int = DEFAULT_BATCH_SIZE,
     nodes: int | None = None,
+    upload: AnyCodec | None = None,
+    download: AnyCodec | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; further options as for `fedavg.app`, but 20 rounds.
@@ -181,6 +184,9 @@ def app(
         raise ConfigError("etree", "relocate=True", hint="It needs organize_every and a tree of two levels")
     if relocate and common.get("aggregator") is not None:
         problem = "relocate=True makes new clusters of the class Cluster, so aggregator= would lose its effect"
+        raise ConfigError("etree", problem, hint="Leave one of them out")
+    if relocate and (upload is not None or download is not None):
+        problem = "relocate=True makes new clusters without codecs, so upload= and download= would lose their effect"
         raise ConfigError("etree", problem, hint="Leave one of them out")
     for count in steps:
         check_ranges("etree", steps=count)
@@ -219,7 +225,8 @@ def app(
         seed=common.get("seed"),
     )
     places = {"trainer": "node*/leaf", "aggregator": "node*/cluster*", "selector": "node*/selector"}
-    return with_roles(app, common, defaults=parameters.defaults, **places)
+    app = with_roles(app, common, defaults=parameters.defaults, **places)
+    return with_codecs(app, upload, download, extensions={"leaf": CompressingClient, "cluster": CompressingRelay})
 
 
 def _organize(relationships: dict[str, dict[str, Any]], relocate: bool) -> None:

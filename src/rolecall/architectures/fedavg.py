@@ -50,6 +50,7 @@ from rolecall.architectures.base import (
     WorkerStatus,
     invert,
 )
+from rolecall.architectures.base.compression import AnyCodec, with_codecs
 from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
 from rolecall.architectures.base.workloads import (
     AnyData,
@@ -137,6 +138,8 @@ def app(
     deadline_s: float | None = None,
     rule: Rule | None = None,
     optimizer: ServerOptimizer | None = None,
+    upload: AnyCodec | None = None,
+    download: AnyCodec | None = None,
     trainer: AnyRole | None = None,
     aggregator: AnyRole | None = None,
     selector: AnyRole | None = None,
@@ -165,6 +168,8 @@ def app(
         deadline_s: how long a round waits for those chosen, None for as long as they take.
         rule: what makes one model of many, such as `Median()`; the mean weighted by samples by default.
         optimizer: what the server makes of that, such as `FedAdam()`; by default it is the next model.
+        upload, download: codecs for the clients' updates and for the server's model, such as `Half()` or
+            `"ef(topk(0.1))"`; see `rolecall.learn.codecs`.
         early_stopping: ends the run when its tests no longer improve: an `EarlyStopping`, or an int for its patience.
         trainer, aggregator, selector: roles in the place of `Trainer`, `Aggregator` and `RandomSelector`: a class, or
             a `RoleSpec` with its options and elements. They take the options above that are given, such as `lr`.
@@ -187,4 +192,5 @@ def app(
     own = parameters.refer(epochs=epochs) | refer_to_batch_size(batch_size, share, parameters)
     own |= parameters.refer(lr=lr, keep_optimizer=keep_optimizer)
     client = rc.RoleSpec(Trainer, own, {"model": model_element(model), "data": share})
-    return federation("fedavg", server, client, count, rounds, common, parameters)
+    plain = federation("fedavg", server, client, count, rounds, common, parameters)
+    return with_codecs(plain, upload, download)

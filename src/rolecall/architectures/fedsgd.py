@@ -11,6 +11,7 @@ from typing import Unpack
 
 import rolecall as rc
 from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer, RandomSelector
+from rolecall.architectures.base.compression import AnyCodec, with_codecs
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, ask_optional, overrides
 from rolecall.architectures.base.workloads import (
@@ -40,7 +41,7 @@ class GradientCoordinator(ClientCoordinator[Gradient]):
     trainers: rc.Group[GradientTrainer] = rc.many()
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Gradient]:
-        return await self.patient(self.trainers.only(chosen)).call(GradientTrainer.gradient, params, round)
+        return await self.call_round(self.trainers.only(chosen), GradientTrainer.gradient, params, round)
 
     async def merged(self, sent: dict[rc.RoleId, Gradient], params: Tensors) -> Tensors:
         return await self.aggregator.apply(sent, params, self.state.round + 1)
@@ -51,7 +52,7 @@ class GradientCoordinator(ClientCoordinator[Gradient]):
         chosen = self._drop_departed(chosen)
         if not accepts_mean:
             return await super()._train_round(chosen, round, params)
-        call = self.patient(self.trainers.only(chosen)).call(GradientTrainer.gradient, params, round)
+        call = self.call_round(self.trainers.only(chosen), GradientTrainer.gradient, params, round)
         mean, sent = await self.average_gradients(call, params, round)
         params = await self.merged({self.id: mean}, params)
         self.log_means(round, "train", sent.values(), clients=len(sent))
@@ -64,6 +65,8 @@ def app(
     *,
     fraction: float = 1.0,
     batch_size: int | None = FULL_BATCH_SIZE,
+    upload: AnyCodec | None = None,
+    download: AnyCodec | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 100 rounds.
@@ -82,4 +85,5 @@ def app(
     }
     elements = {"model": model_element(model), "data": share}
     trainer = rc.RoleSpec(GradientTrainer, refer_to_batch_size(batch_size, share, parameters) | lr, elements)
-    return federation("fedsgd", server, trainer, count, common.get("rounds", 100), common, parameters)
+    plain = federation("fedsgd", server, trainer, count, common.get("rounds", 100), common, parameters)
+    return with_codecs(plain, upload, download)

@@ -1,7 +1,7 @@
 """Hierarchical federated learning (Abad et al. 2020): devices, cells, and a macro cell.
 
 The devices of a cell do FedSGD with their cell's aggregator; every `steps` of that, the macro cell averages the models
-of the cells and hands the mean down again. Links are not sparsified here.
+of the cells and hands the mean down again.
 """
 
 from __future__ import annotations
@@ -26,6 +26,13 @@ from rolecall.architectures.base import (
     TrainingReport,
 )
 from rolecall.architectures.base.aggregators import STEP_HOOKS, GradientStepper
+from rolecall.architectures.base.compression import (
+    AnyCodec,
+    CompressingClient,
+    CompressingRelay,
+    CompressingServer,
+    with_codecs,
+)
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Tolerant, overrides
 from rolecall.architectures.base.workloads import (
@@ -47,7 +54,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Gradient, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
 
-__all__ = ("Cell", "app", "divided", "lr_of_step")
+__all__ = ("Cell", "CompressingCell", "app", "divided", "lr_of_step")
 
 
 class Cell(Learner, Tolerant, GradientStepper):
@@ -79,12 +86,19 @@ class Cell(Learner, Tolerant, GradientStepper):
 
     async def _train_step(self, params: Tensors, step: int, round: int) -> tuple[Tensors, dict[rc.RoleId, Gradient]]:
         """Return the model after a step, and the devices' results; their tensors are kept only for overridden hooks."""
-        call = self.patient(self.devices).call(GradientTrainer.gradient, params, step)
+        params = await self.prepare_download(params, step)
+        call = self.call_round(self.devices, GradientTrainer.gradient, params, step)
         if overrides(self, Cell, (*STEP_HOOKS, *UPDATE_HOOKS)):
             gradients = await self.usable(call, params, round)
             return await self.stepped(gradients, params, round, equal=True), gradients
         mean, gradients = await self.average_gradients(call, params, round, equal=True)
         return await self.stepped({self.id: mean}, params, round, equal=True), gradients
+
+
+class CompressingCell(CompressingRelay):
+    """Extends a cell: compresses its links to the macro cell and to its devices."""
+
+    compressing_clients: rc.Group[CompressingClient] = rc.many("devices")
 
 
 def app(
@@ -94,6 +108,8 @@ def app(
     cells: int = 2,
     steps: int = 4,
     batch_size: int | None = DEFAULT_BATCH_SIZE,
+    upload: AnyCodec | None = None,
+    download: AnyCodec | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 50 rounds.
@@ -145,7 +161,9 @@ def app(
         seed=common.get("seed"),
     )
     places = {"trainer": "device*/trainer", "aggregator": "macro/aggregator", "selector": "macro/selector"}
-    return with_roles(app, common, defaults=parameters.defaults, **places)
+    app = with_roles(app, common, defaults=parameters.defaults, **places)
+    extensions = {"coordinator": CompressingServer, "cell": CompressingCell, "trainer": CompressingClient}
+    return with_codecs(app, upload, download, extensions=extensions)
 
 
 def lr_of_step(lr: Callable[[int], float], steps: int, step: int) -> float:

@@ -60,8 +60,8 @@ class ControlledCoordinator(Coordinator):
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
         there = {who: found for who, found in self.variates.of.items() if who in self.trainers}
         controls = await self.compute(differences, there, chosen, params.only("trained"))
-        called = self.patient(self.trainers.only(self._drop_departed(chosen)))
-        return await called.call_each(lambda who: ControlledTrainer.train_controlled.bind(params, round, controls[who]))
+        called = self.trainers.only(self._drop_departed(chosen))
+        return await self.call_round(called, ControlledTrainer.train_controlled, params, round, controls)
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         try:

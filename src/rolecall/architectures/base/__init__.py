@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from rolecall.app.hardware import with_hardware
 from rolecall.architectures.base.aggregators import (
     CollectiveAggregator,
     CumulativeAggregator,
     GradientAggregator,
     LayeredCollectiveAggregator,
     UpdateAggregator,
+)
+from rolecall.architectures.base.compression import (
+    CompressingClient,
+    CompressingRelay,
+    CompressingServer,
+    make_model_codec,
+    with_codecs,
 )
 from rolecall.architectures.base.coordinators import ClientCoordinator, Coordinator, FederationState, RoundCoordinator
 from rolecall.architectures.base.peers import AllReduceAggregator, PartialSum
@@ -37,10 +45,12 @@ from rolecall.architectures.base.testers import (
     LeafValidator,
     Monitor,
     OnDemandValidator,
+    PeriodicTests,
     Stalled,
     Tester,
     invert,
     limit_tests,
+    make_test_interval,
 )
 from rolecall.architectures.base.tolerance import RoundHooks, Tolerant
 from rolecall.architectures.base.trainers import (
@@ -66,6 +76,9 @@ __all__ = (
     "ClientTester",
     "ClientValidator",
     "CollectiveAggregator",
+    "CompressingClient",
+    "CompressingRelay",
+    "CompressingServer",
     "ContinuousTrainer",
     "Coordinator",
     "CumulativeAggregator",
@@ -94,6 +107,7 @@ __all__ = (
     "PeerEarlyStopper",
     "PeerState",
     "PerClientSettings",
+    "PeriodicTests",
     "PlannedTrainer",
     "RandomSelector",
     "Replica",
@@ -112,6 +126,10 @@ __all__ = (
     "invert",
     "limit_tests",
     "made_model",
+    "make_model_codec",
+    "make_test_interval",
     "own_data",
     "validated_shard",
+    "with_codecs",
+    "with_hardware",
 )

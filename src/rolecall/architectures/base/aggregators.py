@@ -104,7 +104,9 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
         samples, means = 0, dict[str, float]()
         with self.busy():
             for step in range(self.steps):
-                updates = await self._collect_updates(params, (round - 1) * self.steps + step + 1)
+                child_round = (round - 1) * self.steps + step + 1
+                params = await self.prepare_download(params, child_round)
+                updates = await self._collect_updates(params, child_round)
                 params = await self.merged(updates, params)
                 samples, means = sum(update.samples for update in updates.values()), mean_metrics(updates.values())
         return learn.Update(params, samples, means.pop("loss", None), means)
@@ -114,13 +116,13 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
         rule = self._streamed_rule()
         if rule is None or overrides(self, LayeredCollectiveAggregator, ("gathered", *UPDATE_HOOKS)):
             return await self.gathered(params, round)
-        call = self.patient(self.own).call(Learner.train, params, round)
+        call = self.call_round(self.own, Learner.train, params, round)
         mean, _ = await self.average_updates(call, params, round, rule)
         return {self.id: mean}
 
     async def gathered(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
         """Return the updates of the children, without those that fail."""
-        return await self.usable(self.patient(self.own).call(Learner.train, params, round), params, round)
+        return await self.usable(self.call_round(self.own, Learner.train, params, round), params, round)
 
     @property
     def own(self) -> rc.Group[Learner]:

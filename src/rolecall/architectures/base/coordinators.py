@@ -87,6 +87,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Select, call, merge."""
         chosen = await self.selector.select(round, list(self.clients))
+        params = await self.prepare_download(params, round)
         self._selected = present = self._drop_departed(chosen)
         params = await self._train_round(present, round, params)
         await self.after_round(round, params)
@@ -123,7 +124,7 @@ class Coordinator(ClientCoordinator[Update]):
     trainers: rc.Group[Learner] = rc.many()
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
-        return await self.patient(self.trainers.only(chosen)).call(Learner.train, params, round)
+        return await self.call_round(self.trainers.only(chosen), Learner.train, params, round)
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         return await self.aggregator.aggregate(sent, params)
@@ -134,7 +135,7 @@ class Coordinator(ClientCoordinator[Update]):
         chosen = self._drop_departed(chosen)
         if weighting is None:
             return await super()._train_round(chosen, round, params)
-        call = self.patient(self.trainers.only(chosen)).call(Learner.train, params, round)
+        call = self.call_round(self.trainers.only(chosen), Learner.train, params, round)
         mean, sent = await self.average_updates(call, params, round, WeightedMean(weighting))
         params = await self.merged({self.id: mean}, params)
         self.log_means(round, "train", sent.values(), clients=len(sent))

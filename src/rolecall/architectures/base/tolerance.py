@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 import rolecall as rc
 from rolecall.architectures.base.deferred import DeferredWork
+from rolecall.core.channels import Unbound
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import summary_of, traceback_of
@@ -54,6 +55,26 @@ class Tolerant(rc.Role):
     def patient(self, members: rc.Group[Member]) -> rc.Group[Member]:
         """Return the members with the quorum and the deadline of a round."""
         return members.within(quorum=self.quorum, deadline_s=self.deadline_s)
+
+    async def prepare_download(self, params: Tensors, round: int) -> Tensors:
+        """Return the model that a round starts from; a download codec makes it the one that the members receive."""
+        return params
+
+    def call_round(
+        self,
+        members: rc.Group[Any],
+        channel: Unbound[Any, ..., Sent],
+        params: Tensors,
+        round: int,
+        extra: Mapping[rc.RoleId, Tensors] | None = None,
+    ) -> GroupCall[Sent]:
+        """Call `channel(params, round)` of the members, with the quorum, the deadline and the codecs of a round.
+
+        `extra` holds a third argument for each member.
+        """
+        if extra is None:
+            return self.patient(members).call(channel, params, round)
+        return self.patient(members).call_each(lambda who: channel.bind(params, round, extra[who]))
 
     async def answers(self, call: Awaitable[rc.Replies[Answer]], round: int) -> rc.Replies[Answer]:
         """Return the replies to a call of a round; where they are too few, report the members that failed and raise."""
