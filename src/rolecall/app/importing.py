@@ -321,6 +321,14 @@ HARMLESS: Final = {
 }  # fmt: skip
 """Classes of Python's own that any node makes objects of, whatever its import policy."""
 
+_FACTORIES_OF_TEXT: Final = (
+    "rolecall.learn.codecs:make_codec",
+    "rolecall.learn.codecs.names:make_codec",
+    "rolecall.learn.sharing:make_sharing",
+    "rolecall.learn.sharing.names:make_sharing",
+)
+"""Factories that import the classes which their option names, as in `mymodule:MyCodec(0.1)`."""
+
 
 def references(tree: dict[str, Any], node: str | None = None) -> Iterator[tuple[KeyPath, str]]:
     """Yield the names that a node, or any, imports for an application that `portable` encoded, with their key paths."""
@@ -346,6 +354,10 @@ def _references(spec: dict[str, Any], path: KeyPath) -> Iterator[tuple[KeyPath, 
                 yield from ((inner, name) for name in names_in(item["$object"]))
             elif isinstance(item, dict) and "$import" in item:
                 yield inner, str(item["$import"])
+            elif isinstance(item, str) and key == "options" and spec.get("factory") in _FACTORIES_OF_TEXT:
+                from rolecall.learn.codecs.text import imported_names  # which most applications do not need
+
+                yield from ((inner, name) for name in imported_names(item))
 
 
 def names_in(table: list[Any]) -> list[str]:

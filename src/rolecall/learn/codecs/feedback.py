@@ -5,45 +5,89 @@ from __future__ import annotations
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn.codecs.base import Codec, Encoded
+from rolecall.learn.codecs.base import Codec, Encoded, MalformedUpdate
 from rolecall.learn.codecs.quantizers import ScaledSign
-from rolecall.learn.codecs.sparse import Sparsify, Subsample
+from rolecall.learn.codecs.sparse import Sparsify
 from rolecall.learn.codecs.vectors import hold, plan_of
 
 _INNER = "codec."  # precedes the names of the inner codec's state
+
+
+class ContractiveCodec:
+    """Wraps a codec whose error is fed back, so that the error is never larger than the input.
+
+    That of a coarse unbiased codec can be, and would then grow without bound. Such a message gets the factor that
+    brings it nearest to the input, as Koloskova et al. 2019 rescale QSGD. Other messages are left as they are.
+    """
+
+    def __init__(self, who: object, codec: Codec) -> None:
+        name = type(who).__name__
+        given: object = codec
+        if isinstance(given, type) or not isinstance(given, Codec):
+            raise ConfigError(name, f"codec is {codec!r}", hint="Give a codec, such as Sparsify(0.1)")
+        if isinstance(codec, ErrorFeedback):
+            problem = f"it feeds the error back itself, so {type(codec).__name__} would send it twice"
+            raise ConfigError(name, problem, hint="Give the codec without error feedback, such as Sparsify(0.1)")
+        self.codec = codec
+
+    def compress(
+        self, delta: Tensors, state: Tensors | None, rng: np.random.Generator
+    ) -> tuple[Encoded, Tensors | None, Array]:
+        """Return the message, the next state, and the vector that the receiver will decode."""
+        plan = plan_of(delta.spec)
+        encoded, state = self.codec.encode(delta, state, rng)
+        decoded = plan.vector(self.codec.decode(encoded, delta))
+        square, product = (np.einsum("i,i->", decoded, other, dtype="f8") for other in (decoded, plan.vector(delta)))
+        if not square > 2 * product:  # |x - q| <= |x|
+            return encoded, state, decoded
+        factor = np.array([max(0.0, product / square)], plan.dtype)
+        return encoded | Encoded({"damping": factor}), state, plan.vector(plan.assemble(decoded * factor))
+
+    def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
+        """Return the update."""
+        decoded = self.codec.decode(encoded, like)
+        if "damping" not in encoded.arrays:
+            return decoded
+        plan = plan_of(like.spec)
+        factor = encoded.array("damping", plan.dtype, 1)
+        if not 0 <= factor[0] <= 1:
+            raise MalformedUpdate(f"its damping factor is {factor[0]}")
+        return plan.assemble(plan.vector(decoded) * factor, base=decoded)
 
 
 class ErrorFeedback:
     """Wraps a lossy codec so that nothing is lost, only delayed (Seide et al. 2014; Stich et al. 2018).
 
     The sender encodes `delta + residual`, and keeps what the receiver will not decode as the next residual. That is
-    the tensor `residual` of the state: one vector of all trained parameters, in float32 at least.
+    the tensor `residual` of the state: one vector of all trained parameters, in float32 at least. A message whose error
+    is larger than its input, as that of a coarse quantizer can be, is scaled down, so that the residual stays bounded.
     """
 
     encodes_models = False
 
     def __init__(self, codec: Codec) -> None:
-        self.codec = check_contractive(self, codec)
+        self.inner = ContractiveCodec(self, codec)
 
     def encode(self, delta: Tensors, state: Tensors | None, rng: np.random.Generator) -> tuple[Encoded, Tensors | None]:
         """Return the message and the next state."""
         plan = plan_of(delta.spec)
-        total, inner = plan.vector(delta), None
+        total, kept = plan.vector(delta), None
         if state is not None:
             total = total + state["residual"]
             delta = plan.assemble(total, base=delta)
-            inner = state.select({name: name.removeprefix(_INNER) for name in state if name != "residual"}) or None
-        encoded, inner = self.codec.encode(delta, inner, rng)
+            kept = state.select({name: name.removeprefix(_INNER) for name in state if name != "residual"}) or None
         with np.errstate(invalid="ignore"):
-            residual = hold(total - plan.vector(self.codec.decode(encoded, delta)), "residual")
+            encoded, kept, decoded = self.inner.compress(delta, kept, rng)
+            residual = hold(total - decoded, "residual")
         if not residual.isfinite():  # the receiver rejects this update, which must not spoil the later ones
             return encoded, state
-        return encoded, residual | inner.select({name: _INNER + name for name in inner}) if inner else residual
+        return encoded, residual | kept.select({name: _INNER + name for name in kept}) if kept else residual
 
     def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
-        """Return what the inner codec decodes."""
-        return self.codec.decode(encoded, like)
+        """Return the update."""
+        return self.inner.decode(encoded, like)
 
 
 class STC(ErrorFeedback):
@@ -51,17 +95,3 @@ class STC(ErrorFeedback):
 
     def __init__(self, fraction: float = 0.01) -> None:
         super().__init__(Sparsify(fraction, ScaledSign()))
-
-
-def check_contractive(who: object, codec: object) -> Codec:
-    """Return a codec whose error may be fed back; refuse one whose error is known to exceed its input."""
-    name = type(who).__name__
-    if isinstance(codec, type) or not isinstance(codec, Codec):
-        raise ConfigError(name, f"codec is {codec!r}", hint="Give a codec, such as Sparsify(0.1)")
-    if isinstance(codec, ErrorFeedback):
-        problem = f"it feeds the error back itself, so {type(codec).__name__} would send it twice"
-        raise ConfigError(name, problem, hint="Give the inner codec, such as Sparsify(0.1)")
-    if isinstance(codec, Subsample) and codec.unbiased and codec.fraction <= 0.5:
-        problem = "the error of an unbiased Subsample is larger than its input, so feeding it back diverges"
-        raise ConfigError(name, problem, hint="Leave out unbiased=True")
-    return codec

@@ -56,8 +56,7 @@ class Subsample(VectorCodec):
     Args:
         fraction: the probability.
         values: the codec of the selected values.
-        unbiased: divide the values by `fraction`. Leave it off inside `ErrorFeedback` and `Choco`, which diverge if
-            the error is larger than the update.
+        unbiased: divide the values by `fraction`, for use without error feedback.
     """
 
     encodes_models = False

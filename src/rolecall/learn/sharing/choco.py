@@ -11,9 +11,9 @@ import numpy as np
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn.codecs.base import Codec, Encoded, decode_update, pack_exactly, unpack_exactly
+from rolecall.learn.codecs.base import Codec, Encoded, MalformedUpdate, pack_exactly, unpack_exactly
 from rolecall.learn.codecs.checks import check_flag, check_fraction
-from rolecall.learn.codecs.feedback import check_contractive
+from rolecall.learn.codecs.feedback import ContractiveCodec
 from rolecall.learn.codecs.sparse import Sparsify
 from rolecall.learn.codecs.vectors import hold, plan_of
 from rolecall.learn.sharing.base import SharingNeeds, SharingState, average, check_finite
@@ -24,8 +24,8 @@ _FLAG = Tensors({})  # a flag of the state is set if its name is there
 class _Correction(NamedTuple):
     values: Array
     is_whole: bool  # the estimate itself, not a change of it
-    checksum: bytes  # of the sender's estimate after the change
-    wants_whole: bool
+    checksum: int  # of the sender's estimate after the change
+    requests: Array  # the checksums of the last round that it could not reproduce: their senders answer
     buffers: Tensors
 
 
@@ -36,8 +36,8 @@ class Choco:
     all add `q` to their `e`, and the node moves by `gamma * sum_j w_j (e_j - e)`. This keeps the mean of all models.
 
     A lost message would leave a copy wrong for good, so each message has a checksum of the sender's estimate. A node
-    whose copy differs ignores that neighbour, and asks in its next message for the whole estimate, which arrives one
-    round later. As after any lost message, the mean is not kept exactly in these rounds.
+    whose copy differs ignores that neighbour, and asks it in its next message for the whole estimate, which arrives
+    one round later. As after any lost message, the mean is not kept exactly in these rounds.
 
     Args:
         fraction: `Q` is top-k with this fraction, 0.1 by default.
@@ -59,7 +59,7 @@ class Choco:
             codec = Sparsify(check_fraction(self, "fraction", 0.1 if fraction is None else fraction))
         elif fraction is not None:
             raise ConfigError("Choco", "both fraction and codec are given", hint="Give one of them")
-        self.codec = check_contractive(self, codec)
+        self.codec = ContractiveCodec(self, codec)
         self.gamma = check_fraction(self, "gamma", gamma)
         self.warm_start = check_flag(self, "warm_start", warm_start)
 
@@ -73,46 +73,56 @@ class Choco:
     ) -> tuple[Encoded, SharingState]:
         plan, state = plan_of(params.spec), dict(state)
         difference = hold(plan.vector(params) - state["estimate"].flat)
-        encoded, kept = self.codec.encode(difference, state.pop("codec", None), rng)
-        estimate = state["estimate"].flat + self.codec.decode(encoded, difference).flat
+        encoded, kept, correction = self.codec.compress(difference, state.pop("codec", None), rng)
+        estimate = state["estimate"].flat + correction
         state["estimate"] = hold(estimate)
         if kept is not None:
             state["codec"] = kept
         if state.pop("asked", None) is not None:
             encoded = Encoded({"estimate": estimate})
-        header = _checksum(estimate) + bytes([state.pop("asking", None) is not None])
-        return encoded | Encoded(blobs={"choco": header}) | pack_exactly("statistics", plan.buffers(params)), state
+        checksum = _checksum(estimate)
+        earlier = state["checksums"].flat[-1:] if "checksums" in state else []
+        state["checksums"] = hold(np.array([*earlier, checksum], "<u4"))
+        requests = state.pop("requests").flat if "requests" in state else []
+        header = Encoded(blobs={"checksums": np.array([checksum, *requests], "<u4").tobytes()})
+        return encoded | header | pack_exactly("statistics", plan.buffers(params)), state
 
     def decode(self, encoded: Encoded, like: Tensors) -> _Correction:
-        plan, header = plan_of(like.spec), encoded.blob("choco", 5)
+        plan, header = plan_of(like.spec), encoded.blob("checksums")
+        if not header or len(header) % 4:
+            raise MalformedUpdate(f"its checksums have {len(header):,} bytes")
+        checksums = np.frombuffer(header, "<u4")
         if is_whole := "estimate" in encoded.arrays:
             values = hold(encoded.array("estimate", plan.dtype, plan.size))
         else:
-            values = decode_update(self.codec, encoded, hold(plan.vector(like)))
+            vector = hold(plan.vector(like))
+            values = self.codec.decode(encoded, vector).of_spec(vector.spec, "its correction")
         buffers = check_finite(unpack_exactly(encoded, "statistics", plan.buffer_spec))
-        return _Correction(check_finite(values).flat, is_whole, header[:4], bool(header[4]), buffers)
+        return _Correction(check_finite(values).flat, is_whole, int(checksums[0]), checksums[1:], buffers)
 
     def merge(
         self, params: Tensors, received: Mapping[str, _Correction], weights: Mapping[str, float], state: SharingState
     ) -> tuple[Tensors, SharingState]:
         plan, state = plan_of(params.spec), dict(state)
-        first = state.pop("first", None)
+        first, requests = state.pop("first", None), []
         vector, mine = plan.vector(params).copy(), state["estimate"].flat
         for sender, message in received.items():
-            copy = state.pop(f"copy of {sender}", first)
-            theirs = message.values if message.is_whole or copy is None else copy.flat + message.values
-            if message.wants_whole:
+            if message.requests.size and state["checksums"].flat[0] in message.requests:
                 state["asked"] = _FLAG
+            copy = state.pop(f"copy of {sender}", first)
+            was_asked = state.pop(f"asked {sender}", None) is not None  # its answer is due in the next round
+            theirs = message.values if message.is_whole or copy is None else copy.flat + message.values
             if _checksum(theirs) == message.checksum:
                 state[f"copy of {sender}"] = hold(theirs)
                 vector += float(self.gamma * weights[sender]) * (theirs - mine)
-            elif copy is not None or f"awaiting {sender}" not in state:
-                state["asking"] = state[f"awaiting {sender}"] = _FLAG
-            else:  # the answer to the last request is due in the next round; ask again only if it does not come
-                del state[f"awaiting {sender}"]
+            elif not was_asked:
+                state[f"asked {sender}"] = _FLAG
+                requests.append(message.checksum)
+        if requests:
+            state["requests"] = hold(np.array(requests, "<u4"))
         buffers = average(plan.buffers(params), {who: message.buffers for who, message in received.items()}, weights)
         return plan.assemble(vector, buffers, base=params), state
 
 
-def _checksum(vector: Array) -> bytes:
-    return zlib.crc32(np.ascontiguousarray(vector).data).to_bytes(4, "little")
+def _checksum(vector: Array) -> int:
+    return zlib.crc32(np.ascontiguousarray(vector).data)
