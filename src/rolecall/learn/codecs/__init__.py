@@ -7,6 +7,7 @@ from rolecall.learn.codecs.elias import decode_indices, encode_indices
 from rolecall.learn.codecs.feedback import STC, ErrorFeedback
 from rolecall.learn.codecs.floats import Half, Lossless, Uncompressed
 from rolecall.learn.codecs.names import make_codec
+from rolecall.learn.codecs.polyline import Polyline
 from rolecall.learn.codecs.quantizers import QSGD, Quantize, ScaledSign
 from rolecall.learn.codecs.sparse import Sparsify, Subsample
 
@@ -19,6 +20,7 @@ __all__ = (
     "Half",
     "Lossless",
     "MalformedUpdate",
+    "Polyline",
     "Quantize",
     "ScaledSign",
     "Sparsify",

@@ -8,6 +8,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.base import Codec
 from rolecall.learn.codecs.feedback import STC, ErrorFeedback
 from rolecall.learn.codecs.floats import Half, Lossless, Uncompressed
+from rolecall.learn.codecs.polyline import Polyline
 from rolecall.learn.codecs.quantizers import QSGD, Quantize, ScaledSign
 from rolecall.learn.codecs.sparse import Sparsify, Subsample
 from rolecall.learn.codecs.text import Makers, build
@@ -19,6 +20,7 @@ CODECS: Makers = {
     "bf16": partial(Half, "bfloat16"),
     "lossless": Lossless,
     "quantize": Quantize,
+    "polyline": Polyline,
     "qsgd": QSGD,
     "sign": ScaledSign,
     "topk": Sparsify,
