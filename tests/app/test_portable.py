@@ -19,7 +19,7 @@ from rolecall.app.importing import ImportPolicy, modules
 from rolecall.app.portable import apart, imported, portable, received, together
 from rolecall.app.structure import Relationships, calls
 from rolecall.core.errors import ConfigError
-from rolecall.engines.fork import client as preloading
+from rolecall.engines.launchers.fork import client as preloading
 from rolecall.runtime.hosting.context import Target
 from rolecall.wire import encode
 

@@ -17,7 +17,7 @@ from rolecall.architectures.base.peers import Replica
 from rolecall.architectures.base.workloads import AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.records import Metric, Record
-from rolecall.engines.checkpoints import Checkpoint
+from rolecall.engines.recovery.checkpoints import Checkpoint
 from rolecall.learn import ArrayDataset, TorchModel
 from rolecall.wire import load_value
 

@@ -17,8 +17,8 @@ import pytest
 import rolecall as rc
 from rolecall.core.errors import ApplicationFailed, ConfigError, DataError
 from rolecall.core.records import Metric, Record
-from rolecall.engines.checkpoints import Checkpoint
 from rolecall.engines.handle import ControlHandle
+from rolecall.engines.recovery.checkpoints import Checkpoint
 from rolecall.wire import load_value
 
 HERE = Path(__file__).parent

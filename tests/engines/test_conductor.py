@@ -21,13 +21,13 @@ from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ApplicationFailed, ConfigError, NodeLost
 from rolecall.core.records import LogLine, Metric, Record, StatusChange
-from rolecall.engines import conductor as conductor_module
-from rolecall.engines.conductor import Conductor
-from rolecall.engines.linked import LinkedNodes
+from rolecall.engines.conductor import conductor as conductor_module
+from rolecall.engines.conductor.conductor import Conductor
+from rolecall.engines.conductor.run_state import RunResult, RunState, left_by
+from rolecall.engines.launchers.linked import LinkedNodes
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.process import WorkerConfig, joined
 from rolecall.engines.node.reports import DeployRequest
-from rolecall.engines.run_state import RunResult, RunState, left_by
 from rolecall.runtime.hosting.context import NodeOptions, Target
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import ResolvedRole
@@ -190,7 +190,7 @@ async def test_nothing_starts_before_all_are_ready_and_hear_each_other(roles: An
 async def test_it_can_be_told_to_stop_and_what_is_not_resumable_is_given_up(
     roles: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rolecall.engines.run_state.DRAIN_S", 0.1)
+    monkeypatch.setattr("rolecall.engines.conductor.run_state.DRAIN_S", 0.1)
     async with fleet(app({"a": "wait"})) as f, anyio.create_task_group() as tasks:
         endings: list[RunResult] = []
 

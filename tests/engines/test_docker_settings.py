@@ -16,7 +16,7 @@ import pytest
 import rolecall as rc
 from rolecall.app.spec import Containers
 from rolecall.cli import main
-from rolecall.engines.docker import get_engine_host
+from rolecall.engines.launchers.docker.client import get_engine_host
 
 
 class Idle(rc.Role):
@@ -127,7 +127,7 @@ def test_an_engine_that_knows_no_swarm(engine):
 
 
 def test_names_suit_a_swarm_and_a_network_needs_no_gateway(engine, monkeypatch):
-    monkeypatch.setattr("rolecall.engines.containers.address_toward", lambda host: "127.0.0.2")
+    monkeypatch.setattr("rolecall.engines.launchers.docker.containers.address_toward", lambda host: "127.0.0.2")
     engine.answers["networks/create"] = (201, {"Id": "net"})
     engine.answers["networks/net"] = (200, {"Id": "net", "IPAM": {"Config": None}})
     engine.answers["containers/create"] = (500, {"message": "far enough"})

@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from rolecall.core.errors import RolecallError
-from rolecall.engines.fork.client import ForkServer
-from rolecall.engines.fork.server import Spawn
+from rolecall.engines.launchers.fork.client import ForkServer
+from rolecall.engines.launchers.fork.server import Spawn
 from rolecall.engines.node.output import Output
 
 

@@ -129,7 +129,7 @@ def checkpoint(tmp_path):
 
 
 def test_no_changed_byte_of_a_checkpoint_changes_what_is_resumed(checkpoint):
-    from rolecall.engines.checkpoint_file import read_checkpoint
+    from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 
     whole = checkpoint.read_bytes()
     expected = repr(read_checkpoint(checkpoint))

@@ -29,7 +29,7 @@ import rolecall as rc
 from rolecall.app.files import save
 from rolecall.core.errors import ApplicationFailed, ConfigError, NodeLost
 from rolecall.core.records import LogLine, Metric, Record, StatusChange
-from rolecall.engines import workers
+from rolecall.engines.launchers import workers
 
 HERE = Path(__file__).parent
 NAMES = ("server", "w1", "w2", "w3")

@@ -10,7 +10,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
-from rolecall.engines.checkpoint_file import read_checkpoint, write_checkpoint
+from rolecall.engines.recovery.checkpoint_file import read_checkpoint, write_checkpoint
 from rolecall.errors import ConfigError
 from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel, read_tables
 

@@ -13,7 +13,7 @@ import pytest
 import rolecall as rc
 from rolecall import architectures
 from rolecall.architectures import fedavg
-from rolecall.compat.table import NAMES
+from rolecall.compat.table import MODULES_WITHOUT_ALL, NAMES
 from rolecall.core.exports import PUBLIC_MODULES, public_path
 from rolecall.learn import ArrayDataset
 
@@ -21,7 +21,8 @@ ROOT = Path(__file__).parents[2]
 ARCHITECTURES = {f"rolecall.architectures.{demo.module}" for demo in architectures.CATALOGUE.values()}
 PAGES = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
 EXAMPLES = [path for path in ROOT.glob("examples/**/*") if path.suffix in (".py", ".md", ".yaml")]
-OUTPUT = {"rolecall.core.errors:RoleMoved", "rolecall.engines.local:LocalAgent"}  # in a frame, and in `rolecall status`
+# In a frame, and in `rolecall status`.
+OUTPUT = {"rolecall.core.errors:RoleMoved", "rolecall.engines.launchers.local:LocalAgent"}
 
 
 def paths_in(text):
@@ -42,7 +43,7 @@ def is_public(path):
     return name in importlib.import_module(module).__all__
 
 
-@pytest.mark.parametrize("module", sorted(ARCHITECTURES))
+@pytest.mark.parametrize("module", sorted(ARCHITECTURES & MODULES_WITHOUT_ALL))
 def test_a_star_import_of_an_architecture_binds_what_it_did_without_all(module):
     found = {}
     exec(f"from {module} import *", found)

@@ -215,7 +215,7 @@ def clean(
 
 
 async def _clean(printer: Printer, names: set[str], docker_host: str | None) -> None:
-    from rolecall.engines.docker import docker_engine, remove_run, runs_on
+    from rolecall.engines.launchers.docker.client import docker_engine, remove_run, runs_on
 
     async with docker_engine(docker_host) as docker:
         there = {run.id: run for run in await runs_on(docker)}

@@ -144,7 +144,7 @@ def _show_entry(printer: Printer, entry: RunEntry, application: str | None) -> N
 
 async def _show_left(printer: Printer, docker_host: str | None) -> int:
     """Print the runs whose containers have been left on a Docker Engine; return how many there are."""
-    from rolecall.engines.docker import left_on
+    from rolecall.engines.launchers.docker.client import left_on
 
     left = await left_on(docker_host)
     for run in left:

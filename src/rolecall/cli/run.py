@@ -224,7 +224,7 @@ def _given(context: typer.Context) -> set[str]:
 def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, RunOptions]:
     """Return the application file and the options of a resumed run."""
     from rolecall.cli.resuming import carry_over
-    from rolecall.engines.checkpoints import find_checkpoint
+    from rolecall.engines.recovery.checkpoints import find_checkpoint
     from rolecall.observe.run_directory import read_options
 
     directory = find_checkpoint(resume).parent

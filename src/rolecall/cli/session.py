@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from rolecall.app.spec import App
     from rolecall.control.server import OnEntry
     from rolecall.core.records import LogLine, Observer, Record
-    from rolecall.engines.checkpoint_file import Checkpoint
     from rolecall.engines.handle import ControlHandle, OnControl
+    from rolecall.engines.recovery.checkpoint_file import Checkpoint
     from rolecall.engines.run import History
     from rolecall.observe.curve import Series
     from rolecall.observe.events import Reporter
@@ -150,7 +150,7 @@ class _Session:
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
 
     def _keep_earlier(self, directory: RunDirectory, resumed: Checkpoint) -> None:
-        from rolecall.engines.checkpoint_file import write_checkpoint
+        from rolecall.engines.recovery.checkpoint_file import write_checkpoint
 
         metrics = resumed.metrics()
         directory.save_earlier(metrics, lambda path: write_checkpoint(path, resumed))
@@ -199,8 +199,8 @@ class _Session:
 
     def _run(self, deployed: Deployment, directory: RunDirectory) -> History:
         from rolecall.control.server import control_server
-        from rolecall.engines.checkpoints import stateless
         from rolecall.engines.node.output import captured
+        from rolecall.engines.recovery.checkpoints import stateless
         from rolecall.engines.run import run
         from rolecall.observe.events import WriterThread
         from rolecall.runtime.hosting.event_loop import run_on_loop
@@ -270,8 +270,8 @@ class _Session:
 
 
 def _checkpoint(resume: Path) -> Checkpoint:
-    from rolecall.engines.checkpoint_file import read_checkpoint
-    from rolecall.engines.checkpoints import find_checkpoint
+    from rolecall.engines.recovery.checkpoint_file import read_checkpoint
+    from rolecall.engines.recovery.checkpoints import find_checkpoint
 
     return read_checkpoint(find_checkpoint(resume))
 

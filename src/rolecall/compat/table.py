@@ -66,9 +66,44 @@ _SCREENING: Final = moved("learn", BadUpdate="InvalidUpdate") | adapted(
     "screened", "roles:screened", "rolecall.learn:validate_updates or split_updates"
 )
 
-REMOVED_PACKAGES: Final = ("rolecall.architectures.roles", "rolecall.fleet")
+REMOVED_PACKAGES: Final = ("rolecall.architectures.roles", "rolecall.engines.fork", "rolecall.fleet")
+
+_ENGINES: Final[dict[str, Names]] = {
+    "rolecall.engines.checkpoints": moved(
+        "engines.recovery.checkpoints", "Checkpoints checkpoints_for stateless to_resume seed_of find_checkpoint"
+    )
+    | moved("engines.recovery.checkpoint_file", "Checkpoint"),
+    "rolecall.engines.conductor": moved("engines.conductor.conductor", "Conductor"),
+    "rolecall.engines.containers": moved(
+        "engines.launchers.docker.containers", "ContainerEngine ContainerLauncher mounted own_modules"
+    ),
+    "rolecall.engines.docker": moved(
+        "engines.launchers.docker.client", "docker_engine reason_of run_labels EngineRun runs_on remove_run left_on"
+    ),
+    "rolecall.engines.fork.client": moved("engines.launchers.fork.client", "preloaded ForkServer"),
+    "rolecall.engines.fork.server": moved(
+        "engines.launchers.fork.server", "Preload Spawn Kill Forked Exited pack unpack_size read_exactly serve"
+    ),
+    "rolecall.engines.images": moved("engines.launchers.docker.images", "image_of Login login_for"),
+    "rolecall.engines.linked": moved("engines.launchers.linked", "LinkedNodes LinkedEngine"),
+    "rolecall.engines.local": moved("engines.launchers.local", "LocalAgent LocalEngine"),
+    "rolecall.engines.mixed": moved("engines.launchers.mixed", "MixedEngine"),
+    "rolecall.engines.moving": moved("engines.recovery.migration", "RolePlaces"),
+    "rolecall.engines.nodes": moved("engines.launchers.nodes", "StandingNodes NodesEngine"),
+    "rolecall.engines.processes": moved("engines.launchers.processes", "ProcessEngine ProcessLauncher"),
+    "rolecall.engines.run_state": moved(
+        "engines.conductor.run_state",
+        "RunResult RunState failure_of leaving left_by not_deployed run_until AgentFailed Connections",
+    ),
+    "rolecall.engines.sim": moved("engines.launchers.sim", "SimulatedAgent WorldEngine ConductedWorld SimulatedEngine"),
+    "rolecall.engines.states": moved("engines.conductor.final_states", "FinalStates")
+    | moved("engines.conductor.checkpointer", "Checkpointer"),
+    "rolecall.engines.swarm": moved("engines.launchers.docker.swarm", "SwarmEngine SwarmLauncher"),
+    "rolecall.engines.workers": moved("engines.launchers.workers", "WorkerHost Launcher WorkerEngine"),
+}
 
 NAMES: Final[dict[str, Names]] = {
+    **_ENGINES,
     "rolecall": (
         _APP
         | moved(

@@ -14,8 +14,8 @@ from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric
 from rolecall.core.tensors import Tensors
+from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
-from rolecall.engines.run_state import RunResult
 
 
 class History(msgspec.Struct, kw_only=True):

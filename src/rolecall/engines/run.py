@@ -27,11 +27,11 @@ from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, Roleca
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Observer, Record
 from rolecall.core.tracebacks import shorten_traceback
-from rolecall.engines.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
+from rolecall.engines.conductor.run_state import RunResult, RunState, left_by
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
-from rolecall.engines.resuming import restore_frozen
-from rolecall.engines.run_state import RunResult, RunState, left_by
+from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
+from rolecall.engines.recovery.resuming import restore_frozen
 from rolecall.observe.failures import causes
 from rolecall.observe.trackers import tracked
 from rolecall.runtime.hosting.context import check_target
@@ -48,6 +48,8 @@ ENGINES = {
 }  # fmt: skip
 """The class of each engine, in the module of its name; only that which runs is imported."""
 _OBSERVER_ERRORS = 10
+
+_IN_DOCKER = ("containers", "swarm")
 
 logger = logging.getLogger(__name__)
 
@@ -94,7 +96,7 @@ async def run(
         on_control: called once, when the nodes are there, with what reaches the native role of each.
         workers: how many processes or containers are started, which share the nodes: by default one for each core;
             "each" gives every node one of its own, so that the end of one ends no other.
-        checkpoints: a directory for the last and the best checkpoint and model, see `rolecall.engines.checkpoints`.
+        checkpoints: a directory for the last and the best checkpoint and model; see `engines.recovery.checkpoints`.
             They are written while the run goes on, and once more at its end. Those of an earlier run are moved to a
             directory in it, `earlier`, unless this one goes on from them; only the last of these is kept.
         checkpoint_every: the number of rounds from one checkpoint to the next; by default there is about one a minute.
@@ -180,7 +182,9 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
 
     state.observers.insert(0, collect)
     try:
-        found = importlib.import_module(f"rolecall.engines.{engine}")
+        found = importlib.import_module(
+            f"rolecall.engines.launchers.{'docker.' if engine in _IN_DOCKER else ''}{engine}"
+        )
         engine_class = getattr(found, ENGINES.get(engine, "MixedEngine"))
         ended = await engine_class(state, on_control, **options).run()
         finished = history(ended)

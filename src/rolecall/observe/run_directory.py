@@ -10,7 +10,7 @@
 | `curve.png`         | the curves of accuracy and loss, when matplotlib is installed                      |
 | `summary.json`      | how the run ended; written last, so that the other files are complete by then      |
 
-It also has the files of `rolecall.engines.checkpoints`, and a resumed run keeps the checkpoint that it started from
+It also has the files of `engines.recovery.checkpoints`, and a resumed run keeps the checkpoint that it started from
 for `rolecall replay`. A directory without `run.json` has format 1.
 """
 

@@ -20,9 +20,9 @@ from rolecall.core.ids import RoleId
 from rolecall.core.randomness import catch_up
 from rolecall.core.records import Metric, Observer, Record
 from rolecall.core.role import Role
+from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.launchers.sim import ConductedWorld, WorldEngine
 from rolecall.engines.run import History, history_of, prepare
-from rolecall.engines.run_state import RunState
-from rolecall.engines.sim import ConductedWorld, WorldEngine
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.endpoints import RoleProxy
 from rolecall.sim.faults.faults import Fault, Slow

@@ -1,4 +1,4 @@
-"""Finds the parameters in the state of a role. `rolecall.engines.model_role` decides whose are the run's model."""
+"""Finds the parameters in the state of a role. `conductor.model_role` decides whose are the run's model."""
 
 from __future__ import annotations
 

@@ -20,13 +20,13 @@ from rolecall.core.channels import service
 from rolecall.core.errors import NodeLost
 from rolecall.core.ids import RoleId
 from rolecall.core.records import SIMULATION, Observer, Record
-from rolecall.engines.conductor import Conductor
+from rolecall.engines.conductor.conductor import Conductor
+from rolecall.engines.conductor.run_state import RunResult, RunState, failure_of
 from rolecall.engines.handle import OnControl, require_joiner
-from rolecall.engines.linked import LinkedNodes
-from rolecall.engines.local import LocalAgent, LocalEngine
+from rolecall.engines.launchers.linked import LinkedNodes
+from rolecall.engines.launchers.local import LocalAgent, LocalEngine
 from rolecall.engines.node.agent import Agent, managed_by
 from rolecall.engines.node.reports import DeployRequest
-from rolecall.engines.run_state import RunResult, RunState, failure_of
 from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import NATIVE

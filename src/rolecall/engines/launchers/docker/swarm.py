@@ -12,11 +12,11 @@ import anyio
 import anyio.to_thread
 
 from rolecall.core.errors import ConfigError
-from rolecall.engines.containers import KILL_S, SHARED_BYTES, ContainerLauncher, mounted
-from rolecall.engines.docker import DOCKER_ERRORS, DockerError, reason_of
-from rolecall.engines.images import login_for
+from rolecall.engines.launchers.docker.client import DOCKER_ERRORS, DockerError, reason_of
+from rolecall.engines.launchers.docker.containers import KILL_S, SHARED_BYTES, ContainerLauncher, mounted
+from rolecall.engines.launchers.docker.images import login_for
+from rolecall.engines.launchers.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.engines.node.process import WorkerConfig
-from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.wire.link.limits import HEARTBEAT_TIMEOUT_S
 from rolecall.wire.transport.sockets import address_toward
 

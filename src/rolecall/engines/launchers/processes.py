@@ -9,11 +9,11 @@ from typing import Self
 
 import msgspec
 
-from rolecall.engines.fork.client import ForkServer, preloaded
-from rolecall.engines.fork.server import Spawn
+from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.launchers.fork.client import ForkServer, preloaded
+from rolecall.engines.launchers.fork.server import Spawn
+from rolecall.engines.launchers.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.engines.node.process import ENTRY, WorkerConfig
-from rolecall.engines.run_state import RunState
-from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 
 
 class ProcessEngine(WorkerEngine):

@@ -17,11 +17,11 @@ from rolecall.app.importing import ImportPolicy
 from rolecall.app.portable import portable
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ConfigError, RolecallError
+from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import Credentials, OnControl, not_ours, require_joiner
-from rolecall.engines.linked import LinkedEngine
+from rolecall.engines.launchers.linked import LinkedEngine
 from rolecall.engines.node.output import Output
 from rolecall.engines.node.process import WorkerConfig, log_levels
-from rolecall.engines.run_state import RunResult, RunState
 from rolecall.runtime.hosting.computing import usable_cores
 from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.link.link import Link

@@ -38,9 +38,9 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
-from rolecall.engines.checkpoint_file import Checkpoint as Checkpoint
-from rolecall.engines.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.node.best import BestModel
+from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
+from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
 

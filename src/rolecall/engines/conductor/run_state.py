@@ -22,11 +22,11 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, LogLine, Observer, Record
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
-from rolecall.engines.checkpoints import Checkpoints
 from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
+from rolecall.engines.recovery.checkpoints import Checkpoints
 from rolecall.observe.events import printable
 from rolecall.runtime.hosting.context import facts_of
 from rolecall.runtime.hosting.role_host import ResolvedRole

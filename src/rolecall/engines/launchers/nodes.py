@@ -15,9 +15,9 @@ from rolecall.app.portable import portable
 from rolecall.app.spec import App
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ApplicationFailed, ConfigError, RolecallError
+from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import CONDUCTOR, LIMITS, LISTEN, Credentials, OnControl
-from rolecall.engines.linked import LinkedEngine
-from rolecall.engines.run_state import RunResult, RunState
+from rolecall.engines.launchers.linked import LinkedEngine
 from rolecall.runtime.remote.network import NodeNetwork
 from rolecall.wire.transport.sockets import parse_address, raise_limit
 

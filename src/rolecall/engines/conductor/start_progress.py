@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 from rolecall.core.records import DEPLOYMENT, Record, Status, StatusChange
-from rolecall.engines.run_state import RunState
+from rolecall.engines.conductor.run_state import RunState
 
 EVERY_S: Final = 3.0
 

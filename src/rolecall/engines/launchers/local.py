@@ -18,12 +18,12 @@ from rolecall.core.channels import Unbound
 from rolecall.core.context import CURRENT, set_library
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
-from rolecall.engines.conductor import Conductor
-from rolecall.engines.dormant import dormant_nodes
+from rolecall.engines.conductor.conductor import Conductor
+from rolecall.engines.conductor.dormant import dormant_nodes
+from rolecall.engines.conductor.run_state import AgentFailed, RunResult, RunState, not_deployed
 from rolecall.engines.handle import OnControl, require_joiner
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import DeployRequest, HostedRole, Reported, TypedValue
-from rolecall.engines.run_state import AgentFailed, RunResult, RunState, not_deployed
 from rolecall.runtime.hosting.computing import Threads
 from rolecall.runtime.hosting.event_loop import Blockage, Watchdog
 from rolecall.runtime.hosting.node import Node

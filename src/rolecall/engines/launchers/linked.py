@@ -18,13 +18,13 @@ from rolecall.core.errors import LifecycleError, NotAllowed, QuorumMissed, Rolec
 from rolecall.core.groups import Group
 from rolecall.core.ids import RoleId
 from rolecall.core.relationships import many
-from rolecall.engines.conductor import Conductor
+from rolecall.engines.conductor.conductor import Conductor
+from rolecall.engines.conductor.run_state import AgentFailed, RunResult, RunState
 from rolecall.engines.handle import OnControl
 from rolecall.engines.node.agent import Agent, ConductorApi
 from rolecall.engines.node.relaying import RelayedFrames
 from rolecall.engines.node.reports import RoleLocations, unpacked
 from rolecall.engines.node.stacks import blocked_at
-from rolecall.engines.run_state import AgentFailed, RunResult, RunState
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.group_calls import LocalGroupCall
 from rolecall.runtime.hosting.node import Node

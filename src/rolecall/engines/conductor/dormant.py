@@ -12,8 +12,8 @@ from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId, select
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
+from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.node.reports import DeclaredState
-from rolecall.engines.run_state import RunResult, RunState
 
 
 def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:

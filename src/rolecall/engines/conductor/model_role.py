@@ -19,8 +19,8 @@ from typing import Any
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId
+from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.models import StateSummary
-from rolecall.engines.run_state import RunState
 
 
 def find_model_role(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | None:

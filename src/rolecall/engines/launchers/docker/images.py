@@ -23,7 +23,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from rolecall.app.spec import Containers
 from rolecall.core.errors import ConfigError, nearest
-from rolecall.engines.docker import DOCKER_ERRORS, REASON_CHARACTERS, DockerError, reason_of
+from rolecall.engines.launchers.docker.client import DOCKER_ERRORS, REASON_CHARACTERS, DockerError, reason_of
 
 if TYPE_CHECKING:
     import aiodocker
@@ -119,7 +119,7 @@ def _context(spec: Containers) -> bytes:
         )
     written = io.BytesIO()
     with tarfile.open(fileobj=written, mode="w") as tar:
-        _add(tar, "Dockerfile", (package / "engines" / "Dockerfile").read_bytes())
+        _add(tar, "Dockerfile", (package / "engines" / "launchers" / "docker" / "Dockerfile").read_bytes())
         _add(tar, "needed/requirements.txt", "\n".join(sorted(_requirements(spec))).encode())
         _add(tar, "needed/wheels/.keep", b"")
         for path in sorted(Path(spec.wheels).glob("*.whl")) if spec.wheels else ():

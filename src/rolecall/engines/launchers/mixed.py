@@ -6,11 +6,11 @@ import shutil
 from functools import partial
 
 from rolecall.core.errors import ConfigError
+from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.handle import OnControl
-from rolecall.engines.nodes import StandingNodes
-from rolecall.engines.processes import ProcessLauncher
-from rolecall.engines.run_state import RunState
-from rolecall.engines.workers import Launcher, WorkerEngine
+from rolecall.engines.launchers.nodes import StandingNodes
+from rolecall.engines.launchers.processes import ProcessLauncher
+from rolecall.engines.launchers.workers import Launcher, WorkerEngine
 from rolecall.wire.transport.certificates import issue
 from rolecall.wire.transport.identity import TlsFiles
 
@@ -40,11 +40,11 @@ class MixedEngine(WorkerEngine):
         if engines & {"local", "processes"}:  # which not every system can start
             launchers["local"] = launchers["processes"] = ProcessLauncher(self._run)
         if "containers" in engines:
-            from rolecall.engines.containers import ContainerLauncher  # which needs an extra
+            from rolecall.engines.launchers.docker.containers import ContainerLauncher  # which needs an extra
 
             launchers["containers"] = ContainerLauncher(self._run)
         if "swarm" in engines:
-            from rolecall.engines.swarm import SwarmLauncher
+            from rolecall.engines.launchers.docker.swarm import SwarmLauncher
 
             launchers["swarm"] = SwarmLauncher(self._run)
         return {name: launchers[engine] for name, engine in self._places.items() if engine != "nodes"}

@@ -18,10 +18,21 @@ from rolecall.core.declarations import declarations
 from rolecall.core.errors import ApplicationFailed, NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
-from rolecall.engines.checkpoints import Checkpoint
-from rolecall.engines.dormant import add_initial_states
+from rolecall.engines.conductor.checkpointer import Checkpointer
+from rolecall.engines.conductor.dormant import add_initial_states
+from rolecall.engines.conductor.final_states import FinalStates
+from rolecall.engines.conductor.run_state import (
+    AgentFailed,
+    Connections,
+    RunResult,
+    RunState,
+    failure_of,
+    leaving,
+    not_deployed,
+    run_until,
+)
+from rolecall.engines.conductor.start_progress import StartProgress
 from rolecall.engines.handle import ControlHandle
-from rolecall.engines.moving import RolePlaces
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import (
     ACTIVATION,
@@ -33,18 +44,8 @@ from rolecall.engines.node.reports import (
     RoutineEnded,
     RoutineWaits,
 )
-from rolecall.engines.run_state import (
-    AgentFailed,
-    Connections,
-    RunResult,
-    RunState,
-    failure_of,
-    leaving,
-    not_deployed,
-    run_until,
-)
-from rolecall.engines.start_progress import StartProgress
-from rolecall.engines.states import Checkpointer, FinalStates
+from rolecall.engines.recovery.checkpoints import Checkpoint
+from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.failures import from_wire
 

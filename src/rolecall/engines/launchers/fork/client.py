@@ -20,7 +20,17 @@ import msgspec
 from rolecall.app.importing import modules
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.files import script_name
-from rolecall.engines.fork.server import SIZE_BYTES, Exited, Forked, Kill, Notice, Preload, Spawn, pack, unpack_size
+from rolecall.engines.launchers.fork.server import (
+    SIZE_BYTES,
+    Exited,
+    Forked,
+    Kill,
+    Notice,
+    Preload,
+    Spawn,
+    pack,
+    unpack_size,
+)
 
 _RUNTIME: Final = (
     "numpy",
@@ -112,7 +122,9 @@ def _texts(value: Any) -> Iterator[str]:
 
 _END_S: Final = 5.0
 _NO_FORK: Final = "Use the engine `local` or `sim`; on Windows, the others run in WSL"
-_START = "import sys; sys.path[:] = {path!r}; from rolecall.engines.fork.server import serve; serve({descriptor})"
+_START = (
+    "import sys; sys.path[:] = {path!r}; from rolecall.engines.launchers.fork.server import serve; serve({descriptor})"
+)
 
 OnExit: TypeAlias = Callable[[int], None]
 

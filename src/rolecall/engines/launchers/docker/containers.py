@@ -19,7 +19,8 @@ import msgspec
 
 from rolecall.app.importing import modules, own_file
 from rolecall.core.errors import ConfigError
-from rolecall.engines.docker import (
+from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.launchers.docker.client import (
     DOCKER_ERRORS,
     docker_engine,
     get_engine_host,
@@ -29,10 +30,9 @@ from rolecall.engines.docker import (
     run_labels,
     runs_on,
 )
-from rolecall.engines.images import image_of
+from rolecall.engines.launchers.docker.images import image_of
+from rolecall.engines.launchers.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.engines.node.process import ALIVE_FILE, ALIVE_S, WorkerConfig
-from rolecall.engines.run_state import RunState
-from rolecall.engines.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.runtime.hosting.contents import SCRATCH
 from rolecall.wire.transport.sockets import address_toward
 

@@ -23,10 +23,10 @@ from rolecall.core.randomness import seed_for
 from rolecall.core.records import Metric
 from rolecall.core.scores import scored_metric
 from rolecall.core.tensors import Tensors
-from rolecall.engines.checkpoints import Checkpoints
 from rolecall.engines.node.best import BestModel, ScoredRound
 from rolecall.engines.node.models import HeldModel, round_of
 from rolecall.engines.node.reports import Legend
+from rolecall.engines.recovery.checkpoints import Checkpoints
 from rolecall.observe.curve import Series
 from rolecall.runtime.hosting.elements import built
 

@@ -1,0 +1,1 @@
+"""The conductor of a run: deployment, membership, the state of the run and its results."""

@@ -1,0 +1,117 @@
+"""The states of roles and the models that the conductor collects from the agents at the end of a run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, TypeAlias
+
+import anyio
+import anyio.to_thread
+
+from rolecall.core.declarations import declarations
+from rolecall.core.ids import RoleId, matches
+from rolecall.core.tensors import Tensors
+from rolecall.engines.conductor.model_role import find_model_role, started_roles
+from rolecall.engines.conductor.run_state import Connections, RunResult, RunState
+from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.models import StateSummary, params_of
+
+CallAll: TypeAlias = Callable[..., Coroutine[Any, Any, tuple[dict[str, Any], dict[str, Exception]]]]
+
+
+logger = logging.getLogger(__name__)
+
+
+class FinalStates:
+    """Gets the digests of all states, the states that are wanted, and the final parameters.
+
+    Wanted are the states of the roles that were started, by a call or as a main routine, and of those that the
+    caller of the run asked for. `call` calls a service of all agents.
+    """
+
+    def __init__(self, run: RunState, connections: Connections, call: CallAll) -> None:
+        self._run, self._connections, self._call = run, connections, call
+
+    async def collect(self, result: RunResult, with_failed: bool) -> dict[str, Exception]:
+        """Complete a result; return the errors of nodes that have not answered."""
+        started = started_roles(self._run)
+        wanted: dict[str, list[RoleId]] = {}
+        models: dict[RoleId, StateSummary] = {}
+        nodes: dict[RoleId, str] = {}
+        summaries, failures = await self._call(Agent.summarize_states, with_failed)
+        for node, states in summaries.items():
+            for role, state in states.items():
+                result.digests[role] = state.digests
+                if state.has_main or role in started or any(matches(pattern, role) for pattern in self._run.states):
+                    wanted.setdefault(node, []).append(role)
+                models[role] = state.model
+                nodes[role] = node
+        result.states = await self._states(wanted, failures)
+        holder = find_model_role(self._run, models)
+        if holder is not None:
+            result.final = await self._final_params(holder, nodes[holder], result.states, failures)
+            await collect_best(self._run, self._call, holder, is_between_rounds=True)
+            await self._keep_best(result, holder, nodes[holder])
+        elif (named := self._run.app.model) is not None and result.status == "ok":
+            self._run.log("warning", "model", f"{named} has no parameters in its state, so the run has no model")
+        return failures
+
+    async def _keep_best(self, result: RunResult, holder: RoleId, node: str) -> None:
+        """Put the best model into the result, and into its file: the run may have ended without a checkpoint."""
+        best, checkpoints = self._run.best, self._run.checkpoints
+        result.best = await whole_best(self._run, self._call, holder, node, result.final)
+        if best is None or result.best is None:
+            return
+        result.best_round = best.tested.round
+        if checkpoints is not None and best is not checkpoints.saved_best:
+            try:
+                await anyio.to_thread.run_sync(checkpoints.write_best, best, result.best)
+            except OSError as error:
+                logger.warning("checkpoints: the best model cannot be written to %s: %s", checkpoints.directory, error)
+
+    async def _final_params(
+        self, role: RoleId, node: str, found: dict[str, Any], failures: dict[str, Exception]
+    ) -> Tensors | None:
+        async for _, whole in self._connections.call(Agent.whole_model, {node: (role,)}, failures):
+            if whole is not None:
+                return whole
+        return params_of((found if role in found else await self._states({node: [role]}, failures)).get(role))
+
+    async def _states(self, wanted: Mapping[str, list[RoleId]], failures: dict[str, Exception]) -> dict[str, Any]:
+        """Return the states of some roles, given by their nodes; add the errors of nodes to `failures`."""
+        found: dict[str, Any] = {}
+        plan = {node: (roles,) for node, roles in wanted.items()}
+        async for _, states in self._connections.call(Agent.states, plan, failures):
+            for role, value in states.items():
+                hosted = self._run.roles.get(role)  # the class of a role that was assigned is known to its node alone
+                declared = declarations(hosted.role_class).state if hosted is not None else None
+                found[role] = value.of_type(declared.type if declared is not None else Any, f"{role}: state")
+        return found
+
+
+async def collect_best(run: RunState, call: CallAll, holder: RoleId, *, is_between_rounds: bool) -> None:
+    """Update `run.best` from the nodes; only a model that is better than the known one is sent.
+
+    The scores are those that the holder of the model logs. If it logs none, they are those of a role with the attribute
+    `tested_params`, preferably on its node. A role that has migrated has left a best round on each of its nodes.
+    """
+    answers, _ = await call(Agent.best_rounds, is_between_rounds)
+    found = [(node, role, best) for node, rounds in answers.items() for role, best in rounds.items()]
+    scorers = {role for _, role, best in found if role == holder or best.is_explicit}
+    scorer = min(scorers, key=lambda role: (role != holder, role.home != holder.home, role), default=None)
+    for node, role, best in sorted(found, key=lambda item: item[2].tested.round):
+        if role == scorer and best.tested.is_better_than(None if run.best is None else run.best.tested):
+            models, _ = await call(Agent.best_model, role, nodes=[node])
+            run.best = models.get(node, run.best)
+
+
+async def whole_best(run: RunState, call: CallAll, holder: RoleId, node: str, last: Tensors | None) -> Tensors | None:
+    """Return the best model with the frozen and personal layers that the last model has."""
+    held = None if run.best is None else run.best.model
+    if held is None:
+        return None
+    if last is None or held.params.spec == last.spec:
+        return held.params
+    whole, _ = await call(Agent.whole_model, holder, held, nodes=[node])
+    return whole.get(node) or held.params

@@ -1,0 +1,1 @@
+"""Nodes in containers: of one Docker Engine, or of a swarm."""

@@ -1,0 +1,1 @@
+"""What lets roles continue elsewhere or later: checkpoints, resuming and migration."""
