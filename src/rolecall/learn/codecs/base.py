@@ -13,6 +13,7 @@ from rolecall.core.errors import CallerError, ConfigError, WrongType
 from rolecall.core.tensor_buffers import DTYPES, Array, Spec, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.vectors import plan_of
+from rolecall.learn.model import NO_TENSORS
 
 
 class MalformedUpdate(CallerError):
@@ -102,7 +103,7 @@ class VectorCodec(ABC):
         """Return the message, and the state unchanged."""
         plan = plan_of(delta.spec)
         encoded = self.pack(plan.vector(delta), rng) | pack_exactly("buffers", plan.buffers(delta))
-        frozen = delta.only("frozen")
+        frozen = delta.only("frozen") if plan.frozen else NO_TENSORS
         if any(np.frombuffer(raw, np.uint8).any() for _, raw in frozen.buffers()):
             encoded |= pack_exactly("frozen", frozen)
         return encoded, state
@@ -148,6 +149,8 @@ def pack_exactly(name: str, tensors: Tensors) -> Encoded:
 
 def unpack_exactly(encoded: Encoded, name: str, spec: Spec) -> Tensors:
     """Return the tensors that `pack_exactly` packed."""
+    if not spec:
+        return NO_TENSORS
     lengths = {dtype: size * DTYPES[dtype].itemsize for dtype, size in layout_of(spec).sizes.items()}
     total = sum(lengths.values())
     raw = encoded.array(name, np.uint8, total) if total else np.empty(0, np.uint8)

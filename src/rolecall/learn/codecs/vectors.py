@@ -10,6 +10,9 @@ import numpy as np
 
 from rolecall.core.tensor_buffers import DTYPES, Array, Spec, TensorSpec, layout_of
 from rolecall.core.tensors import Tensors
+from rolecall.learn.model import NO_TENSORS
+
+_NAMES = {dtype: name for name, dtype in DTYPES.items() if name != "bfloat16"}  # `dtype.name` takes microseconds
 
 
 class VectorPlan:
@@ -28,22 +31,25 @@ class VectorPlan:
         self.dtype: np.dtype[Any] = np.dtype(np.float64 if "float64" in dtypes else np.float32)
         self.layer_sizes = [entry.size for dtype in dtypes for entry in self.trained if entry.dtype == dtype]
         self.size = sum(self.layer_sizes)
+        self._is_vector = len(self.trained) == len(spec) and dtypes == [self.dtype.name]
 
     def vector(self, model: Tensors) -> Array:
         """Return the trained floats, in the order of `Tensors.flat`."""
+        if self._is_vector and model.spec == self.spec:
+            return model.flat
         return model.of_spec(self._split, "the model").only("trained").flat.astype(self.dtype, copy=False)
 
     def buffers(self, model: Tensors) -> Tensors:
         """Return the tensors that are sent exactly."""
+        if not self.buffer_spec:
+            return NO_TENSORS
         return model.of_spec(self._split, "the model").only("statistics", "counter")
 
     def assemble(self, vector: Array, *others: Tensors, base: Tensors | None = None) -> Tensors:
         """Return a model of a vector, which it takes over, and other tensors; the rest is that of `base`, or zero."""
-        sizes = layout_of(self.trained).sizes
-        if list(sizes) == [vector.dtype.name] and vector.flags.c_contiguous:
-            model = Tensors.from_buffers(self.trained, [(vector.dtype.name, vector.data)])
-        else:
-            model = Tensors.from_flat(self.trained, vector)
+        if self._is_vector and vector.dtype == self.dtype and vector.flags.c_contiguous:
+            return Tensors.from_buffers(self.spec, [(_NAMES[self.dtype], vector.data)])
+        model = Tensors.from_flat(self.trained, vector)
         if len(self.trained) == len(self.spec):
             return model
         arrays = {**(base or {}), **model}
@@ -65,7 +71,7 @@ def plan_of(spec: Spec) -> VectorPlan:
 
 def hold(vector: Array, name: str = "vector") -> Tensors:
     """Return a vector as `Tensors`, the form of role state, without a copy; the caller must not write to it again."""
-    dtype = vector.dtype.name
+    dtype = _NAMES[vector.dtype]
     return Tensors.from_buffers([TensorSpec(name, dtype, vector.shape)], [(dtype, np.ascontiguousarray(vector).data)])
 
 

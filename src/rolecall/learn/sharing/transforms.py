@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -56,7 +57,7 @@ class WaveletTransform(IdentityTransform):
 
     def __init__(self, wavelet: str, level: int) -> None:
         self.wavelet, self.level = wavelet, level
-        self.filter_length = int(_pywt().Wavelet(wavelet).dec_len)
+        self.filter_length = int(_filters(wavelet).dec_len)
 
     def count(self, size: int) -> int:
         lengths = self._lengths(size)
@@ -64,9 +65,10 @@ class WaveletTransform(IdentityTransform):
 
     def forward(self, vector: Array) -> Array:
         pywt, details = _pywt(), []
+        wavelet = _filters(self.wavelet)
         approximation = np.require(vector, requirements="CW")  # PyWavelets refuses read-only arrays
         for _ in range(self.level):
-            approximation, detail = pywt.dwt(approximation, self.wavelet, "symmetric")
+            approximation, detail = pywt.dwt(approximation, wavelet, "symmetric")
             details.append(detail)
         return np.concatenate([approximation, *reversed(details)])
 
@@ -77,7 +79,7 @@ class WaveletTransform(IdentityTransform):
         for length in reversed(lengths[:-1]):
             detail = coefficients[at : at + vector.size]
             at += vector.size
-            vector = pywt.idwt(vector, detail, self.wavelet, "symmetric")[:length]
+            vector = pywt.idwt(vector, detail, _filters(self.wavelet), "symmetric")[:length]
         return vector
 
     def _lengths(self, size: int) -> list[int]:
@@ -101,6 +103,12 @@ def make_transform(who: object, name: str, level: int) -> IdentityTransform:
     return WaveletTransform(name, level)
 
 
+@cache
+def _filters(wavelet: str) -> Any:
+    return _pywt().Wavelet(wavelet)
+
+
+@cache
 def _pywt() -> Any:
     with require_package("pywt", needed_for="Sharing in a wavelet basis", extra="compression"):
         import pywt
