@@ -12,10 +12,15 @@
 `file(PATH)`              the edges in a text file: two names or zero-based numbers a line, `#` begins a comment
 `pairs(EDGES)`            the same without a file, with a `;` between edges: `pairs(a b; b c)`
 `edges(ROWS)`             the indexes of each member's neighbours, a `;` after each member: what `edges_of` writes
+`dynamic(GRAPH)`          one of the random graphs, drawn anew for each round: `dynamic(regular(4))`
+`knn(K)`                  each member with the K others whose labels are least like its own
 ========================  ================================================================================
 
 Edges have no direction. Random graphs are drawn until they are connected, and depend on the seed and the members alone,
 not on their order.
+
+The last two are chosen during the run, by the element `changing_graph` that the builders `dpsgd`, `gossip` (`dynamic`
+only) and others give to their roles. The relationship then holds everybody who can become a neighbour: all members.
 """
 
 from __future__ import annotations
@@ -46,6 +51,8 @@ Edges = Iterable[tuple[str, str]]
 
 _DRAWS_LIMIT = 200  # draws of a random graph before it is called too sparse to be connected
 _FILE_LIMIT_BYTES = 64 * 2**20
+
+_RANDOM_KINDS = ("regular(K)", "small-world(K, P)", "random(P)")
 
 _last_read: dict[Path, str] = {}
 
@@ -82,6 +89,26 @@ def neighbours(topology: str, members: Sequence[str], seed: int = 0) -> dict[str
     return {member: list(others) for member, others in _graph(parsed, ordered, seed).items()}
 
 
+def parse_changing(topology: str) -> tuple[str, Any] | None:
+    """Return `("dynamic", GRAPH)` or `("knn", K)` for a topology that is chosen during the run, else None.
+
+    GRAPH is None for a bare `dynamic`, which stands for the edges of a function.
+    """
+    name = topology.partition("(")[0].strip()
+    return (name, next(iter(_parsed(topology).arguments), None)) if name in ("dynamic", "knn") else None
+
+
+def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
+    """Return the edges of a networkx graph, a mapping of members to their neighbours, or an iterable of pairs."""
+    try:
+        if isinstance(graph, Mapping):
+            return [(member, other) for member, others in graph.items() for other in others]
+        return [(one, other) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
+    except (TypeError, ValueError):
+        hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
+        raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
+
+
 def describe_graph(graph: Any) -> str:
     """Return the topology for a path, a networkx graph, a mapping of members to their neighbours, or pairs."""
     if isinstance(graph, str):  # a path is text too once it has been a parameter
@@ -89,14 +116,7 @@ def describe_graph(graph: Any) -> str:
         return f"file({graph})" if is_path and "$" not in graph else graph
     if isinstance(graph, os.PathLike):
         return f"file({os.fspath(graph)})"
-    try:
-        if isinstance(graph, Mapping):
-            graph = [(member, other) for member, others in graph.items() for other in others]
-        pairs = [(one, other) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
-    except (TypeError, ValueError):
-        hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
-        raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
-    return f"pairs({'; '.join(f'{one} {other}' for one, other in pairs)};)"
+    return f"pairs({'; '.join(f'{one} {other}' for one, other in list_pairs(graph))};)"
 
 
 def edges_of(graph: dict[str, list[str]]) -> str:
@@ -120,7 +140,7 @@ def _parsed(text: str) -> _Topology:
     name, opened, rest = str(text).strip().partition("(")
     if opened and not rest.endswith(")"):
         raise ConfigError(f"topology {text!r}", "the closing parenthesis is missing")
-    is_one_argument = name.strip() in ("file", "pairs", "edges")  # which may contain commas
+    is_one_argument = name.strip() in ("file", "pairs", "edges", "dynamic")  # which may contain commas
     given = [item.strip() for item in rest[:-1].split(",", 0 if is_one_argument else -1)] if opened else []
     forms = {kind.partition("(")[0]: kind for kind in _KINDS}
     kind = forms.get(name.strip(), "")
@@ -128,7 +148,7 @@ def _parsed(text: str) -> _Topology:
     topology = _Topology(text, kind, ())
     if not kind:
         raise topology.error("there is no such topology", f"{nearest(name, forms)} There are {', '.join(_KINDS)}")
-    if (len(given) != len(wanted) or "" in given) and (given or kind != "star(NAME)"):
+    if (len(given) != len(wanted) or "" in given) and (given or kind not in ("star(NAME)", "dynamic(GRAPH)")):
         raise topology.error(f"{len(given)} arguments were given", f"It is written {kind}")
     return topology._replace(arguments=tuple(map(_argument, itertools.repeat(topology), wanted, given)))
 
@@ -291,6 +311,15 @@ def _connected(topology: _Topology, members: Sequence[str], draw: Callable[[], n
     )
 
 
+def _dynamic(topology: _Topology, members: Sequence[str], rng: random.Random) -> Edges:
+    for text in topology.arguments:
+        if text.partition("(")[0].strip() not in (kind.partition("(")[0] for kind in _RANDOM_KINDS):
+            raise topology.error(f"{text!r} is not a random graph", f"Give one of {', '.join(_RANDOM_KINDS)}")
+        inner = _parsed(text)
+        _KINDS[inner.kind](inner, members, rng)  # a graph that cannot be drawn is refused before the run
+    return _complete(topology, members, rng)
+
+
 _KINDS: dict[str, Callable[[_Topology, Sequence[str], random.Random], Edges]] = {
     "complete": _complete,
     "ring": _ring,
@@ -303,5 +332,7 @@ _KINDS: dict[str, Callable[[_Topology, Sequence[str], random.Random], Edges]] = 
     "file(PATH)": _file,
     "pairs(EDGES)": _pairs,
     "edges(ROWS)": _edges,
+    "dynamic(GRAPH)": _dynamic,
+    "knn(K)": _complete,
 }
 """The topologies as they are written, each with the function that draws its edges."""

@@ -13,6 +13,7 @@ from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.resolution import Problem, RoleChecks, report
 from rolecall.app.spec import Alias, App, Later, Members, Topology
 from rolecall.app.structure import Relationships, calls, few, patterns_of
+from rolecall.app.topologies import parse_changing
 from rolecall.core.annotations import type_name
 from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import CallerError, nearest
@@ -85,6 +86,11 @@ class _Relations:
         path = ("relationships", key, wanted.name)
         while isinstance(target, Alias):
             target = configured.get(target.alias, ("", f"{role.partition('/')[0]}/{target.alias}"))[1]
+        if isinstance(target, Topology) and parse_changing(target.topology) is not None:
+            node, _, name = role.partition("/")
+            if "changing_graph" not in self.app.roles[node][name].elements:
+                text = f"{target.topology} is chosen during the run, and {role} takes only a fixed graph"
+                yield Problem(path, text, "Give a fixed topology, or use the builder dpsgd or gossip", role)
         members = self.members_of(target)
         if not wanted.many and members.count != 1 and not isinstance(target, (Later, Topology)) and target != []:
             names = ", ".join(members.first)

@@ -7,16 +7,17 @@ worker waits for one that waits, on any graph.
 
 from __future__ import annotations
 
-from math import inf
 from typing import Literal, Unpack
 
 import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.changing_graphs import present_among
+from rolecall.architectures.base.exchange import PeerCaller
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Replica, carried, neighbours, peers_app
-from rolecall.architectures.base.tolerance import Tolerant, merging
+from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 
@@ -33,7 +34,7 @@ class ExchangeState(msgspec.Struct):
     averaged: int = 0
 
 
-class ExchangeAggregator(Tolerant):
+class ExchangeAggregator(PeerCaller):
     """Holds a node's model, and averages it with that of one neighbour at a time.
 
     The active side asks, the passive side answers; `mode` says which of them this one is, or `both`. It refuses while
@@ -96,18 +97,14 @@ class ExchangeAggregator(Tolerant):
     async def averaged_with(self, neighbour: ExchangeAggregator) -> bool:
         self.averaging = True
         try:
-            with rc.deadline(self.deadline_s or inf):
-                theirs = await neighbour.exchange(self.params)
-        except rc.Refused:
-            return False
-        except Exception as error:
-            self.leave_out({neighbour.id: error}, self.state.asked)
-            return False
-        else:
+            asked = present_among(self.neighbours, [neighbour.id])
+            theirs = await self.call_peers(asked, self.state.asked, ExchangeAggregator.exchange, self.params)
+            if not theirs:
+                return False
             async with self.changing:
-                if not await self.averageable({neighbour.id: theirs}, self.params, self.state.asked):
+                if not await self.averageable(theirs, self.params, self.state.asked):
                     return False
-                await self.merge(neighbour.id, theirs)
+                await self.merge(neighbour.id, theirs[neighbour.id])
                 return True
         finally:
             self.averaging = False

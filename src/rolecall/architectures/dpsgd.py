@@ -9,27 +9,33 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Unpack
+from typing import Any, Unpack, cast
 
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.changing_graphs import AnyTopology, ChangingGraph, refer_to_graph
 from rolecall.architectures.base.exchange import take_now
 from rolecall.architectures.base.graphs import GraphPeer
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, PeerState, carried, peers_app
+from rolecall.architectures.base.sharing import AnySharing, SharingPeer, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs import Encoded
+from rolecall.learn.model import NO_TENSORS
 
 __all__ = (
     "AdaptThenCombine",
     "DPSGDNode",
     "DPSGDState",
+    "EncodedModel",
     "SharedModel",
     "app",
     "metropolis_hastings",
     "mixed",
+    "mixing_app",
     "stepped",
 )
 
@@ -42,13 +48,23 @@ class SharedModel(msgspec.Struct, frozen=True):
     degree: int
 
 
+class EncodedModel(SharedModel, frozen=True):
+    """What a sharing method sends instead of `params`."""
+
+    encoded: Encoded
+
+
+class _DecodedModel(SharedModel, frozen=True):
+    decoded: Any
+
+
 class DPSGDState(PeerState):
     """The rounds done and the node's model; `owed` is unused, and only lets older checkpoints open."""
 
     owed: dict[rc.RoleId, list[int]] = {}
 
 
-class DPSGDNode(GraphPeer):
+class DPSGDNode(SharingPeer, GraphPeer):
     """Mixes its model with its neighbours' and makes its own step: `x_i <- sum_j w_ij x_j - lr * g_i(x_i)`.
 
     The gradient is that of the model before mixing, so that computing and sending overlap. A round goes on without a
@@ -64,30 +80,51 @@ class DPSGDNode(GraphPeer):
         mine = await self.share(params, round)
         trained = await self.run_local_steps(params, round)
         received = await self.received(round, params)
-        return await merging(self, params, stepped, mine, received, trained)
+        return await merging(self, params, carried, await self.combine_models(mine, received), mine.params, trained)
 
     async def mix_with_neighbours(self, params: Tensors, round: int) -> Tensors:
         """Send a model to the neighbours and return it mixed with theirs; all must call this in the same rounds."""
         mine = await self.share(params, round)
-        return await merging(self, params, mixed, mine, await self.received(round, params))
+        return await self.combine_models(mine, await self.received(round, params))
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
-        """Send a model to the neighbours there are now, and return what was sent."""
+        """Send a model to the neighbours there are now, and return it with their number."""
+        encoded = await self.encode_model(params, round)
         neighbours = await self.neighbours_in(round)
         mine = SharedModel(round, params, len(neighbours))
-        await self.send_messages(DPSGDNode.models, [(neighbours, mine)], round)
+        sent = mine if encoded is None else EncodedModel(round, NO_TENSORS, mine.degree, encoded)
+        await self.send_messages(DPSGDNode.models, [(neighbours, sent)], round)
         return mine
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
         """Return the models of a round that can be averaged with `like`; wait for those of all neighbours there are."""
         found = await self.collected(round)
+        if self.encodes_models:
+            decoded = await self.decode_models(found, like, round)
+            return {who: _DecodedModel(round, NO_TENSORS, found[who].degree, decoded[who]) for who in decoded}
         good = await self.averageable({who: shared.params for who, shared in found.items()}, like, round + 1)
         return {who: found[who] for who in good}
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
         """Return the models of a round, at the deadline those that are there."""
-        sources = await self.neighbours_in(round)
+        sources = await self.sources_in(round)
         return await self.collect_messages(self.models, round, sources, poll=partial(self.there, round))
+
+    async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
+        """Return the weighted mean of what `share` and `received` returned."""
+        weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
+        if not self.encodes_models:
+            return await merging(self, mine.params, _weighted_mean, mine, received, weights)
+        decoded = {who: cast(_DecodedModel, other).decoded for who, other in received.items()}
+        return await self.merge_decoded(mine.params, decoded, weights[1:])
+
+    def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
+        """Return the node's own weight and that of each sender, given their numbers of neighbours."""
+        return metropolis_hastings(degree, list(degrees.values()))
+
+    def check_sharing_method(self) -> None:
+        is_static = not isinstance(self.changing_graph, ChangingGraph)
+        self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 
     async def there(self, round: int, source: rc.RoleId) -> SharedModel | None:
         """Take the model of a round that a neighbour has sent; return None where it has not come yet."""
@@ -103,9 +140,12 @@ class AdaptThenCombine(DPSGDNode):
 
 def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
     """Return the mean of a node's model and those it received, with the weights of Metropolis and Hastings."""
-    others = received.values()
-    weights = metropolis_hastings(mine.degree, [other.degree for other in others])
-    return Tensors.mean([mine.params, *(other.params for other in others)], weights, dtype="float32")
+    weights = metropolis_hastings(mine.degree, [other.degree for other in received.values()])
+    return _weighted_mean(mine, received, weights)
+
+
+def _weighted_mean(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel], weights: list[float]) -> Tensors:
+    return Tensors.mean([mine.params, *(other.params for other in received.values())], weights, dtype="float32")
 
 
 def stepped(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel], trained: Tensors) -> Tensors:
@@ -125,7 +165,8 @@ def app(
     model: AnyModel,
     data: AnyData,
     *,
-    topology: str = "regular(4)",
+    topology: AnyTopology = "regular(4)",
+    sharing: AnySharing = None,
     adapt_first: bool = False,
     deadline_s: float | None = None,
     **common: Unpack[Common],
@@ -135,7 +176,9 @@ def app(
     Args:
         model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
         data: a data set for each node; or one, or the name of one.
-        topology: the graph of the nodes; see `rolecall.app.topologies`.
+        topology: the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is drawn anew in each
+            round, and a function `(round, ids, rng)` returns the edges of a round, from 1.
+        sharing: what nodes send instead of whole models, such as `"jwins"`; see `rolecall.learn.sharing`.
         adapt_first: mix what the steps of a round made of the models, not the models before them.
         deadline_s: how long a round waits for the models of neighbours, None for as long as they take.
         common: see `rolecall.architectures.base.peers.Common`.
@@ -145,7 +188,9 @@ def app(
         raise rc.errors.ConfigError("dpsgd", "trainer= overrides adapt_first=True", hint=hint)
     parameters = BuilderParameters("dpsgd", rounds=100, lr=0.3)
     worker = AdaptThenCombine if adapt_first else DPSGDNode
-    return mixing_app(worker, model, data, common, parameters, topology=topology, deadline_s=deadline_s)
+    return mixing_app(
+        worker, model, data, common, parameters, topology=topology, deadline_s=deadline_s, sharing=sharing
+    )
 
 
 def mixing_app(
@@ -155,17 +200,30 @@ def mixing_app(
     common: Common,
     parameters: BuilderParameters,
     *,
-    topology: Any,
+    topology: AnyTopology | None,
     deadline_s: float | None,
-    sharing: Any = None,
+    sharing: AnySharing = None,
     options: Mapping[str, Any] | None = None,
+    elements: Mapping[str, rc.ElementSpec] | None = None,
     beside: Mapping[str, rc.RoleSpec] | None = None,
     related: Mapping[str, Mapping[str, rc.Topology | str]] | None = None,
 ) -> rc.App:
-    """Build an application whose workers mix with their neighbours; the other arguments are those of `peers_app`."""
+    """Build an application whose workers mix with their neighbours; the other arguments are those of `peers_app`.
+
+    With `topology=None`, the caller configures the workers' relationship `neighbours`, which must be a fixed graph.
+    """
     related = dict(related or {})
-    graph = rc.Topology(**parameters.refer(topology=topology), of="node*/worker")
-    related["worker"] = {**related.get("worker", {}), "neighbours": graph}
+    elements = dict(elements or {})
+    is_static = True
+    if topology is not None:
+        graph = refer_to_graph(topology, "worker", parameters)
+        related["worker"] = {**related.get("worker", {}), "neighbours": graph.relationship}
+        elements |= graph.elements
+        is_static = not graph.changes
+    is_reliable = deadline_s is None
+    elements |= refer_to_sharing(
+        sharing, common, parameters, static_graph=is_static, lockstep=True, reliable=is_reliable
+    )
     return peers_app(
         parameters.builder,
         worker,
@@ -173,6 +231,7 @@ def mixing_app(
         data,
         common,
         options=parameters.refer(deadline_s=deadline_s) | dict(options or {}),
+        elements=elements,
         beside=beside,
         related=related,
         parameters=parameters,

@@ -14,14 +14,19 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.changing_graphs import AnyTopology, ChangingGraph, present_among, refer_to_graph
+from rolecall.architectures.base.exchange import PeerCaller
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, Peer, PeerState, neighbours, peers_app
-from rolecall.architectures.base.tolerance import Tolerant, merging
+from rolecall.architectures.base.peers import Common, PeerState, peers_app
+from rolecall.architectures.base.sharing import AnySharing, SharingPeer, refer_to_sharing
+from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
+from rolecall.learn.codecs import Encoded
+from rolecall.learn.model import NO_TENSORS
 
-__all__ = ("AgedModel", "GossipNode", "GossipState", "PushAggregator", "app", "merged")
+__all__ = ("AgedModel", "EncodedAgedModel", "GossipNode", "GossipState", "PushAggregator", "app", "merged")
 
 
 class AgedModel(msgspec.Struct, frozen=True):
@@ -31,7 +36,13 @@ class AgedModel(msgspec.Struct, frozen=True):
     age: int
 
 
-class PushAggregator(Tolerant):
+class EncodedAgedModel(AgedModel, frozen=True):
+    """What a sharing method pushes instead of `params`."""
+
+    encoded: Encoded
+
+
+class PushAggregator(PeerCaller):
     """Pushes a node's models to `fanout` neighbours at a time, and keeps what they push until it is fetched.
 
     Kept is the newest model of each, so that a slow node holds at most one for every neighbour.
@@ -41,6 +52,7 @@ class PushAggregator(Tolerant):
 
     on_failure = "continue"
     neighbours: rc.Group[PushAggregator] = rc.many()
+    changing_graph: ChangingGraph | None = rc.element(optional=True)
 
     def __init__(self, fanout: int = 1, deadline_s: float | None = 5.0) -> None:
         check_ranges(self, fanout=fanout, deadline_s=deadline_s)
@@ -56,9 +68,11 @@ class PushAggregator(Tolerant):
     @rc.service
     async def push(self, model: AgedModel, step: int) -> None:
         group = self.neighbours.others
+        if self.changing_graph is not None:
+            group = present_among(group, self.changing_graph.receivers_of(self, step))
         ranks = self.rng("push", step).permutation(len(group))[: self.fanout]
-        some = group.only(group.ids[int(r)] for r in ranks).within(quorum=0, deadline_s=self.deadline_s, late="ignore")
-        self.leave_out((await some.call(PushAggregator.accept, model)).failures, step + 1)
+        some = group.only(group.ids[int(rank)] for rank in ranks)
+        await self.call_peers(some, step + 1, PushAggregator.accept, model, late="ignore")
 
     @rc.service(allow="neighbours")
     async def accept(self, model: AgedModel) -> None:
@@ -76,7 +90,7 @@ class GossipState(PeerState):
     age: int = 0
 
 
-class GossipNode(Peer):
+class GossipNode(SharingPeer):
     """Trains, pushes, merges; `period_s` is the least time between two of its pushes."""
 
     lockstep = False
@@ -100,12 +114,25 @@ class GossipNode(Peer):
         due_s = anyio.current_time() + self.period_s
         params = await self.run_local_steps(params, round)
         self.state.age += self.local_steps
-        await self.aggregator.push(AgedModel(params, self.state.age), round)
+        await self.push_model(params, round)
         await anyio.sleep_until(due_s)
         return await self.merge(params, await self.aggregator.fetch())
 
+    async def push_model(self, params: Tensors, round: int) -> None:
+        """Push a model, or what the sharing method makes of it, with the node's age."""
+        encoded, age = await self.encode_model(params, round), self.state.age
+        model = AgedModel(params, age) if encoded is None else EncodedAgedModel(NO_TENSORS, age, encoded)
+        await self.aggregator.push(model, round)
+
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
         """Return the node's model merged with those it received, and take over the greatest of their ages."""
+        if self.encodes_models:
+            aged = {who: model for who, model in received.items() if model.age > 0}
+            decoded = await self.decode_models(aged, params, self.state.round)
+            ages = [aged[who].age for who in decoded]
+            total = self.state.age + sum(ages)
+            self.state.age = max([self.state.age, *ages])
+            return await self.merge_decoded(params, decoded, [age / total for age in ages])
         good = await self.averageable({who: m.params for who, m in received.items()}, params, self.state.round + 1)
         result = await merging(self, params, merged, AgedModel(params, self.state.age), [received[who] for who in good])
         self.state.age = result.age
@@ -123,7 +150,8 @@ def app(
     model: AnyModel,
     data: AnyData,
     *,
-    topology: str = "regular(4)",
+    topology: AnyTopology = "regular(4)",
+    sharing: AnySharing = None,
     fanout: int = 1,
     period_s: float = 0.0,
     deadline_s: float | None = 5.0,
@@ -135,12 +163,16 @@ def app(
         model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
         data: a data set for each node; or one, or the name of one.
         topology: the graph of the nodes; see `rolecall.app.topologies`. In a `complete` one, who joins later is in.
+            It may change from round to round, as in `dpsgd.app`.
+        sharing: what nodes push instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.
         fanout: to how many neighbours a model is pushed.
         period_s: the least time between two pushes of a node.
         deadline_s: how long a push waits for a neighbour, which takes a model at once unless it is overloaded or lost.
         common: see `rolecall.architectures.base.peers.Common`.
     """
     parameters = BuilderParameters("gossip", rounds=150, lr=0.3)
+    graph = refer_to_graph(topology, "aggregator", parameters, is_open=True, has_labels=False)
+    pushing = rc.RoleSpec(PushAggregator, parameters.refer(fanout=fanout, deadline_s=deadline_s), graph.elements)
     return peers_app(
         "gossip",
         GossipNode,
@@ -148,7 +180,8 @@ def app(
         data,
         common,
         options=parameters.refer(period_s=period_s),
-        beside={"aggregator": rc.RoleSpec(PushAggregator, parameters.refer(fanout=fanout, deadline_s=deadline_s))},
-        related={"aggregator": {"neighbours": neighbours(topology, "node*/aggregator", parameters)}},
+        elements=refer_to_sharing(sharing, common, parameters),
+        beside={"aggregator": pushing},
+        related={"aggregator": {"neighbours": graph.relationship}},
         parameters=parameters,
     )

@@ -3,8 +3,15 @@ from __future__ import annotations
 MATRIX = {
     "gossip": {"rounds": 30, "topology": "ring", "test_every": 10},
     "dpsgd": {"rounds": 30, "topology": "ring", "test_every": 10},
+    "epidemic": {"rounds": 30, "fanout": 2, "test_every": 10},
+    "epidemic-local": {"mode": "local", "rounds": 30, "fanout": 2, "test_every": 10},
+    "epidemic-timeout": {"mode": "timeout", "rounds": 30, "fanout": 2, "listen_s": 0.01, "test_every": 10},
     "adpsgd": {"rounds": 30, "topology": "ring", "test_every": 10},
 }
-CHANGED = {}
-FIXED = set()
-NEEDS = {}
+CHANGED = {
+    "dpsgd": {"sharing": "topk(0.5)"},
+    "gossip": {"sharing": "topk(0.5)"},
+    "epidemic": {"sharing": "topk(0.5)", "mode": "timeout", "fanout": 2, "listen_s": 2.0},
+}
+FIXED = {"mode"}
+NEEDS = {("epidemic", "listen_s"): {"mode": "timeout"}}

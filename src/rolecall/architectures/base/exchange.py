@@ -1,4 +1,4 @@
-"""The exchange of one message per round between peers, with deadlines and lost peers."""
+"""Calls and exchanges between peers, with deadlines and lost peers."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.tolerance import Tolerant
-from rolecall.core.endpoints import InboxEnd
+from rolecall.core.endpoints import Endpoint, InboxEnd
+from rolecall.core.groups import Late
 from rolecall.wire import decode, encode
 
 M = TypeVar("M")
+R = TypeVar("R")
 
 
 class PeerMessage(msgspec.Struct, frozen=True):
@@ -46,7 +48,28 @@ class _RoundsBefore:
         return hash(self.round)
 
 
-class RoundExchange(Tolerant):
+class PeerCaller(Tolerant):
+    """Calls other peers, and needs none of them to answer."""
+
+    async def call_peers(
+        self,
+        peers: rc.Group[R],
+        round: int,
+        channel: Callable[[R], Endpoint[..., M]],
+        *args: object,
+        late: Late = "cancel",
+    ) -> rc.Replies[M]:
+        """Call a service of some peers and return the answers that come within `deadline_s`.
+
+        Peers that fail, are lost or are late are reported by name for `round`, from 1. A refusal is not a failure.
+        """
+        replies = await peers.within(quorum=0, deadline_s=self.deadline_s, late=late).call(channel, *args)
+        failures = {who: error for who, error in replies.failures.items() if not isinstance(error, rc.Refused)}
+        self.leave_out(failures, round)
+        return replies
+
+
+class RoundExchange(PeerCaller):
     """Exchanges messages with other peers, round by round.
 
     A peer that is lost, or whose message has not come after `deadline_s`, is excluded from that round and reported by

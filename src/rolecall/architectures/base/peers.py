@@ -179,6 +179,7 @@ def peers_app(
     common: Common,
     *,
     options: Mapping[str, Any] | None = None,
+    elements: Mapping[str, rc.ElementSpec] | None = None,
     beside: Mapping[str, rc.RoleSpec] | None = None,
     related: Mapping[str, Mapping[str, rc.Topology | str]],
     parameters: BuilderParameters | None = None,
@@ -188,6 +189,7 @@ def peers_app(
 
     Args:
         options: further options of the workers.
+        elements: further elements of the workers.
         beside: further roles that every node has.
         related: the relationships of these roles of every node, by role.
         parameters: those that the builder has collected, with its defaults.
@@ -208,7 +210,8 @@ def peers_app(
         parameters.defaults["batch_size"] = default_batch_size(share)
     names = [key for key in _OF_WORKERS if key not in unused and (key in common or key in parameters.defaults)]
     own = parameters.refer_to(common, *names)
-    elements = {"model": model_element(model), "data": share} | ({"test_data": tested} if tested else {})
+    elements = {"model": model_element(model), "data": share, **(elements or {})}
+    elements |= {"test_data": tested} if tested else {}
     extensions: list[type[rc.Role]] = [Tester] if tested else []
     if may_hold_out(share):
         extensions.append(HeldOutTester)

@@ -30,21 +30,28 @@ from rolecall.learn import (
     personal,
 )
 from rolecall.learn.model import NO_TENSORS, computation, resolve_batch_size, training
+from rolecall.learn.sharing import SharingState
 from rolecall.learn.stopping import StoppingState
 
 T = TypeVar("T")
 
 
-class _WithStopping(msgspec.Struct, kw_only=True):
+class _KeywordFields(msgspec.Struct, kw_only=True):
     # By keyword, so that these come after the fields of subclasses.
     stopping: StoppingState | None = None
     rejoined: dict[rc.RoleId, int] = {}
+    overlay: dict[rc.RoleId, list[rc.RoleId]] | None = None
+    sharing_state: SharingState | None = None
+    sharing_name: str = ""
 
 
-class PeerState(_WithStopping):
+class PeerState(_KeywordFields):
     """The rounds done, the node's own model after them, and what its training remembers.
 
-    `rejoined` has, for each neighbour that was lost and has returned, the round from which the two exchange again.
+    Attributes:
+        rejoined: for each neighbour that was lost and has returned, the round from which the two exchange again.
+        overlay: the neighbours of every node in the topology `knn`.
+        sharing_state: what the sharing method remembers; `sharing_name` says which method that is.
     """
 
     round: int = 0
