@@ -1,6 +1,26 @@
 from __future__ import annotations
 
-MATRIX = {}
-CHANGED = {}
-FIXED = set()
-NEEDS = {}
+MATRIX = {
+    "ps": {"rounds": 20},
+    "asp": {"rounds": 20},
+    "ssp": {"rounds": 40},
+    "ebsp": {"rounds": 20},
+    "pdp": {"rounds": 20, "samples": 16},
+    "apdp": {"rounds": 20, "samples": 16},
+}
+_SHARDS = {"shards": 2}
+_PROACTIVE = {**_SHARDS, "samples": 24, "period_s": 0.001}
+CHANGED = {
+    "ps": _SHARDS,
+    "asp": _SHARDS,
+    "ssp": {**_SHARDS, "staleness": 0},
+    "ebsp": {**_SHARDS, "lookahead": 1},
+    "pdp": _PROACTIVE,
+    "apdp": _PROACTIVE,
+}
+FIXED = {"shards"}
+NEEDS = {
+    ("ebsp", "lookahead"): {"devices": [0.03, 0.01]},
+    ("pdp", "period_s"): {"devices": 0.01},
+    ("apdp", "period_s"): {"devices": 0.01},
+}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import NamedTuple, TypeVar, TypeVarTuple
 
 import anyio
@@ -16,13 +16,14 @@ import rolecall as rc
 from rolecall.architectures.base.coordinators import RoundCoordinator
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.parameter_server_clocks import Clocks
+from rolecall.architectures.base.parameter_server_links import PulledModel, ServerLink
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import CallerError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
 from rolecall.core.groups import Within
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Gradient, Update
-from rolecall.learn.merging import InvalidUpdate, update_fault
+from rolecall.learn import Update
+from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("ParameterServer", "blend_statistics")
@@ -50,9 +51,10 @@ class ServerProgress(msgspec.Struct):
 class _Arrival(NamedTuple):
     worker: rc.RoleId
     result: Push | Exception
+    pulled: Tensors | None = None  # a codec may have encoded the push as the difference from it
 
 
-class ParameterServer(RoundCoordinator):
+class ParameterServer(RoundCoordinator, ServerLink):
     """Base class of servers whose workers run at their own pace; subclasses define `on_update` and `may_start`.
 
     The server gives a job and its model to each idle worker that may start, and handles pushes one at a time, in the
@@ -157,8 +159,7 @@ class ParameterServer(RoundCoordinator):
     @rc.task(resumable=True)
     async def run(self) -> None:
         """Run the rounds that are left, then cancel the unfinished jobs."""
-        self.clocks = Clocks(self.progress.clocks)
-        self._members: tuple[rc.RoleId, ...] = ()
+        await self._prepare()
         self._arrive, self._arrivals = anyio.create_memory_object_stream[_Arrival | Exception](math.inf)
         ended: BaseException | None = None
         with self._arrive, self._arrivals:
@@ -171,8 +172,14 @@ class ParameterServer(RoundCoordinator):
         if ended is not None:
             raise ended
 
+    async def _prepare(self) -> None:
+        self.clocks = Clocks(self.progress.clocks)
+        self._members: tuple[rc.RoleId, ...] = ()
+
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Serve the workers until the round is over, and test the model."""
+        if params is not self.state.params:  # the first round, or an extension has changed the model
+            self._offered = None
         self.state.params = params
         self._begin_round()
         while True:
@@ -212,25 +219,34 @@ class ParameterServer(RoundCoordinator):
             raise CallerError(f"{self.id}: {problem}. Let it admit the slowest worker when all are idle.")
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
+        pulled = await self._offer_model(jobs)
         for worker, job in jobs.items():
             job = structs.replace(job, round=self.state.round + 1, clock=self.clocks[worker], version=self.version)
-            self.run_in_background(self._call_worker, worker, self.params if job.pull else None, job)
+            exact = self.params if job.pull and self.upload_codec is not None else None
+            self.run_in_background(self._call_worker, worker, job, pulled if job.pull else None, exact)
 
-    async def _call_worker(self, worker: rc.RoleId, pulled: Tensors | None, job: Job) -> None:
+    async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> PulledModel | None:
+        """Return the model as it is sent with these jobs."""
+        is_pulled = any(job.pull for job in jobs.values())
+        return await self._encode_model(self.params, self.version) if is_pulled else None
+
+    async def _call_worker(
+        self, worker: rc.RoleId, job: Job, pulled: PulledModel | None, exact: Tensors | None
+    ) -> None:
         if worker not in self.trainers:
             self._arrive.send_nowait(_Arrival(worker, _departure_of(worker)))
             return
         called = self.trainers.only([worker]).within(quorum=0, deadline_s=self.deadline_s)
         replies = await called.call(PushWorker.work, pulled, job)
-        self._arrive.send_nowait(_Arrival(worker, replies[worker] if replies else replies.failures[worker]))
+        self._arrive.send_nowait(_Arrival(worker, replies[worker] if replies else replies.failures[worker], exact))
 
     async def _receive_next(self) -> None:
         arrival = await self._arrivals.receive()
         if isinstance(arrival, Exception):
             raise arrival
-        worker, result = arrival
+        worker, result, pulled = arrival
         if not isinstance(result, Exception):
-            result = await merging(self, self.params, self._validate, worker, result)
+            result = await merging(self, self.params, self._validate, worker, result, pulled)
         clock = self.clocks[worker]
         self.clocks.finish(worker)  # after a failure too, so that a bad batch is not tried again
         self.jobs_done += 1
@@ -243,15 +259,13 @@ class ParameterServer(RoundCoordinator):
         self._measured.append((worker, Update(NO_TENSORS, result.samples, result.loss, result.metrics)))
         await self.on_update(worker, result, staleness)
 
-    def _validate(self, worker: rc.RoleId, push: Push) -> Push | InvalidUpdate:
-        """Return the push with the parts of the model, which a worker's own code may have lost, or what is wrong."""
-        problem = _find_fault(push, self.params) or self.fault(push, self.params)
-        if problem is not None:
-            return InvalidUpdate(worker, problem)
-        spec = self.params.spec
-        values = push.values and push.values.of_spec(spec, "its tensors")
-        buffers = push.buffers.of_spec(tuple(entry for entry in spec if entry.name in push.buffers), "its buffers")
-        return structs.replace(push, values=values, buffers=buffers)
+    def _validate(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
+        try:
+            push = self._accept_push(worker, push, self.params, pulled)
+        except InvalidUpdate as error:
+            return error
+        problem = self.fault(push, self.params)
+        return push if problem is None else InvalidUpdate(worker, problem)
 
     # ------------------------------------------------------------------------------------------ membership
 
@@ -311,12 +325,3 @@ def blend_statistics(params: Tensors, pushed: Tensors, staleness: int) -> Tensor
 
 def _departure_of(worker: rc.RoleId) -> RoleLost:
     return RoleLost(worker, "it has left the run", "none")
-
-
-def _find_fault(push: object, like: Tensors) -> str | None:
-    if not isinstance(push, Push):
-        return f"it is of type {type(push).__name__}, not a Push"
-    is_empty = isinstance(push.values, Tensors) and not push.values  # pyright: ignore[reportUnnecessaryIsInstance]
-    as_gradient = Gradient(push.values, push.samples, push.loss, push.buffers)
-    measured = Update(NO_TENSORS, push.samples, push.loss, push.metrics)
-    return update_fault(as_gradient, NO_TENSORS if is_empty else like) or update_fault(measured, NO_TENSORS)

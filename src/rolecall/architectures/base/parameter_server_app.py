@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from numbers import Integral
+from typing import Any, cast
+
+from msgspec import structs
 
 import rolecall as rc
+from rolecall.app.spec import with_fields
+from rolecall.architectures.base.compression import AnyCodec, make_model_codec
 from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
 from rolecall.architectures.base.parameter_server import ParameterServer
+from rolecall.architectures.base.parameter_server_gradients import GradientServer
+from rolecall.architectures.base.parameter_server_shards import require_shardable, with_shards
 from rolecall.architectures.base.parameter_server_worker import Pushed, PushWorker
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
     Federated,
+    check_options,
     coordinator,
     federated_data,
     federation,
@@ -22,8 +30,20 @@ from rolecall.architectures.base.workloads import (
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.learn import DEFAULT_BATCH_SIZE
+from rolecall.learn.codecs import make_codec
 
-__all__ = ("parameter_server_app",)
+__all__ = ("ServerSettings", "parameter_server_app")
+
+
+class ServerSettings(Federated, total=False):
+    """Options of the builders with a parameter server.
+
+    `upload` is the codec for pushes. `download` is that for the model, and must encode whole models, as `half` and
+    `quantize` do: workers hold different versions, and the server keeps none of them.
+    """
+
+    upload: AnyCodec | None
+    download: AnyCodec | None
 
 
 def parameter_server_app(
@@ -31,7 +51,7 @@ def parameter_server_app(
     server: type[ParameterServer],
     model: AnyModel,
     data: AnyData,
-    common: Federated | None = None,
+    common: ServerSettings | Federated | None = None,
     *,
     server_options: Mapping[str, Any] | None = None,
     server_elements: Mapping[str, rc.ElementSpec] | None = None,
@@ -40,27 +60,33 @@ def parameter_server_app(
     pushes: Pushed | None = None,
     batch_size: int = DEFAULT_BATCH_SIZE,
     clients: int | None = None,
+    shards: int = 1,
     defaults: Mapping[str, Any] | None = None,
 ) -> rc.App:
     """Build an application of the roles `server/coordinator` and `client*/trainer`.
 
     Args:
         name: that of the application.
-        common: the options that every builder with a server takes, such as `rounds`, `lr`, `test` and `quorum`. The
+        common: the options that every builder with a server takes, such as `rounds`, `lr`, `test` and `upload`. The
             server gets `lr` if its constructor has that argument.
         server_options, worker_options: further arguments of the two constructors. They become parameters of the
             application, which `--set` overrides.
         server_elements: the server's elements beside its model.
         pushes: what a worker pushes, if not its default; see `PushWorker`.
+        shards: the number of nodes that a `GradientServer` divides the model's tensors among.
         defaults: the builder's defaults for `common`, where they differ from 100 rounds and a learning rate of 0.1.
     """
-    common = common or {}
+    given: dict[str, Any] = dict(common or {})
+    check_options(given, ServerSettings)
+    upload, download = given.pop("upload", None), given.pop("download", None)
+    common = cast(Federated, given)
     worker_options = worker_options or {}
     if worker_options.get("keep_optimizer"):
         require_kept_optimizer(model)
     if pushes == "gradient" and getattr(model, "has_personal_layers", False) is True:
         hint = "Use an architecture whose workers make steps, such as fedavg or fedasync, or leave local= out"
         raise ConfigError(name, "personal layers would never be trained, since workers only push gradients", hint=hint)
+    _check_shards(name, shards, server, model)
     usual = {"rounds": 100, "lr": 0.1, "quorum": 0.5, "deadline_s": None}
     parameters = BuilderParameters(name, **{**usual, **(defaults or {})})
     share, count, tested = federated_data(model, data, clients, common, parameters)
@@ -77,4 +103,39 @@ def parameter_server_app(
         options["pushes"] = pushes
     working = rc.RoleSpec(worker, options, {"model": model_element(model), "data": share})
     rounds = common.get("rounds", parameters.defaults["rounds"])
-    return federation(name, {"coordinator": serving}, working, count, rounds, common, parameters)
+    app = federation(name, {"coordinator": serving}, working, count, rounds, common, parameters)
+    return _with_codecs(app if shards == 1 else with_shards(app, shards), upload, download)
+
+
+def _with_codecs(app: rc.App, upload: AnyCodec | None, download: AnyCodec | None) -> rc.App:
+    """Return an application all of whose roles have the codecs; with either given, both are parameters."""
+    if upload is None and download is None:
+        return app
+    make_codec(upload)  # fail before the run
+    make_model_codec(download)
+    parameters = BuilderParameters(app.name)
+    given = parameters.refer(upload=upload, download=download)
+    codecs = {
+        "upload_codec": rc.ElementSpec(factory=make_codec, options={"given": given["upload"]}),
+        "download_codec": rc.ElementSpec(factory=make_model_codec, options={"given": given["download"]}),
+    }
+    roles = {
+        key: {name: structs.replace(spec, elements={**spec.elements, **codecs}) for name, spec in specs.items()}
+        for key, specs in app.roles.items()
+    }
+    return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+
+
+def check_count(who: str, name: str, value: object, least: int) -> None:
+    """Raise `ConfigError` unless an option is a whole number from `least` on."""
+    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < least:
+        raise ConfigError(who, f"{name} is {value!r}", hint=f"Give a whole number, {least} or more")
+
+
+def _check_shards(name: str, shards: int, server: type[ParameterServer], model: AnyModel) -> None:
+    check_count(name, "shards", shards, 1)
+    if shards == 1:
+        return
+    if not issubclass(server, GradientServer):
+        raise ConfigError("shards", f"{server.__name__} is no GradientServer", hint="Leave shards= out")
+    require_shardable(model)

@@ -12,11 +12,18 @@ from msgspec import structs
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.options import check_ranges, require_kept_optimizer
+from rolecall.architectures.base.parameter_server_links import (
+    PulledModel,
+    Push,
+    ServerLink,
+    encode_push,
+    require_model_codec,
+)
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.trainers import LocalTester, Worker
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import NO_TENSORS, computation, resolve_batch_size, training
+from rolecall.learn.model import computation, resolve_batch_size, training
 
 __all__ = ("Job", "Push", "PushWorker")
 
@@ -43,45 +50,26 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     version: int = 0
 
 
-class Push(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of a job. A subclass with more fields arrives as that subclass.
-
-    Attributes:
-        values: a gradient, a model or the change of one, with the model's names and shapes; empty to send no tensors.
-        buffers: with a gradient or a change, the running statistics after training, which are never differences.
-        samples: what the result rests on, as in `Update`: the size of the data for epochs, else the samples read.
-        loss, metrics: the means over the samples.
-        seconds: how long the job took on the worker. The worker fills in this and the next.
-        version: the version of the model that the worker pulled last.
-    """
-
-    values: Tensors = NO_TENSORS
-    buffers: Tensors = NO_TENSORS
-    samples: int
-    loss: float | None = None
-    metrics: dict[str, float] = {}
-    seconds: float = 0.0
-    version: int = 0
-
-
 class PushWorkerState(msgspec.Struct):
     """What a worker keeps between jobs; `params` says that none of it is the model of the run.
 
     `memory` has the optimizer's state and the personal layers. `local` is for subclasses that keep their own model.
+    `codecs` has the state of the upload codec for each receiver.
     """
 
     params: None = None
     memory: Tensors | None = None
     local: Tensors | None = None
     version: int = 0
+    codecs: dict[str, Tensors] = {}
 
 
-class PushWorker(Worker, LocalTester):
+class PushWorker(Worker, LocalTester, ServerLink):
     """Receives the model of a `ParameterServer`, trains, and pushes the result; subclasses override `compute_push`.
 
     Args:
         pushes: "gradient" for that of one batch; "model" for the model after training; "change" for that model minus
-            the one that was pulled.
+            the one that was pulled. A subclass that pushes models says so here, for the upload codec.
         epochs: passes over the local data in a job, unless `local_steps` is given.
         local_steps: batches in a job.
         mu: the weight of the proximal term `mu / 2 * ||w - w_pulled||^2`.
@@ -115,17 +103,18 @@ class PushWorker(Worker, LocalTester):
         self.keep_optimizer = keep_optimizer
 
     @rc.task
-    async def work(self, pulled: Tensors | None, job: Job) -> Push:
+    async def work(self, pulled: PulledModel | None, job: Job) -> Push:
         """Do a job, from the server's model or else from the worker's own."""
-        began_s = anyio.current_time()
-        params = self.training.local if pulled is None else pulled
+        params = await self._pull(pulled, job) if job.pull else self.training.local
         if params is None:
             raise rc.Refused(f"{self.id} has no model of its own yet. Give its first job pull=True.")
-        if pulled is not None:
+        if job.pull:
             self.training.version = job.version
+        began_s = anyio.current_time()
         with self.busy():
             push = await self.compute_push(params, job)
-        return structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
+        push = structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
+        return await self._send(push, job, params)
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Return the result of a job that starts from `params`."""
@@ -180,6 +169,30 @@ class PushWorker(Worker, LocalTester):
 
     def personal(self, params: Tensors) -> Tensors:
         return learn.personal(params, self.training.memory)
+
+    async def _pull(self, pulled: PulledModel | None, job: Job) -> Tensors | None:
+        """Return the server's model."""
+        return None if pulled is None else await self._decode_model(pulled)
+
+    async def _send(self, push: Push, job: Job, start: Tensors) -> Push:
+        """Return the push of a job that began at `start` as it is sent to the server."""
+        if self.upload_codec is None or not push.values:
+            return push
+        if self.pushes == "model" and not job.pull:
+            require_model_codec(self.upload_codec)
+        push = structs.replace(push, values=push.values.of_spec(start.spec, "the pushed tensors"))
+        return await self._encode_push(push, job, "server", start if self.pushes == "model" and job.pull else None)
+
+    async def _encode_push(self, push: Push, job: Job, to: str, pulled: Tensors | None = None) -> Push:
+        if self.upload_codec is None or not push.values:
+            return push
+        states, rng = self.training.codecs, self.rng(f"upload {to}", job.clock)
+        push, state = await merging(
+            self, push.values, encode_push, self.upload_codec, push, pulled, states.get(to), rng
+        )
+        if state is not None:
+            states[to] = state
+        return push
 
     def _batch_size(self, job: Job) -> int:
         return resolve_batch_size(self.data, job.batch_size or self.batch_size)

@@ -1,0 +1,37 @@
+"""Asynchronous proactive data parallel, APDP (Zhao, Zhou and Gao 2021): PDP whose workers do not wait for the update.
+
+Only the paper's abstract was available. Beside what `pdp` assumes, we assume that a worker keeps accumulating at the
+old model until the new one arrives, and pushes those gradients, one version old, with the next update at full weight.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar, Unpack
+
+import rolecall as rc
+from rolecall.architectures.base.parameter_server_app import ServerSettings
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.pdp import ProactiveServer, build
+from rolecall.learn import DEFAULT_BATCH_SIZE
+
+__all__ = ("AsynchronousProactiveServer", "app")
+
+
+class AsynchronousProactiveServer(ProactiveServer):
+    """Lets the workers train while their gradients and the next model are being sent."""
+
+    workers_keep_training: ClassVar[bool] = True
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    samples: int = 512,
+    period_s: float | None = None,
+    batch_size: int = DEFAULT_BATCH_SIZE,
+    shards: int = 1,
+    **common: Unpack[ServerSettings],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data; options as for `pdp.app`."""
+    return build("apdp", AsynchronousProactiveServer, model, data, samples, period_s, batch_size, shards, common)

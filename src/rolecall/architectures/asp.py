@@ -1,0 +1,37 @@
+"""Asynchronous parallel, ASP (Dean et al. 2012): `w -= lr * g` for each push, and the worker pulls at once."""
+
+from __future__ import annotations
+
+from typing import Unpack
+
+import rolecall as rc
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.parameter_server_gradients import GradientServer
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.learn import DEFAULT_BATCH_SIZE
+
+__all__ = ("AsynchronousServer", "app")
+
+
+class AsynchronousServer(GradientServer):
+    """Lets no worker wait, and makes a step with the full learning rate for each gradient."""
+
+    def scale_lr(self, gradients: int) -> float:
+        return 1.0
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    batch_size: int = DEFAULT_BATCH_SIZE,
+    shards: int = 1,
+    **common: Unpack[ServerSettings],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data; options as for `ps.app`.
+
+    With n workers a round has n steps where `ps` has one, so start from `lr` divided by n.
+    """
+    return parameter_server_app(
+        "asp", AsynchronousServer, model, data, common, pushes="gradient", batch_size=batch_size, shards=shards
+    )

@@ -1,0 +1,130 @@
+"""Elastic BSP (Zhao et al. 2019): the next barrier is placed where the workers are predicted to wait least.
+
+At a barrier, the server predicts the ends of each worker's next `lookahead` jobs from the duration of its last one, and
+ZipLine picks one end for each. Until its chosen job a worker pushes and pulls without waiting. With n workers, each
+gradient moves the model by `lr / n * g`, so a lookahead of 1 is BSP.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterable, Sequence
+from typing import Unpack
+
+import anyio
+import msgspec
+
+import rolecall as rc
+from rolecall.architectures.base.parameter_server_app import ServerSettings, check_count, parameter_server_app
+from rolecall.architectures.base.parameter_server_clocks import Clocks
+from rolecall.architectures.base.parameter_server_gradients import GradientServer
+from rolecall.architectures.base.parameter_server_worker import Job, Push
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
+
+__all__ = ("ElasticServer", "app", "zipline")
+
+_ROUNDING = 1e-9  # equal spreads must not differ by the rounding of the clock
+
+
+def zipline(durations: Sequence[float], lookahead: int) -> list[int]:
+    """Return how many jobs each worker does, from 1 to `lookahead`, so that their ends are closest together.
+
+    The predicted ends are swept in order, holding the latest of each worker. Of equal spreads the earliest wins.
+    """
+    jobs = [1] * len(durations)
+    held = [(duration, worker) for worker, duration in enumerate(durations)]
+    heapq.heapify(held)
+    latest = max(durations, default=0.0)
+    best, least = jobs.copy(), math.inf
+    while held:
+        earliest, worker = held[0]
+        if latest - earliest < least - _ROUNDING * latest:
+            best, least = jobs.copy(), latest - earliest
+        if jobs[worker] == lookahead:
+            break
+        jobs[worker] += 1
+        end = jobs[worker] * durations[worker]
+        heapq.heapreplace(held, (end, worker))
+        latest = max(latest, end)
+    return best
+
+
+class BarrierPlan(msgspec.Struct):
+    """For each worker, the seconds of its last job, transfers included, and its clock at the next barrier."""
+
+    durations: dict[rc.RoleId, float] = {}
+    stops: dict[rc.RoleId, int] = {}
+
+
+class ElasticServer(GradientServer):
+    """Plans each barrier with `zipline`, and logs the plan as the metrics `planned` (a worker) and `jobs`."""
+
+    plan = rc.State(BarrierPlan)
+
+    def __init__(
+        self,
+        rounds: int,
+        lookahead: int = 15,
+        lr: LearningRate = 0.1,
+        quorum: int | float = 0.5,
+        deadline_s: float | None = None,
+    ) -> None:
+        super().__init__(rounds, lr, quorum, deadline_s)
+        check_count(type(self).__name__, "lookahead", lookahead, 1)
+        self.lookahead = lookahead
+        self._started_s: dict[rc.RoleId, float] = {}
+
+    def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
+        return clocks[worker] < self.plan.stops.get(worker, 0)
+
+    def candidates(self) -> Iterable[rc.RoleId]:
+        idle = list(self.clocks.idle)
+        if not self.clocks.busy and not any(self.may_start(worker, self.clocks) for worker in idle):
+            self._plan_barrier(sorted(idle))
+        return idle
+
+    def assign(self, worker: rc.RoleId) -> Job:
+        self._started_s[worker] = anyio.current_time()
+        return super().assign(worker)
+
+    async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
+        self.plan.durations[worker] = anyio.current_time() - self._started_s[worker]
+        await super().on_update(worker, update, staleness)
+
+    def _plan_barrier(self, workers: list[rc.RoleId]) -> None:
+        """Plan from the measured durations; a worker that has none yet does one job."""
+        timed = [worker for worker in workers if worker in self.plan.durations]
+        chosen = zipline([self.plan.durations[worker] for worker in timed], self.lookahead)
+        jobs = dict.fromkeys(workers, 1) | dict(zip(timed, chosen, strict=True))
+        self.plan.stops = {worker: self.clocks[worker] + count for worker, count in jobs.items()}
+        for worker, count in jobs.items():
+            self.log(round=self.state.round + 1, planned=worker, jobs=count)
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    lookahead: int = 15,
+    batch_size: int = DEFAULT_BATCH_SIZE,
+    shards: int = 1,
+    **common: Unpack[ServerSettings],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data; options as for `ps.app`.
+
+    `lookahead` is the most jobs that a worker does from one barrier to the next; 1 gives `ps`.
+    """
+    check_count("ebsp", "lookahead", lookahead, 1)
+    return parameter_server_app(
+        "ebsp",
+        ElasticServer,
+        model,
+        data,
+        common,
+        server_options={"lookahead": lookahead},
+        pushes="gradient",
+        batch_size=batch_size,
+        shards=shards,
+    )
