@@ -8,6 +8,7 @@ from typing import Any, Protocol, runtime_checkable
 import msgspec
 import numpy as np
 import numpy.typing as npt
+from msgspec import structs
 
 from rolecall.core.errors import CallerError, ConfigError, WrongType
 from rolecall.core.tensor_buffers import DTYPES, Array, Spec, layout_of
@@ -135,7 +136,7 @@ def decode_update(codec: Codec, encoded: Encoded, like: Tensors) -> Tensors:
 
 def require_message(encoded: object) -> None:
     """Raise `MalformedUpdate` for anything but an `Encoded`: between roles of one process nothing else checks it."""
-    if not isinstance(encoded, Encoded) or not isinstance(encoded.arrays, dict) or not isinstance(encoded.blobs, dict):
+    if not isinstance(encoded, Encoded) or not all(isinstance(part, dict) for part in structs.astuple(encoded)):
         raise MalformedUpdate(f"it is of type {type(encoded).__name__}, expected Encoded with two dicts")
 
 

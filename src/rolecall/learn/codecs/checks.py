@@ -17,7 +17,7 @@ def check_fraction(who: object, name: str, value: object, *, zero: bool = False)
 
 def check_integer(who: object, name: str, value: object, least: int, most: int | None = None) -> int:
     """Return an integer from `least` to `most`."""
-    if isinstance(value, Integral) and not isinstance(value, bool):
+    if not isinstance(value, bool) and isinstance(value, Integral):
         number = int(value)
         if number >= least and (most is None or number <= most):
             return number

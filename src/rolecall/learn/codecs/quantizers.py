@@ -45,7 +45,9 @@ class Quantize(VectorCodec):
             codes |= np.unpackbits(plane, count=size).astype(np.uint16) << bit
         if codes.max(initial=0) > 2 * self.levels:
             raise MalformedUpdate(f"it holds a level above {self.levels}")
-        return (codes.astype(dtype) - self.levels) / self.levels * _read_scales(encoded, size, dtype, self.bucket)
+        vector: Array = (codes.astype(dtype) - self.levels) / self.levels
+        vector *= _read_scales(encoded, size, dtype, self.bucket)
+        return vector
 
 
 class QSGD(VectorCodec):

@@ -81,9 +81,9 @@ class Choco:
         if state.pop("asked", None) is not None:
             encoded = Encoded({"estimate": estimate})
         checksum = _checksum(estimate)
-        earlier = state["checksums"].flat[-1:] if "checksums" in state else []
+        earlier = state["checksums"].flat[-1:].tolist() if "checksums" in state else []
         state["checksums"] = hold(np.array([*earlier, checksum], "<u4"))
-        requests = state.pop("requests").flat if "requests" in state else []
+        requests = state.pop("requests").flat.tolist() if "requests" in state else []
         header = Encoded(blobs={"checksums": np.array([checksum, *requests], "<u4").tobytes()})
         return encoded | header | pack_exactly("statistics", plan.buffers(params)), state
 

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 import numpy as np
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.tensor_buffers import layout_of
+from rolecall.core.tensor_buffers import Part, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.base import Codec, Encoded, decode_update, pack_exactly, unpack_exactly
 from rolecall.learn.codecs.vectors import hold, plan_of
 from rolecall.learn.sharing.base import SharingNeeds, SharingState, average, check_finite
 
-_SENT = ("trained", "statistics", "counter")
+_SENT: tuple[Part, ...] = ("trained", "statistics", "counter")
 
 
 class Full:

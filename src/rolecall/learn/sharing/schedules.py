@@ -32,7 +32,8 @@ class ManualFraction:
     """Changes at given rounds: `{1: 0.5, 20: 0.1}` is 0.5 in rounds 1 to 19, and 0.1 from round 20 on."""
 
     def __init__(self, fractions: Mapping[int, float]) -> None:
-        if not isinstance(fractions, Mapping) or 1 not in fractions:
+        given: object = fractions
+        if not isinstance(given, Mapping) or 1 not in given:
             hint = "Give fractions by their first round, beginning with round 1, such as {1: 0.5, 20: 0.1}"
             raise ConfigError("ManualFraction", f"fractions is {fractions!r}", hint=hint)
         self.fractions = {
@@ -48,7 +49,8 @@ class RandomFraction:
     """One of `choices`, sampled anew by each node in each round. The default is the distribution of JWINS."""
 
     def __init__(self, choices: Sequence[float] = (0.1, 0.15, 0.2, 0.25, 0.3, 0.4, 1.0)) -> None:
-        if not isinstance(choices, Sequence) or not choices:
+        given: object = choices
+        if not isinstance(given, Sequence) or not given:
             raise ConfigError("RandomFraction", f"choices is {choices!r}", hint="Give a list, such as [0.1, 0.5]")
         self.choices = [check_fraction(self, "a choice", choice, zero=True) for choice in choices]
 
@@ -80,7 +82,7 @@ def check_schedule(who: object, fraction: float | FractionSchedule) -> float | F
     if not callable(fraction):
         return check_fraction(who, "fraction", fraction)
     try:
-        inspect.signature(fraction).bind(1, None)  # type: ignore[arg-type]
+        inspect.signature(fraction).bind(1, None)
     except (TypeError, ValueError):
         problem = "fraction is a function that does not take (round, rng)"
         raise ConfigError(type(who).__name__, problem, hint="Write it as lambda round, rng: ...") from None

@@ -145,7 +145,7 @@ class TopK(PartialSharing):
         if not isinstance(positions, slice):
             overdue = np.maximum(due, 0)
             overdue[positions] = 0
-            rarest = select_largest(overdue, min(np.count_nonzero(overdue), count_of(self.lower_bound, count)))
+            rarest = select_largest(overdue, min(int(np.count_nonzero(overdue)), count_of(self.lower_bound, count)))
             positions = np.sort(np.concatenate([positions, rarest]))
         due[positions] -= 1
         state["due"] = hold(due)

@@ -66,7 +66,7 @@ class WaveletTransform(IdentityTransform):
     def forward(self, vector: Array) -> Array:
         pywt, details = _pywt(), []
         wavelet = _filters(self.wavelet)
-        approximation = np.require(vector, requirements="CW")  # PyWavelets refuses read-only arrays
+        approximation = np.require(vector, requirements=["C", "W"])  # PyWavelets refuses read-only arrays
         for _ in range(self.level):
             approximation, detail = pywt.dwt(approximation, wavelet, "symmetric")
             details.append(detail)
