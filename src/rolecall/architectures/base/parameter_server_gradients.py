@@ -43,7 +43,7 @@ class GradientMean:
         if self._sum is not None:
             return self._sum.result(), self._buffers.result()
         values, weights = zip(*self._held, strict=True)
-        return Tensors.mean(values, weights), self._buffers.result()
+        return Tensors.mean(values, weights, dtype="float32"), self._buffers.result()  # a + b is b + a
 
     def gradient_for(self, params: Tensors, staleness: int) -> learn.Gradient:
         """Return the mean as the argument of `apply_gradient`, with statistics that are blended with the model's."""
