@@ -40,7 +40,7 @@ class Choco:
     one round later. As after any lost message, the mean is not kept exactly in these rounds.
 
     Args:
-        fraction: `Q` is top-k with this fraction, 0.1 by default.
+        fraction: `Q` is top-k with this fraction, 0.3 by default.
         gamma: the step size of the consensus. Stronger compression needs a smaller one.
         codec: another `Q`, instead of `fraction`.
         warm_start: the estimates start at the initial model, which all nodes have, instead of the paper's zero.
@@ -56,7 +56,7 @@ class Choco:
         self, fraction: float | None = None, gamma: float = 0.5, *, codec: Codec | None = None, warm_start: bool = False
     ) -> None:
         if codec is None:
-            codec = Sparsify(check_fraction(self, "fraction", 0.1 if fraction is None else fraction))
+            codec = Sparsify(check_fraction(self, "fraction", 0.3 if fraction is None else fraction))
         elif fraction is not None:
             raise ConfigError("Choco", "both fraction and codec are given", hint="Give one of them")
         self.codec = ContractiveCodec(self, codec)

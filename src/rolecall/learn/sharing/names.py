@@ -32,7 +32,7 @@ METHODS: Makers = {
     "full": Full,
     "topk": TopK,
     "topk_accumulated": partial(TopK, accumulate="training"),
-    "topk_normalized": partial(TopK, rank_by="relative"),
+    "topk_normalized": lambda fraction=0.5, **options: TopK(fraction, rank_by="relative", **options),
     "topk_per_layer": partial(TopK, per_layer=True),
     "topk_plus_random": partial(TopK, random_part=0.5),
     "topk_lower_bound": partial(TopK, lower_bound=0.05),

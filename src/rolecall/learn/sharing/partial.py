@@ -47,7 +47,7 @@ class PartialSharing(ABC):
 
     def __init__(
         self,
-        fraction: float | FractionSchedule = 0.1,
+        fraction: float | FractionSchedule = 0.5,
         *,
         values: VectorCodec | None = None,
         averaging: str = "weighted",
@@ -161,7 +161,7 @@ class FixedSets(RoundRobin):
     """
 
     def __init__(
-        self, count: int = 8, *, seed: int = 0, values: VectorCodec | None = None, averaging: str = "senders"
+        self, count: int = 4, *, seed: int = 0, values: VectorCodec | None = None, averaging: str = "senders"
     ) -> None:
         super().__init__(1 / check_integer(self, "count", count, 1), values=values, averaging=averaging)
         self.seed = check_integer(self, "seed", seed, 0)

@@ -46,7 +46,7 @@ class TopK(PartialSharing):
 
     def __init__(
         self,
-        fraction: float | FractionSchedule = 0.1,
+        fraction: float | FractionSchedule = 0.3,
         transform: str = "identity",
         level: int = 4,
         accumulate: str = "none",
