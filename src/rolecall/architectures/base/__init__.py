@@ -10,6 +10,7 @@ from rolecall.architectures.base.aggregators import (
     LayeredCollectiveAggregator,
     UpdateAggregator,
 )
+from rolecall.architectures.base.budget import steps_within
 from rolecall.architectures.base.compression import (
     CompressingClient,
     CompressingRelay,
@@ -18,6 +19,11 @@ from rolecall.architectures.base.compression import (
     with_codecs,
 )
 from rolecall.architectures.base.coordinators import ClientCoordinator, Coordinator, FederationState, RoundCoordinator
+from rolecall.architectures.base.parameter_server import ParameterServer, blend_statistics
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.parameter_server_clocks import Clocks
+from rolecall.architectures.base.parameter_server_gradients import GradientServer
+from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
 from rolecall.architectures.base.peers import AllReduceAggregator, PartialSum
 from rolecall.architectures.base.replicas import Peer, PeerState, Replica
 from rolecall.architectures.base.selectors import (
@@ -75,6 +81,7 @@ __all__ = (
     "ClientSelector",
     "ClientTester",
     "ClientValidator",
+    "Clocks",
     "CollectiveAggregator",
     "CompressingClient",
     "CompressingRelay",
@@ -90,8 +97,10 @@ __all__ = (
     "FastestSelector",
     "FederationState",
     "GradientAggregator",
+    "GradientServer",
     "GradientTrainer",
     "HeldOutTester",
+    "Job",
     "LayeredCollectiveAggregator",
     "LayeredPlannedTrainer",
     "LeafTester",
@@ -102,6 +111,7 @@ __all__ = (
     "Monitor",
     "OnDemandValidator",
     "Organizer",
+    "ParameterServer",
     "PartialSum",
     "Peer",
     "PeerEarlyStopper",
@@ -109,10 +119,13 @@ __all__ = (
     "PerClientSettings",
     "PeriodicTests",
     "PlannedTrainer",
+    "Push",
+    "PushWorker",
     "RandomSelector",
     "Replica",
     "RoundCoordinator",
     "RoundHooks",
+    "ServerSettings",
     "Stalled",
     "Tester",
     "Tolerant",
@@ -123,12 +136,15 @@ __all__ = (
     "Worker",
     "WorkerStatus",
     "balanced",
+    "blend_statistics",
     "invert",
     "limit_tests",
     "made_model",
     "make_model_codec",
     "make_test_interval",
     "own_data",
+    "parameter_server_app",
+    "steps_within",
     "validated_shard",
     "with_codecs",
     "with_hardware",
