@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import rolecall as rc
 from rolecall.architectures.allreduce import AllReduceWorker, ButterflyAllReduce, RingAllReduce, TreeAllReduce
-from rolecall.architectures.base.peers import AllReduceAggregator
+from rolecall.architectures.base.collectives import AllReduceAggregator
 from rolecall.learn import ArrayDataset
 
 from . import serial
@@ -158,3 +158,25 @@ async def test_a_gradient_that_is_not_finite_is_named() -> None:
         pytest.raises(rc.errors.ApplicationFailed, match="node3/worker: the gradient of step 0 is not"),
     ):
         await rc.run(ring_allreduce.app(MODEL, bad, rounds=2, seed=SEED))
+
+
+class Changing(Giver):
+    """Averages with other members at each step, with its number as the weight."""
+
+    async def main(self) -> None:
+        for step, groups in enumerate(CHANGING):
+            [group] = [group for group in groups if self.member in group]
+            among = [rc.RoleId(f"node{member + 1}/aggregator") for member in group]
+            mine = rc.Tensors({"x": vector(self.member, self.size, step)})
+            mean = await self.aggregator.reduce(mine, step, among=among, weight=self.member + 1)
+            expected = np.average([vector(member, self.size, step) for member in group], 0, [m + 1 for m in group])
+            self.log(is_right=np.array_equal(mean["x"], expected))
+
+
+CHANGING = [[(0, 1, 2), (3, 4)], [(4, 0), (1, 3), (2,)], [(0, 1, 2, 3, 4)]]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_members_and_weights_may_change_from_step_to_step(kind):
+    history = rc.run_sync(with_class(summing(kind, 5, 7), Changing, role="giver"), engine="sim")
+    assert [metric.values["is_right"] for metric in history.metrics] == [True] * 15

@@ -13,8 +13,9 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.collectives import AllReduceAggregator, Vector
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import AllReduceAggregator, Common, Replica, Vector, peers_app
+from rolecall.architectures.base.peers import Common, Replica, peers_app
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.learn import Gradient, apply_gradient, lr_at
 

@@ -18,8 +18,9 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.allreduce import ButterflyAllReduce
+from rolecall.architectures.base.collectives import AllReduceAggregator
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import AllReduceAggregator, Common, Peer, peers_app
+from rolecall.architectures.base.peers import Common, Peer, peers_app
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError

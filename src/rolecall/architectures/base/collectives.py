@@ -1,0 +1,143 @@
+"""All-reduce among members that are known beforehand. `collectives_elastic` has one that tolerates failures."""
+
+from __future__ import annotations
+
+import math
+import operator
+from abc import abstractmethod
+from typing import Any
+
+import anyio
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+import rolecall as rc
+from rolecall.architectures.base.tolerance import merging
+from rolecall.core.errors import CallerError, WrongType
+from rolecall.core.tensors import Tensors
+
+__all__ = ("AllReduceAggregator", "PartialSum")
+
+Vector = npt.NDArray[Any]
+
+
+class PartialSum(msgspec.Struct, frozen=True):
+    """A part of a sum on its way: of which step, after how many hops, and how long the whole vector is."""
+
+    step: int
+    hop: int
+    of: int
+    data: Vector
+
+
+class AllReduceAggregator(rc.Role):
+    """Sums vectors with the other members, so that all end with the same bits; subclasses say by which way.
+
+    The members are those there are at the first sum, unless a step names its own. When one of them is lost, `reduce`
+    fails at every other with `RoleLost`, which names it. `ElasticAllReduce` continues without it.
+    """
+
+    members: rc.Group[AllReduceAggregator] = rc.many()
+    parts = rc.Inbox(PartialSum, key=lambda part: (part.step, part.hop))
+    _among: rc.Group[AllReduceAggregator] | None = None
+
+    async def setup(self) -> None:
+        self.all: rc.Group[AllReduceAggregator] | None = None
+        self.lost: rc.RoleId | None = None
+        self.reducing = anyio.CancelScope()
+
+    @rc.service
+    async def reduce(
+        self, mine: Tensors, step: int, among: list[rc.RoleId] | None = None, weight: float | None = None
+    ) -> Tensors:
+        """Return the mean of what all members give for a step, summed as float32 or a dtype that holds more.
+
+        Counters and frozen tensors stay as they are here.
+
+        Args:
+            among: the aggregators that take part in this step, this one included. Each of them passes the same.
+            weight: this member's weight in the mean. Either all pass one, or none does.
+        """
+        self.all = self.all or self.members
+        if among is not None and self.id not in among:
+            raise CallerError(f"{self.id}: `among` of step {step} lacks the member itself. Add it.")
+        lost = next((who for who in (self.all if among is None else among) if who not in self.members), None)
+        with anyio.CancelScope() as self.reducing:
+            if lost is None:
+                self._among = None if among is None else self.members.only(among)
+                return await self._average(mine, step, weight)
+        problem = f"{self.id} cannot go on with step {step} without it"
+        raise rc.errors.RoleLost(str(lost or self.lost), problem, "unknown")
+
+    async def _average(self, mine: Tensors, step: int, weight: float | None) -> Tensors:
+        if weight is None:
+            total = await self.total(await merging(self, mine, vector_of, mine), step)
+            return await merging(self, mine, mean_of, mine, total, len(self.ring))
+        check_weight(self.id, step, weight)
+        total = await self.total(await merging(self, mine, _append_weight, mine, weight), step)
+        if not total[-1]:
+            raise CallerError(f"{self.id}: all weights of step {step} are zero. At least one must be positive.")
+        return await merging(self, mine, mean_of, mine, total[:-1], float(total[-1]))
+
+    @abstractmethod
+    async def total(self, vector: Vector, step: int) -> Vector:
+        """Return the sum of the vectors of all members."""
+
+    @members.on_leave
+    async def gone(self, who: rc.RoleId) -> None:
+        if self.all and who in self.ring:
+            self.lost = who
+            self.reducing.cancel()
+
+    @property
+    def ring(self) -> rc.Group[AllReduceAggregator]:
+        """The members whose vectors are summed, in the order that all of them see."""
+        return self._among or self.all or self.members
+
+    @property
+    def rank(self) -> int:
+        """This member's place in that order."""
+        return self.ring.rank(self.id)
+
+    async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:
+        """Send a part of a sum to the member of this rank; `of` is the whole vector."""
+        await self.ring.at(rank).parts.put(PartialSum(step, hop, of.size, data))
+
+    async def receive(self, rank: int, step: int, hop: int, of: Vector) -> Vector:
+        """Wait for the part that the member of this rank sends; raise `WrongType` when its vector differs in length."""
+        source = self.ring.ids[rank % len(self.ring)]
+        part = await self.parts.take((step, hop), source=source)
+        if part.of != of.size:
+            raise WrongType(f"all-reduce of step {step}: what {source} gives", f"{of.size:,} values", f"{part.of:,}")
+        return part.data
+
+    async def added(self, mine: Vector, theirs: Vector) -> Vector:
+        """Return the sum of two parts."""
+        return await merging(self, mine, operator.add, mine, theirs)
+
+
+def check_weight(who: rc.RoleId, step: int, weight: float) -> None:
+    """Raise `CallerError` for a weight that is negative or not finite."""
+    if not 0 <= weight < math.inf:
+        raise CallerError(f"{who}: the weight of step {step} is {weight}. It must be finite and not negative.")
+
+
+def vector_of(model: Tensors) -> Vector:
+    """Return what is averaged of a model."""
+    vector = model.only("trained", "statistics").flat
+    return vector.astype(np.result_type(vector, np.float32), copy=False)
+
+
+def _append_weight(model: Tensors, weight: float) -> Vector:
+    """Return the weighted vector with the weight as its last value, so that one sum adds up both."""
+    vector = vector_of(model)
+    weighted = np.empty(vector.size + 1, vector.dtype)
+    np.multiply(vector, weight, out=weighted[:-1])
+    weighted[-1] = weight
+    return weighted
+
+
+def mean_of(model: Tensors, total: Vector, count: float) -> Tensors:
+    """Return a model with the mean in it, given the sum of the vectors of so many."""
+    return model.replace(model.only("trained", "statistics").like(total / count))
