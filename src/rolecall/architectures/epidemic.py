@@ -35,6 +35,19 @@ Mode = Literal["oracle", "local", "timeout"]
 class EpidemicNode(AdaptThenCombine):
     """D-PSGD on a graph that changes in each round, with the same weight for every model."""
 
+    def __init__(
+        self,
+        rounds: int = 100,
+        local_steps: int = 1,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        lr: LearningRate = 0.1,
+        test_every: int = 10,
+        deadline_s: float | None = None,
+        fanout: int = 4,
+    ) -> None:
+        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
+        check_ranges(self, fanout=fanout)  # the element `changing_graph` uses it; this refuses it before the run
+
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         return [1 / (1 + len(degrees))] * (1 + len(degrees))
 
@@ -76,7 +89,6 @@ class _DirectedGraph(ChangingGraph):
 
 def make_sampler(mode: Mode, fanout: int, count: int) -> ChangingGraph:
     """Return the element `changing_graph` of the mode `oracle` or `local`, for `count` nodes."""
-    check_ranges("epidemic", fanout=fanout)
     members = name_members("worker", count)
     if mode == "local":
         return _DirectedGraph(partial(_draw_receivers, fanout), members)
@@ -145,7 +157,7 @@ def app(
     sampling = {"mode": mode, "count": "$count", **parameters.refer(fanout=fanout)}
     return build(
         EpidemicNode,
-        options=parameters.refer(deadline_s=deadline_s),
+        options=parameters.refer(deadline_s=deadline_s, fanout=fanout),
         elements={**elements, "changing_graph": rc.ElementSpec(factory=make_sampler, options=sampling)},
         related={"worker": {"neighbours": rc.Topology("dynamic", of="node*/worker")}},
     )

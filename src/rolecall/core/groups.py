@@ -261,6 +261,10 @@ class Group(Generic[Role_co]):
         """
         raise self._class_body_only("on_join")
 
+    def on_late_join(self, handler: MemberHandler) -> MemberHandler:
+        """Like `on_join`, without the members that are there when the role starts."""
+        raise self._class_body_only("on_late_join")
+
     def on_leave(self, handler: MemberHandler) -> MemberHandler:
         """Call a method with the id of every role that leaves or is lost (in the body of a role class).
 

@@ -58,6 +58,10 @@ class Relationship:
         """Mark a method to be called with every member: those there at the start, then those that join."""
         return marked(handler, Handles(self, "join", capacity=1024, membership=True))
 
+    def on_late_join(self, handler: MemberHandler) -> MemberHandler:
+        """Mark a method to be called with every member that joins or returns after the role has started."""
+        return marked(handler, Handles(self, "late join", capacity=1024, membership=True))
+
     def on_leave(self, handler: MemberHandler) -> MemberHandler:
         """Mark a method to be called with every member that leaves."""
         return marked(handler, Handles(self, "leave", capacity=1024, membership=True))

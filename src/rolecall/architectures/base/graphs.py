@@ -59,7 +59,7 @@ class GraphPeer(Peer):
         if self._known is not None:
             self._known.discard(who)
 
-    @neighbours.on_join
+    @neighbours.on_late_join
     async def greet_neighbour(self, who: rc.RoleId) -> None:
         if self._known is None or who in self._known or who == self.id:
             return

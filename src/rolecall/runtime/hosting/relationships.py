@@ -48,7 +48,9 @@ class EventHandlers:
             handler.follow(self._members(handler.mark.relationship), strict=True)
         for attribute, handlers in changes.items():
             self._changes[attribute] = _change_queue(self._instance, handlers)
-            self.members_changed(attribute, (), self._members(attribute))
+            members = self._members(attribute)  # resolved in any case, so that later changes are noticed
+            if "join" in handlers:
+                self._tell(attribute, "present", members)
 
     def queued(self) -> dict[str, list[tuple[RoleId, Any]]]:
         """Return the events that no handler had taken when the role moved, by the number of the handler."""
@@ -61,10 +63,12 @@ class EventHandlers:
 
     def members_changed(self, attribute: str, left: tuple[RoleId, ...], joined: tuple[RoleId, ...]) -> None:
         """Queue calls of `on_leave` and `on_join`, each member once and in order."""
+        self._tell(attribute, "leave", left)
+        self._tell(attribute, "join", joined)
+
+    def _tell(self, attribute: str, what: str, roles: tuple[RoleId, ...]) -> None:
         mailbox = self._changes.get(attribute)
-        if mailbox is None or mailbox.closed:
-            return
-        for what, roles in (("leave", left), ("join", joined)):
+        if mailbox is not None and not mailbox.closed:
             for role in roles:
                 mailbox.submit(Invocation(mailbox, role, (what, role), {}))
 
@@ -143,6 +147,8 @@ def _change_queue(instance: RoleLifecycle, handlers: dict[str, list[str]]) -> Ma
     methods: dict[str, list[Callable[[RoleId], Coroutine[Any, Any, None]]]] = {
         what: [getattr(instance.role, name) for name in found] for what, found in handlers.items()
     }
+    methods["present"] = methods.get("join", [])
+    methods["join"] = [*methods["present"], *methods.get("late join", [])]
 
     async def tell(what: str, role: RoleId) -> None:
         for method in methods.get(what, ()):
