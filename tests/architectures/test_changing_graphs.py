@@ -218,5 +218,5 @@ def test_epidemic_learning_survives_a_node_that_is_lost_and_returns(mode):
     ],
 )
 def test_wrong_options_of_epidemic_learning_are_refused(options, problem):
-    with pytest.raises(rc.errors.RolecallError, match=problem):
+    with pytest.raises(ConfigError, match=problem):
         rc.run_sync(epidemic.app(MODEL, shares(5), **options), engine="sim")

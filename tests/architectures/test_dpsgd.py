@@ -15,7 +15,7 @@ import rolecall as rc
 from rolecall.app.topologies import neighbours
 from rolecall.architectures import dpsgd
 from rolecall.core.ids import RoleId
-from rolecall.learn import ArrayDataset
+from rolecall.learn import ArrayDataset, LogisticRegression
 
 from . import serial
 from .small import MODEL, SEED, assert_same, models, nodes, shares, start, with_class
@@ -39,6 +39,25 @@ def test_equals_the_serial_reference(topology: str, adapt_first: bool) -> None:
     weights = serial.mixing(graph(topology, 6))
     expected = serial.dpsgd(start(), list(reference.values()), weights, 6, 2, adapt=adapt_first)
     assert_same(found, dict(zip(reference, expected, strict=True)))
+
+
+def test_a_round_of_whole_epochs() -> None:
+    app = dpsgd.app(MODEL, shares(3), adapt_first=True, epochs=2, rounds=2, batch_size=4, lr=0.2, seed=SEED)
+    expected, reference = start(), nodes(3, lr=0.2)
+    for round in range(2):
+        seeds = {name: serial.seed_for(SEED, f"{name}/worker", "epochs", round) for name in reference}
+        expected = np.mean([node.fit(expected, 2, seeds[name]) for name, node in reference.items()], axis=0)
+    assert_same(models(rc.run_sync(app, engine="sim")), dict.fromkeys(reference, expected))
+    with pytest.raises(rc.errors.ConfigError, match="epochs=2 contradicts local_steps=3"):
+        dpsgd.app(MODEL, shares(3), epochs=2, local_steps=3)
+
+
+def test_momentum_that_is_reset_before_every_step_has_no_effect() -> None:
+    def run(momentum: float, **options: bool) -> str:
+        model = LogisticRegression(momentum=momentum, seed=0)
+        return rc.run_sync(dpsgd.app(model, "digits", clients=2, rounds=3, seed=SEED, **options), engine="sim").digest
+
+    assert run(0.0) == run(0.9, keep_optimizer=False) != run(0.9)
 
 
 class Apart(dpsgd.DPSGDNode):

@@ -8,7 +8,8 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, epidemic, gossip
-from rolecall.errors import ConfigError, RolecallError
+from rolecall.architectures.base import Peer
+from rolecall.errors import ConfigError
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.sharing import Choco, TopK
 
@@ -74,10 +75,25 @@ def test_choco_is_refused_without_a_static_graph_also_by_set(name, options):
     with pytest.raises(ConfigError, match=reason):
         build(name, sharing="choco", **options)
     records = []
-    with pytest.raises(RolecallError, match=reason):
+    with pytest.raises(ConfigError, match=reason):
         overrides = [f"{key}={value}" for key, value in {"sharing": "choco", **options}.items()]
         rc.run_sync(build(name), engine="sim", overrides=overrides, observers=[records.append])
     assert not any("trained" in getattr(record, "values", ()) for record in records)
+
+
+class Loner(Peer):
+    neighbours: rc.Group[Peer] = rc.many()
+
+    async def one_round(self, params, round):
+        return params
+
+
+@pytest.mark.parametrize("setting", ["sharing=jwins", "topology=dynamic(regular(2))"])
+def test_a_worker_that_would_ignore_a_setting_is_refused(setting):
+    app = build("dpsgd", trainer=Loner)
+    assert rc.run_sync(app, engine="sim").status == "ok"
+    with pytest.raises(ConfigError, match=r"does not take sharing|takes only a fixed topology"):
+        rc.run_sync(app, engine="sim", overrides=[setting])
 
 
 class Stalling(dpsgd.AdaptThenCombine):

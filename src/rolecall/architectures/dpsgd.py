@@ -18,7 +18,7 @@ from rolecall.architectures.base.changing_graphs import AnyTopology, ChangingGra
 from rolecall.architectures.base.exchange import take_now
 from rolecall.architectures.base.graphs import GraphPeer
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, PeerState, carried, peers_app
+from rolecall.architectures.base.peers import Common, PeerState, carried, peers_app, refer_to_training
 from rolecall.architectures.base.sharing import AnySharing, SharingPeer, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
@@ -167,6 +167,8 @@ def app(
     *,
     topology: AnyTopology = "regular(4)",
     sharing: AnySharing = None,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
     adapt_first: bool = False,
     deadline_s: float | None = None,
     **common: Unpack[Common],
@@ -179,6 +181,8 @@ def app(
         topology: the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is drawn anew in each
             round, and a function `(round, ids, rng)` returns the edges of a round, from 1.
         sharing: what nodes send instead of whole models, such as `"jwins"`; see `rolecall.learn.sharing`.
+        epochs: train for whole epochs in each round, instead of `local_steps` batches.
+        keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
         adapt_first: mix what the steps of a round made of the models, not the models before them.
         deadline_s: how long a round waits for the models of neighbours, None for as long as they take.
         common: see `rolecall.architectures.base.peers.Common`.
@@ -189,7 +193,15 @@ def app(
     parameters = BuilderParameters("dpsgd", rounds=100, lr=0.3)
     worker = AdaptThenCombine if adapt_first else DPSGDNode
     return mixing_app(
-        worker, model, data, common, parameters, topology=topology, deadline_s=deadline_s, sharing=sharing
+        worker,
+        model,
+        data,
+        common,
+        parameters,
+        topology=topology,
+        deadline_s=deadline_s,
+        sharing=sharing,
+        elements=refer_to_training(epochs, keep_optimizer, common, parameters),
     )
 
 
@@ -221,9 +233,7 @@ def mixing_app(
         elements |= graph.elements
         is_static = not graph.changes
     is_reliable = deadline_s is None
-    elements |= refer_to_sharing(
-        sharing, common, parameters, static_graph=is_static, lockstep=True, reliable=is_reliable
-    )
+    elements |= refer_to_sharing(sharing, parameters, static_graph=is_static, lockstep=True, reliable=is_reliable)
     return peers_app(
         parameters.builder,
         worker,

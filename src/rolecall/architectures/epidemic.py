@@ -17,7 +17,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base.changing_graphs import ChangingGraph, name_members
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, peers_app
+from rolecall.architectures.base.peers import Common, peers_app, refer_to_training
 from rolecall.architectures.base.sharing import AnySharing, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
@@ -27,26 +27,51 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
-__all__ = ("EpidemicNode", "ListeningNode", "app", "make_sampler")
+__all__ = ("EpidemicNode", "ListeningNode", "PeerSampler", "app")
 
 Mode = Literal["oracle", "local", "timeout"]
+
+
+class PeerSampler(ChangingGraph):
+    """Draws who sends to whom in each round, for `count` nodes.
+
+    In the mode `local` the choices are independent. All are drawn on every node, so that it knows whom to wait for.
+    """
+
+    def __init__(self, mode: Literal["oracle", "local"], fanout: int, count: int) -> None:
+        self.fanout = fanout
+        self.is_directed = mode == "local"
+        draw = _draw_receivers if self.is_directed else _draw_regular
+        super().__init__(partial(draw, fanout), name_members("worker", count))
+
+    def check(self) -> None:
+        """Raise `ConfigError` if no such graph can be drawn."""
+        fanout, count = self.fanout, len(self.members)
+        check_ranges("epidemic", fanout=fanout)
+        if not self.is_directed and fanout < count and (fanout * count % 2 or (fanout == 1 and count > 2)):
+            problem = f"fanout is {fanout}, and no connected graph gives each of {count} nodes that many neighbours"
+            raise ConfigError("epidemic", problem, hint=f"Give fanout={fanout + 1}, or mode='local'")
+
+
+def _draw_regular(fanout: int, round: int, ids: Sequence[rc.RoleId], rng: np.random.Generator) -> str:
+    return f"regular({fanout})"
+
+
+def _draw_receivers(
+    fanout: int, round: int, ids: Sequence[rc.RoleId], rng: np.random.Generator
+) -> dict[rc.RoleId, list[rc.RoleId]]:
+    others = len(ids) - 1
+    offsets = (1 + rng.choice(others, min(fanout, others), replace=False) for _ in ids)
+    return {ids[at]: [ids[(at + int(step)) % len(ids)] for step in steps] for at, steps in enumerate(offsets)}
 
 
 class EpidemicNode(AdaptThenCombine):
     """D-PSGD on a graph that changes in each round, with the same weight for every model."""
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = None,
-        fanout: int = 4,
-    ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
-        check_ranges(self, fanout=fanout)  # the element `changing_graph` uses it; this refuses it before the run
+    async def setup(self) -> None:
+        await super().setup()
+        if isinstance(self.changing_graph, PeerSampler):
+            self.changing_graph.check()
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         return [1 / (1 + len(degrees))] * (1 + len(degrees))
@@ -69,7 +94,7 @@ class ListeningNode(GossipNode):
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         params = await self.run_local_steps(params, round)
-        self.state.age += self.local_steps
+        self.state.age += self.steps_per_round
         await self.push_model(params, round)
         await anyio.sleep(self.listen_s)
         return await self.merge(params, await self.aggregator.fetch())
@@ -81,30 +106,6 @@ class ListeningNode(GossipNode):
             return await self.merge_decoded(params, decoded, [1 / (1 + len(decoded))] * len(decoded))
         good = await self.averageable({who: model.params for who, model in received.items()}, params, round + 1)
         return await merging(self, params, Tensors.mean, [params, *(received[who].params for who in good)])
-
-
-class _DirectedGraph(ChangingGraph):
-    is_directed = True
-
-
-def make_sampler(mode: Mode, fanout: int, count: int) -> ChangingGraph:
-    """Return the element `changing_graph` of the mode `oracle` or `local`, for `count` nodes."""
-    members = name_members("worker", count)
-    if mode == "local":
-        return _DirectedGraph(partial(_draw_receivers, fanout), members)
-    if fanout < count and (fanout * count % 2 or (fanout == 1 and count > 2)):
-        problem = f"fanout is {fanout}, and no connected graph gives each of {count} nodes that many neighbours"
-        raise ConfigError("epidemic", problem, hint=f"Give fanout={fanout + 1}, or mode='local'")
-    return ChangingGraph(lambda round, ids, rng: f"regular({fanout})", members)
-
-
-def _draw_receivers(
-    fanout: int, round: int, ids: Sequence[rc.RoleId], rng: np.random.Generator
-) -> dict[rc.RoleId, list[rc.RoleId]]:
-    """Draw for all nodes at once, so that each knows whose models to wait for."""
-    others = len(ids) - 1
-    offsets = (1 + rng.choice(others, min(fanout, others), replace=False) for _ in ids)
-    return {ids[at]: [ids[(at + int(step)) % len(ids)] for step in steps] for at, steps in enumerate(offsets)}
 
 
 def _check_listening(listen_s: float) -> float:
@@ -120,6 +121,8 @@ def app(
     mode: Mode = "oracle",
     fanout: int = 4,
     sharing: AnySharing = None,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
     listen_s: float | None = None,
     deadline_s: float | None = None,
     **common: Unpack[Common],
@@ -133,6 +136,8 @@ def app(
             `timeout` sends in the same way, and then listens for a fixed time instead of waiting for its senders.
         fanout: to how many others a node sends; `s` in the paper.
         sharing: what nodes send instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.
+        epochs: train for whole epochs in each round, instead of `local_steps` batches.
+        keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
         listen_s: how long a node listens in the mode `timeout`, 0.1 s by default.
         deadline_s: how long a round waits for its senders, None for as long as they take. In the mode `timeout`, how
             long a node waits for a receiver to take its model, 5 s by default.
@@ -143,7 +148,8 @@ def app(
     if listen_s is not None and mode != "timeout":
         raise ConfigError("epidemic", f"listen_s has no effect in the mode {mode}", hint="Give mode='timeout'")
     parameters = BuilderParameters("epidemic", rounds=100, lr=0.3)
-    elements = refer_to_sharing(sharing, common, parameters, lockstep=mode != "timeout")
+    elements = refer_to_sharing(sharing, parameters, lockstep=mode != "timeout")
+    elements |= refer_to_training(epochs, keep_optimizer, common, parameters)
     build = partial(peers_app, "epidemic", model=model, data=data, common=common, parameters=parameters)
     if mode == "timeout":
         pushing = parameters.refer(fanout=fanout, deadline_s=5.0 if deadline_s is None else deadline_s)
@@ -157,7 +163,7 @@ def app(
     sampling = {"mode": mode, "count": "$count", **parameters.refer(fanout=fanout)}
     return build(
         EpidemicNode,
-        options=parameters.refer(deadline_s=deadline_s, fanout=fanout),
-        elements={**elements, "changing_graph": rc.ElementSpec(factory=make_sampler, options=sampling)},
+        options=parameters.refer(deadline_s=deadline_s),
+        elements={**elements, "changing_graph": rc.ElementSpec(PeerSampler, options=sampling)},
         related={"worker": {"neighbours": rc.Topology("dynamic", of="node*/worker")}},
     )

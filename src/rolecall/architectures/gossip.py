@@ -17,7 +17,7 @@ import rolecall as rc
 from rolecall.architectures.base.changing_graphs import AnyTopology, ChangingGraph, present_among, refer_to_graph
 from rolecall.architectures.base.exchange import PeerCaller
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, PeerState, peers_app
+from rolecall.architectures.base.peers import Common, PeerState, peers_app, refer_to_training
 from rolecall.architectures.base.sharing import AnySharing, SharingPeer, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
@@ -113,7 +113,7 @@ class GossipNode(SharingPeer):
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         due_s = anyio.current_time() + self.period_s
         params = await self.run_local_steps(params, round)
-        self.state.age += self.local_steps
+        self.state.age += self.steps_per_round
         await self.push_model(params, round)
         await anyio.sleep_until(due_s)
         return await self.merge(params, await self.aggregator.fetch())
@@ -152,6 +152,8 @@ def app(
     *,
     topology: AnyTopology = "regular(4)",
     sharing: AnySharing = None,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
     fanout: int = 1,
     period_s: float = 0.0,
     deadline_s: float | None = 5.0,
@@ -165,6 +167,8 @@ def app(
         topology: the graph of the nodes; see `rolecall.app.topologies`. In a `complete` one, who joins later is in.
             It may change from round to round, as in `dpsgd.app`.
         sharing: what nodes push instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.
+        epochs: train for whole epochs in each round, instead of `local_steps` batches.
+        keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
         fanout: to how many neighbours a model is pushed.
         period_s: the least time between two pushes of a node.
         deadline_s: how long a push waits for a neighbour, which takes a model at once unless it is overloaded or lost.
@@ -180,7 +184,7 @@ def app(
         data,
         common,
         options=parameters.refer(period_s=period_s),
-        elements=refer_to_sharing(sharing, common, parameters),
+        elements=refer_to_sharing(sharing, parameters) | refer_to_training(epochs, keep_optimizer, common, parameters),
         beside={"aggregator": pushing},
         related={"aggregator": {"neighbours": graph.relationship}},
         parameters=parameters,

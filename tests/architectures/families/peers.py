@@ -8,10 +8,11 @@ MATRIX = {
     "epidemic-timeout": {"mode": "timeout", "rounds": 30, "fanout": 2, "listen_s": 0.01, "test_every": 10},
     "adpsgd": {"rounds": 30, "topology": "ring", "test_every": 10},
 }
+_COMMON = {"sharing": "topk(0.5)", "keep_optimizer": False}
 CHANGED = {
-    "dpsgd": {"sharing": "topk(0.5)"},
-    "gossip": {"sharing": "topk(0.5)"},
-    "epidemic": {"sharing": "topk(0.5)", "mode": "timeout", "fanout": 2, "listen_s": 2.0},
+    "dpsgd": _COMMON,
+    "gossip": _COMMON,
+    "epidemic": {**_COMMON, "mode": "timeout", "fanout": 2, "listen_s": 2.0},
 }
 FIXED = {"mode"}
 NEEDS = {("epidemic", "listen_s"): {"mode": "timeout"}}

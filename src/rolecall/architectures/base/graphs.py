@@ -24,6 +24,7 @@ class GraphPeer(Peer):
 
     neighbours: rc.Group[GraphPeer] = rc.many()
     changing_graph: ChangingGraph | LabelOverlay | None = rc.element(optional=True)
+    uses_changing_graph = True
     _known: set[rc.RoleId] | None = None  # the neighbours that have been there since the first round of this run
 
     async def neighbours_in(self, round: int) -> rc.Group[GraphPeer]:

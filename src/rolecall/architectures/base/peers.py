@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 import rolecall as rc
 from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.replicas import LocalTraining, check_local_training
 from rolecall.architectures.base.replicas import Peer as Peer
 from rolecall.architectures.base.replicas import PeerState as PeerState
 from rolecall.architectures.base.replicas import Replica as Replica
@@ -166,6 +167,15 @@ class Common(Settings, total=False):
     local_steps: int
     batch_size: int
     nodes: int | None
+
+
+def refer_to_training(
+    epochs: int | None, keep_optimizer: bool, common: Common, parameters: BuilderParameters
+) -> dict[str, rc.ElementSpec]:
+    """Return the worker's element for the options `epochs` and `keep_optimizer`."""
+    check_local_training(parameters.builder, LocalTraining(epochs, keep_optimizer), common.get("local_steps", 1))
+    options = parameters.refer(epochs=epochs, keep_optimizer=keep_optimizer)
+    return {"local_training": rc.ElementSpec(LocalTraining, options=options)}
 
 
 _OF_WORKERS = ("rounds", "lr", "local_steps", "batch_size", "test_every")

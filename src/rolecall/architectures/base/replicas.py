@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
-from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, ClassVar
 
 import anyio
 import msgspec
@@ -15,7 +15,7 @@ from rolecall.architectures.base.exchange import RoundExchange
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.tolerance import RoundHooks, merging
 from rolecall.architectures.base.trainers import Worker
-from rolecall.core.errors import CallerError
+from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import (
     DEFAULT_BATCH_SIZE,
@@ -32,8 +32,6 @@ from rolecall.learn import (
 from rolecall.learn.model import NO_TENSORS, computation, resolve_batch_size, training
 from rolecall.learn.sharing import SharingState
 from rolecall.learn.stopping import StoppingState
-
-T = TypeVar("T")
 
 
 class _KeywordFields(msgspec.Struct, kw_only=True):
@@ -59,6 +57,18 @@ class PeerState(_KeywordFields):
     memory: Tensors | None = None
 
 
+class LocalTraining(msgspec.Struct, frozen=True):
+    """How a node trains in a round.
+
+    Attributes:
+        epochs: whole passes over its data, instead of `local_steps` batches.
+        keep_optimizer: the optimizer keeps its state, such as momentum, from round to round.
+    """
+
+    epochs: int | None = None
+    keep_optimizer: bool = True
+
+
 class Replica(RoundHooks, Worker):
     """Holds a model, and makes steps on the local data by the optimizer of the model, whose state it keeps.
 
@@ -68,6 +78,12 @@ class Replica(RoundHooks, Worker):
 
     model: Differentiable = rc.element()
     data: Dataset = rc.element()
+    local_training: LocalTraining = rc.element(default=LocalTraining)
+    # Builders fill these two for the subclasses that use them. They are here so that any worker can replace those.
+    sharing_method: Any = rc.element(optional=True)
+    changing_graph: Any = rc.element(optional=True)
+    uses_sharing: ClassVar[bool] = False
+    uses_changing_graph: ClassVar[bool] = False
     state = rc.State(PeerState)
     left_out: int | None = None  # the last round whose steps were
 
@@ -86,6 +102,16 @@ class Replica(RoundHooks, Worker):
         self.batch_size, self.lr, self.deadline_s = batch_size, lr, deadline_s
         self.unreported: list[Update] = []  # what was measured since the last report, without parameters
         self.since_s: float | None = None
+
+    async def setup(self) -> None:
+        """Raise `ConfigError` for settings that would have no effect."""
+        await super().setup()
+        name = type(self).__name__
+        check_local_training(name, self.local_training, self.local_steps)
+        if self.sharing_method is not None and not self.uses_sharing:
+            raise ConfigError(name, "it does not take sharing", hint="Derive it from the architecture's own worker")
+        if self.changing_graph is not None and not self.uses_changing_graph:
+            raise ConfigError(name, "it takes only a fixed topology", hint="Derive it from GraphPeer")
 
     async def teardown(self) -> None:
         """Leave the element `model` with the node's parameters, as which it is saved."""
@@ -106,13 +132,24 @@ class Replica(RoundHooks, Worker):
         """Return the mean gradient at `params` of batch number `step`, from 0, of `data` or else the node's own."""
         data = self.data if data is None else data
         batch = partial(gradient_at, self.model, params, data, step=step, **self._batch_settings(data, step))
-        found = await self._compute_steps(computation(batch, self.model, data), data, 1)
+        with self.busy():
+            found = await self.compute(computation(batch, self.model, data), cost=self._batch_samples(data))
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
         await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
         return found
 
+    @property
+    def steps_per_round(self) -> int:
+        """How many batches `run_local_steps` trains on."""
+        if (epochs := self.local_training.epochs) is None:
+            return self.local_steps
+        return epochs * math.ceil(len(self.data) / resolve_batch_size(self.data, self.batch_size))
+
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        """Return `params` after the `local_steps` steps of a round, from 0; see `run_steps`."""
+        """Return `params` after the `local_steps` steps of a round, from 0, or after its epochs; see `run_steps`."""
+        if (epochs := self.local_training.epochs) is not None:
+            seed = self.seed("epochs", round)
+            return await self._run_training(params, round, self.data, epochs * len(self.data), epochs=epochs, seed=seed)
         return await self.run_steps(params, round, range(round * self.local_steps, (round + 1) * self.local_steps))
 
     async def run_steps(self, params: Tensors, round: int, steps: range, data: Dataset | None = None) -> Tensors:
@@ -122,11 +159,14 @@ class Replica(RoundHooks, Worker):
         Raises `CallerError` where those of the next round do, too.
         """
         data = self.data if data is None else data
-        settings = self._batch_settings(data, round)
-        train = training(
-            self.model, params, data, steps=steps, keep_optimizer=True, memory=self.state.memory, **settings
-        )
-        found = await self._compute_steps(train, data, len(steps))
+        return await self._run_training(params, round, data, self._batch_samples(data) * len(steps), steps=steps)
+
+    async def _run_training(self, params: Tensors, round: int, data: Dataset, samples: int, **extent: Any) -> Tensors:
+        settings = self._batch_settings(data, round) | extent
+        keep = self.local_training.keep_optimizer
+        train = training(self.model, params, data, keep_optimizer=keep, memory=self.state.memory, **settings)
+        with self.busy():
+            found = await self.compute(train, cost=samples)
         self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
         what = f"{self.id}: the model after the steps of round {round}"
         try:
@@ -148,10 +188,8 @@ class Replica(RoundHooks, Worker):
             "round": round + 1,
         }
 
-    async def _compute_steps(self, work: Callable[[], T], data: Dataset, steps: int) -> T:
-        samples = min(resolve_batch_size(data, self.batch_size), len(data)) * steps
-        with self.busy():
-            return await self.compute(work, cost=samples)
+    def _batch_samples(self, data: Dataset) -> int:
+        return min(resolve_batch_size(data, self.batch_size), len(data))
 
     async def finish_round(self, params: Tensors) -> None:
         """Make `params` the node's model after one more round."""
@@ -189,6 +227,15 @@ class Peer(Replica, RoundExchange):
     @abstractmethod
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         """Return the node's next model, given the one it holds; rounds count from 0."""
+
+
+def check_local_training(where: str, settings: LocalTraining, local_steps: int) -> None:
+    """Raise `ConfigError` for a number of epochs that is out of range, or that is given beside `local_steps`."""
+    check_ranges(where, epochs=settings.epochs)
+    if settings.epochs is not None and local_steps != 1:
+        raise ConfigError(
+            where, f"epochs={settings.epochs} contradicts local_steps={local_steps}", hint="Give one of them"
+        )
 
 
 def require_finite(params: Tensors, what: str, memory: Tensors | None = None) -> Tensors:

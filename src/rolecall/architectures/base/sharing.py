@@ -9,8 +9,6 @@ import rolecall as rc
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.replicas import Peer
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import Settings, role_class
-from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate
@@ -26,6 +24,7 @@ class SharingPeer(Peer):
     """
 
     sharing_method: Sharing | None = rc.element(optional=True)
+    uses_sharing = True
     _after_sharing: SharingState | None = None  # becomes the role's state at the merge, so that a round counts whole
 
     async def setup(self) -> None:
@@ -40,8 +39,7 @@ class SharingPeer(Peer):
     @property
     def encodes_models(self) -> bool:
         """Whether the peer sends something other than its model as it is."""
-        method = self.sharing_method
-        return method is not None and not (type(method) is Full and method.codec is None)
+        return self.sharing_method is not None
 
     def check_sharing_method(self) -> None:
         """Raise `ConfigError` if the method is wrong for this kind of peer, which by default guarantees nothing."""
@@ -101,6 +99,12 @@ class SharingPeer(Peer):
         return self.state.sharing_state
 
 
+def make_optional_sharing(given: AnySharing) -> Sharing | None:
+    """Return the element `sharing_method`; None where whole models are sent as they are."""
+    method = make_sharing(given)
+    return None if type(method) is Full and method.codec is None else method
+
+
 def _describe(value: object, depth: int = 3) -> str:
     """Return the class and the public settings of a method, as text that is the same in every process."""
     if value is None or isinstance(value, str | int | float):
@@ -112,7 +116,6 @@ def _describe(value: object, depth: int = 3) -> str:
 
 def refer_to_sharing(
     sharing: AnySharing,
-    common: Settings,
     parameters: BuilderParameters,
     *,
     static_graph: bool = False,
@@ -123,9 +126,5 @@ def refer_to_sharing(
     if not (isinstance(sharing, str) and "$" in sharing):
         method = make_sharing(sharing)
         check_sharing(method, parameters.builder, static_graph=static_graph, lockstep=lockstep, reliable=reliable)
-    trainer = common.get("trainer")
-    if sharing is not None and trainer is not None and not issubclass(role_class(trainer), SharingPeer):
-        problem = f"{role_class(trainer).__name__} does not take sharing, which would have no effect"
-        raise ConfigError(parameters.builder, problem, hint="Derive the trainer from the architecture's own worker")
     given = parameters.refer(sharing=sharing)["sharing"]
-    return {"sharing_method": rc.ElementSpec(factory=make_sharing, options={"given": given})}
+    return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options={"given": given})}
