@@ -30,7 +30,7 @@ __all__ = (
     "AdaptThenCombine",
     "DPSGDNode",
     "DPSGDState",
-    "EncodedModel",
+    "EncodedSharedModel",
     "SharedModel",
     "app",
     "metropolis_hastings",
@@ -48,7 +48,7 @@ class SharedModel(msgspec.Struct, frozen=True):
     degree: int
 
 
-class EncodedModel(SharedModel, frozen=True):
+class EncodedSharedModel(SharedModel, frozen=True):
     """What a sharing method sends instead of `params`."""
 
     encoded: Encoded
@@ -92,7 +92,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         encoded = await self.encode_model(params, round)
         neighbours = await self.neighbours_in(round)
         mine = SharedModel(round, params, len(neighbours))
-        sent = mine if encoded is None else EncodedModel(round, NO_TENSORS, mine.degree, encoded)
+        sent = mine if encoded is None else EncodedSharedModel(round, NO_TENSORS, mine.degree, encoded)
         await self.send_messages(DPSGDNode.models, [(neighbours, sent)], round)
         return mine
 

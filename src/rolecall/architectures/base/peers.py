@@ -1,19 +1,17 @@
-"""What the architectures without a server share: all-reduce, and the builder of their applications."""
+"""What the architectures without a server share: the builder of their applications."""
 
 from __future__ import annotations
 
 import inspect
-import operator
-from abc import abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any
 
-import anyio
-import msgspec
-import numpy as np
-import numpy.typing as npt
-
 import rolecall as rc
+from rolecall.architectures.base.collectives import AllReduceAggregator as AllReduceAggregator
+from rolecall.architectures.base.collectives import PartialSum as PartialSum
+from rolecall.architectures.base.collectives import Vector as Vector
+from rolecall.architectures.base.collectives import mean_of as mean_of
+from rolecall.architectures.base.collectives import vector_of as vector_of
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.replicas import LocalTraining, check_local_training
 from rolecall.architectures.base.replicas import Peer as Peer
@@ -22,7 +20,6 @@ from rolecall.architectures.base.replicas import Replica as Replica
 from rolecall.architectures.base.replicas import require_finite as require_finite
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
 from rolecall.architectures.base.testers import HeldOutTester, Tester
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
@@ -40,103 +37,10 @@ from rolecall.architectures.base.workloads import (
     with_roles,
 )
 from rolecall.core.annotations import signature_of
-from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE
 from rolecall.learn.data.classes import align_data
 from rolecall.learn.merging import median
-
-# ---------------------------------------------------------------------------------------------------------- all-reduce
-
-Vector = npt.NDArray[Any]
-
-
-class PartialSum(msgspec.Struct, frozen=True):
-    """A part of a sum on its way: of which step, after how many hops, and how long the whole vector is."""
-
-    step: int
-    hop: int
-    of: int
-    data: Vector
-
-
-class AllReduceAggregator(rc.Role):
-    """Sums vectors with the other members, so that all end with the same bits; subclasses say by which way.
-
-    The members are those there are at the first sum; who joins later has no part in it. When one of them is lost,
-    `reduce` fails at every other with `RoleLost`, which names it.
-    """
-
-    members: rc.Group[AllReduceAggregator] = rc.many()
-    parts = rc.Inbox(PartialSum, key=lambda part: (part.step, part.hop))
-
-    async def setup(self) -> None:
-        self.all: rc.Group[AllReduceAggregator] | None = None
-        self.lost: rc.RoleId | None = None
-        self.reducing = anyio.CancelScope()
-
-    @rc.service
-    async def reduce(self, mine: Tensors, step: int) -> Tensors:
-        """Return the mean of what all members give for a step, summed as float32 or a dtype that holds more.
-
-        Counters and frozen tensors stay as they are here.
-        """
-        self.all = self.all or self.members
-        with anyio.CancelScope() as self.reducing:
-            if self.lost is None:
-                total = await self.total(await merging(self, mine, vector_of, mine), step)
-                return await merging(self, mine, mean_of, mine, total, len(self.all))
-        raise rc.errors.RoleLost(str(self.lost), f"{self.id} cannot go on with step {step} without it", "unknown")
-
-    @abstractmethod
-    async def total(self, vector: Vector, step: int) -> Vector:
-        """Return the sum of the vectors of all members."""
-
-    @members.on_leave
-    async def gone(self, who: rc.RoleId) -> None:
-        if self.all and who in self.all:
-            self.lost = self.lost or who
-            self.reducing.cancel()
-
-    @property
-    def ring(self) -> rc.Group[AllReduceAggregator]:
-        """The members whose vectors are summed, in the order that all of them see."""
-        return self.all or self.members
-
-    @property
-    def rank(self) -> int:
-        """This member's place in that order."""
-        return self.ring.rank(self.id)
-
-    async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:
-        """Send a part of a sum to the member of this rank; `of` is the whole vector."""
-        await self.ring.at(rank).parts.put(PartialSum(step, hop, of.size, data))
-
-    async def receive(self, rank: int, step: int, hop: int, of: Vector) -> Vector:
-        """Wait for the part that the member of this rank sends; raise `WrongType` when its vector differs in length."""
-        source = self.ring.ids[rank % len(self.ring)]
-        part = await self.parts.take((step, hop), source=source)
-        if part.of != of.size:
-            raise WrongType(f"all-reduce of step {step}: what {source} gives", f"{of.size:,} values", f"{part.of:,}")
-        return part.data
-
-    async def added(self, mine: Vector, theirs: Vector) -> Vector:
-        """Return the sum of two parts."""
-        return await merging(self, mine, operator.add, mine, theirs)
-
-
-def vector_of(model: Tensors) -> Vector:
-    """Return what is averaged of a model."""
-    vector = model.only("trained", "statistics").flat
-    return vector.astype(np.result_type(vector, np.float32), copy=False)
-
-
-def mean_of(model: Tensors, total: Vector, count: int) -> Tensors:
-    """Return a model with the mean in it, given the sum of the vectors of so many."""
-    return model.replace(model.only("trained", "statistics").like(total / count))
-
-
-# ------------------------------------------------------------------------------------------------------------ building
 
 
 def carried(current: Tensors, before: Tensors, after: Tensors) -> Tensors:
