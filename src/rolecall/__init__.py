@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from rolecall.app.node_role import NodeRole
     from rolecall.app.spec import App, Call, ElementSpec, NodeSpec, RoleSpec, Topology
     from rolecall.app.validation import validate
+    from rolecall.comparing.api import compare
     from rolecall.core.tensors import Tensors
     from rolecall.engines.run import History, run, run_sync
     from rolecall.sim.loop.loop import simulate
@@ -47,6 +48,7 @@ _LAZY = {
     "rolecall.app.expansion": ("expand",),
     "rolecall.app.files": ("load", "save"),
     "rolecall.app.validation": ("validate",),
+    "rolecall.comparing.api": ("compare",),
     "rolecall.engines.run": ("History", "run", "run_sync"),
     "rolecall.sim.loop.loop": ("simulate",),
     "rolecall.testing.harness": ("simulation",),
@@ -66,9 +68,9 @@ def __getattr__(name: str) -> Any:
 __all__ = (
     "App", "Call", "ElementSpec", "Extension", "Flops", "Fresh", "Group", "History", "Inbox", "Lazy", "NodeRole",
     "NodeSpec", "Refused", "Replies", "Role", "RoleId", "RoleSpec", "State", "Tensors", "Topic", "Topology",
-    "attribute", "caller", "config", "deadline", "element", "errors", "expand", "factory", "load", "many", "on", "one",
-    "progress", "replace", "run", "run_sync", "save", "service", "simulate", "simulation", "stream", "task", "types",
-    "validate",
+    "attribute", "caller", "compare", "config", "deadline", "element", "errors", "expand", "factory", "load", "many",
+    "on", "one", "progress", "replace", "run", "run_sync", "save", "service", "simulate", "simulation", "stream",
+    "task", "types", "validate",
 )  # fmt: skip
 
 _install_deprecated_names()

@@ -10,7 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from rolecall.cli.compare import run_specs, seeds_of
+from rolecall.cli.compare import run_specs, seeds_of, split_values
+from rolecall.comparing import Comparison
 from rolecall.comparing.comparison import Amount
 from rolecall.comparing.workload import Workload
 from rolecall.core.errors import ConfigError
@@ -25,7 +26,7 @@ TINY = ("--dataset", "digits", "--model", "mlp", "--partition", "iid", "--client
 
 
 def results(directory: Path) -> list[str]:
-    return sorted(path.name for path in directory.iterdir() if path.suffix == ".json")
+    return sorted(path.name for path in directory.iterdir() if "-seed" in path.name)
 
 
 def test_a_table_the_numbers_and_a_figure_that_are_not_made_twice(rolecall: Rolecall, tmp_path: Path) -> None:
@@ -100,7 +101,7 @@ def test_ctrl_c_keeps_what_is_done(tmp_path: Path) -> None:
     process.send_signal(signal.SIGINT)
     out, err = process.communicate()
     assert process.returncode == 5, err
-    assert "the same command goes on from there" in err
+    assert "the same command resumes from there" in err
     last = json.loads(out.splitlines()[-1])
     assert last["terminal"] and last["status"] == "stopped" and last["runs"] == len(results(tmp_path)) >= 1
 
@@ -118,6 +119,11 @@ def test_ctrl_c_keeps_what_is_done(tmp_path: Path) -> None:
         (["fedavg", "--seeds", "few"], "--seeds few: expected how many, or a list"),
         (["fedavg", "--vary", "fraction"], "--vary fraction: expected KEY=V1,V2"),
         (["fedavg", "--vary", "fractoin=0.1"], "no parameter or option 'fractoin'. Did you mean 'fraction'?"),
+        (["fedavg", "--seconds", "3"], "there are several budgets"),
+        (["fedavg", "--best", "time"], "Give --target"),
+        (["fedavg", "--plot", "curves.jpeg"], "End it with one of .png, .pdf, .svg"),
+        (["fedavg", "--log", "rounds"], "expected one of samples, time, bytes, accuracy"),
+        (["nowhere.py"], "there is no such file"),
         (["fedavg", "--set", "fractoin=0.1"], "Did you mean 'fraction'?"),
         (["fedavg", "gossip", "--set", "gosip:fanout=1"], "'gosip' is not compared. Did you mean 'gossip'?"),
         (["fedavg", "gossip", "--set", "fedavg:fanout=1"], "fedavg has no parameter or option 'fanout'"),
@@ -143,6 +149,42 @@ def test_a_setting_for_all_is_for_those_that_know_it() -> None:
         (7, "fedavg lr=0.1", ("epochs=2", "lr=0.1")),
         (7, "fedavg lr=0.2", ("epochs=2", "lr=0.2")),
     ]
+
+
+def test_values_are_split_outside_of_brackets_and_quotes() -> None:
+    values = ["topk(0.1)", "choco(0.1, gamma=0.5)", "my.module:Codec", "[1,1,0.2]", "'a,b'", "{$cycle: [1, 2]}"]
+    assert split_values(",".join(values)) == values
+
+
+OWN = """
+from rolecall.architectures import fedavg
+from rolecall.learn.codecs import Half
+
+class Mine(Half):
+    pass
+
+def app(model, data, **options):
+    return fedavg.app(model, data, **options)
+"""
+
+
+def test_a_file_a_codec_of_ones_own_and_the_best_of_a_sweep(
+    rolecall: Rolecall, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    Path("own_contender.py").write_text(OWN)
+    command = "compare mine=own_contender.py plain=fedavg --dataset digits --clients 2 --bytes 2e5 --seeds 1 --points 2"
+    command += " --vary mine:upload=topk(0.1),own_contender:Mine --vary plain:lr=1e30,0.1 --best accuracy --target 0.2"
+    done = rolecall(*command.split(), "--format", "jsonl", "--plot-summary", "summary.svg")
+    assert done.code == 0, done.err
+    assert [row["name"] for row in done.of("compared")] == ["mine upload=own_contender:Mine", "plain lr=0.1"]
+    assert [event["name"] for event in done.of("failed")] == ["plain lr=1e30"]
+    rows = {row["name"]: row for row in Comparison.load("compare").summary()}
+    per_message = {name: row["bytes"] / row["messages"] for name, row in rows.items() if row["runs"]}
+    assert per_message["mine upload=own_contender:Mine"] == pytest.approx(0.75 * per_message["plain lr=0.1"], rel=0.02)
+    assert all(row["bytes"] <= 2e5 for row in done.of("compared"))
+    assert "to accuracy 0.2" in Path("summary.svg").read_text()
 
 
 @pytest.mark.parametrize(("text", "seeds"), [("3", [0, 1, 2]), ("7,", [7]), ("3,5,3", [3, 5])])

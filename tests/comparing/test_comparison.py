@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -7,10 +8,11 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from rolecall.comparing.comparison import Amount, Result, RunSpec, Store, save_figure, summarize
+from rolecall.comparing import Comparison
+from rolecall.comparing.comparison import Amount, Result, RunSpec, Store
 from rolecall.comparing.measuring import Measured, Point
 from rolecall.comparing.workload import Workload
-from rolecall.core.errors import ConfigError, DataError, MissingDependency
+from rolecall.core.errors import ConfigError, DataError
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
@@ -74,26 +76,29 @@ def test_a_directory_that_cannot_be(tmp_path: Path) -> None:
         Store(tmp_path / "file")
 
 
-def test_rows_are_means_over_the_seeds() -> None:
-    one, other = summarize([result(1, 0.7), result(1, 0.4, "gossip"), result(2, 0.8)])
-    assert (one.name, one.runs, other.name, other.runs, other.spread) == ("fedavg", 2, "gossip", 1, 0.0)
-    assert one.accuracy == pytest.approx(0.75) and one.spread == pytest.approx(0.0707107)
-    assert (other.accuracy, other.best) == (0.4, 0.5)
-    assert (one.samples, one.virtual_s, one.bytes, one.messages, one.wall_s) == (200, 3.5, 2_000, 20, 3.0)
+def test_a_result_file_of_the_second_release_opens(tmp_path: Path) -> None:
+    work = {"dataset": "digits", "model": "mlp", "clients": 4, "partition": "iid", "device": "edge", "network": "wifi"}
+    spec = {"label": "fedavg lr=0.2", "architecture": "fedavg", "overrides": ["lr=0.2"], "seed": 1}
+    spec |= {"work": {**work, "lr": 0.1, "batch_size": 32}, "amount": {"budget": 200, "every": 100, "test_samples": 50}}
+    points = [{"samples": 288, "time_s": 1.5, "bytes": 900, "messages": 4, "accuracy": 0.25}]
+    stored = {"key": "ab", "spec": spec, "measured": {"points": points, "models": 1, "wall_s": 2.0}, "versions": {}}
+    (tmp_path / "fedavg-seed1-ab.json").write_text(json.dumps(stored))
+    [record] = Comparison.load(tmp_path).records()
+    assert record == {
+        "name": "fedavg lr=0.2",
+        "seed": 1,
+        **points[0],
+        "loss": None,
+        "round": None,
+        "contender": "fedavg",
+    }
 
 
-@pytest.mark.parametrize("ending", ["png", "svg"])
-def test_a_figure(tmp_path: Path, ending: str) -> None:
-    pytest.importorskip("matplotlib")
-    path = tmp_path / f"comparison.{ending}"
-    assert save_figure(path, [result(1, 0.7), result(2, 0.8), result(1, 0.4, "gossip")], title="digits")
-    assert path.stat().st_size > 5_000
-    assert not save_figure(tmp_path / "none.png", [], title="digits")
-    assert not (tmp_path / "none.png").exists()
-
-
-def test_without_matplotlib_it_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("matplotlib", "matplotlib.figure"):
-        monkeypatch.setitem(sys.modules, name, None)
-    with pytest.raises(MissingDependency, match=r"pip install 'rolecall\[plots\]'"):
-        save_figure(tmp_path / "comparison.png", [result(1, 0.7)], title="digits")
+def test_the_source_of_a_builder_is_in_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    keys = set()
+    for number in (1, 2):
+        file = tmp_path / f"keyed_builder{number}.py"
+        file.write_text(f"from rolecall.architectures import fedavg\napp = fedavg.app  # {number}")
+        keys.add(structs.replace(ENTRY, architecture=str(file)).key)
+    assert len(keys | {ENTRY.key}) == 3

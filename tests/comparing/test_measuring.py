@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from rolecall.app.expansion import expand
 from rolecall.app.spec import App
-from rolecall.comparing.measuring import Measured, Point, measure
+from rolecall.comparing.meter import Measured, Point, measure
+from rolecall.comparing.planning import remove_testers
 from rolecall.comparing.workload import Workload, application
 from rolecall.core.errors import ApplicationFailed, ConfigError
 from rolecall.learn import MLP, test_set
@@ -20,7 +20,7 @@ MODEL_BYTES = 4 * (64 * 64 + 64 + 64 * 10 + 10)
 
 
 def app_of(name: str, *overrides: str, **changes: Any) -> App:
-    return expand(application(name, structs.replace(WORK, **changes), overrides), seed=7)
+    return remove_testers(application(name, structs.replace(WORK, **changes), overrides, seed=7))
 
 
 def measured(app: App, **changes: Any) -> Measured:
@@ -35,9 +35,7 @@ def test_points_are_between_rounds_and_count_what_was_sent() -> None:
     assert [point.samples for point in told] == [1_442, 2_884, 4_326]  # three rounds of all there is
     for point in told[:-1]:
         assert (point.accuracy * 100) % 1 == pytest.approx(0, abs=1e-6)  # of a hundred samples
-    # The last point comes with the first report of the fourth round, which has begun: five calls more.
-    calls, replies = 5 * 4, 5 * 3
-    assert found.final.messages == calls + replies
+    assert [(point.round, point.messages) for point in told] == [(1, 10), (2, 20), (3, 30)]  # nothing of the next round
     assert 0 <= found.final.bytes - found.final.messages * MODEL_BYTES < found.final.messages * 1_000
     assert found.best >= found.final.accuracy > told[0].accuracy
     assert 0 < told[0].time_s < told[1].time_s < found.final.time_s
@@ -64,6 +62,6 @@ def test_what_ends_too_early_is_an_error() -> None:
         measured(app_of("fedavg", "fraction=1.0", "rounds=1"))
 
 
-def test_models_that_are_in_no_state_cannot_be_tested() -> None:
-    with pytest.raises(ConfigError, match=r"fedavg: after 5.. samples no role holds a model in its state"):
-        measured(app_of("fedavg", "fraction=1.0"), budget=300, every=300)
+def test_a_budget_below_one_round_ends_with_that_round() -> None:
+    [point] = measured(app_of("fedavg", "fraction=1.0"), budget=300, every=300).points
+    assert (point.round, point.samples) == (1, 1_442)

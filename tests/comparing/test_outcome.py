@@ -67,5 +67,5 @@ def test_what_a_run_does_not_say_is_not_made_up() -> None:
 def test_every_packaged_application_fits_together(name: str) -> None:
     app = rc.expand(packaged(name), ["rounds=2"], seed=1)
     rc.validate(app)
-    assert app.parameters["data"] == {"dataset": "digits", "partition": "dirichlet(0.1)"}
+    assert app.parameters["rounds"] == 2
     assert len([node for node in app.nodes if app.roles.get(node)]) >= 10

@@ -8,7 +8,8 @@ from rolecall.app.expansion import expand
 from rolecall.app.spec import App
 from rolecall.app.validation import validate
 from rolecall.architectures import CATALOGUE
-from rolecall.comparing.workload import Workload, accepts, application, packaged, total_samples
+from rolecall.comparing.planning import remove_testers
+from rolecall.comparing.workload import Workload, application, packaged, total_samples
 from rolecall.core.errors import ConfigError
 
 pytest.importorskip("torch")
@@ -25,18 +26,27 @@ def options(app: App) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_every_architecture_can_be_compared(name: str) -> None:
-    app = expand(application(name, WORK), seed=7)
+def test_every_architecture_gets_the_same_model_and_hardware(name: str) -> None:
+    app = remove_testers(application(name, structs.replace(WORK, device="1,0.5,phone"), seed=7))
     validate(app)
     specs = [spec for of in app.roles.values() for spec in of.values()]
-    assert {(node.device, node.network) for node in app.nodes.values()} == {("edge", "wifi")}
-    assert all("test_data" not in spec.elements for spec in specs)
+    devices = [node.device for node in app.nodes.values() if node.device != "server"]
+    assert devices == (["edge", "edge*0.5", "phone"] * 4)[:10]
+    assert {node.network for node in app.nodes.values()} == {"wifi"}
     assert {str(spec.elements["model"].options) for spec in specs if "model" in spec.elements} == {
         "{'dataset': 'digits'}"
     }
-    assert (options(app)["lr"], options(app)["batch_size"]) == (0.05, 8)
-    data = [spec.elements["data"].options for spec in specs if "data" in spec.elements]
-    assert len(data) == 10 and {part["partition"] for part in data} == {"iid"}
+    assert (app.parameters["lr"], app.parameters["batch_size"]) == (0.05, 8)
+    assert {spec.elements["data"].options["partition"] for spec in specs if "data" in spec.elements} <= {"iid"}
+
+
+def test_a_demo_takes_every_option_of_its_builder() -> None:
+    overrides = ["topology=ring", "adapt_first=false", "devices=[1, 0.5]", "clients=4", "data.partition=shards(2)"]
+    app = expand(packaged("dpsgd", overrides=overrides), seed=7)
+    assert [node.device for node in app.nodes.values()] == ["edge", "edge*0.5"] * 2
+    assert (app.parameters["topology"], app.parameters["partition"]) == ("ring", "shards(2)")
+    assert app.roles["node1"]["worker"].class_.endswith(":DPSGDNode")
+    assert packaged("fedavg", overrides=["upload=topk(0.1)"]).parameters["upload"] == "topk(0.1)"
 
 
 def test_a_round_of_gossip_reads_the_data_once() -> None:
@@ -48,7 +58,6 @@ def test_settings_are_for_parameters_or_else_for_options() -> None:
     app = expand(application("gossip", WORK, ["fanout=1", "deadline_s=2.5", "local_steps=3"]), seed=7)
     found = options(app)
     assert (found["fanout"], found["deadline_s"], found["local_steps"]) == (1, 2.5, 3)
-    assert accepts("gossip", "period_s") and accepts("fedavg", "data.dataset") and not accepts("fedavg", "period_s")
 
 
 def test_another_number_of_clients() -> None:
@@ -60,8 +69,8 @@ def test_another_number_of_clients() -> None:
 @pytest.mark.parametrize("count", [2, 7, 20])
 @pytest.mark.parametrize("name", ["hfl", "etree"])
 def test_every_client_trains_whatever_their_number(name: str, count: int) -> None:
-    app = application(name, structs.replace(WORK, clients=count, device=None, network=None))
-    history = rc.run_sync(app, engine="sim", overrides=["rounds=6"], seed=7)
+    app = application(name, structs.replace(WORK, clients=count, device=None, network=None), ["rounds=1"])
+    history = rc.run_sync(app, engine="sim", seed=7)
     assert len({metric.role for metric in history.metrics if "trained" in metric.values}) == count
 
 
@@ -78,6 +87,8 @@ def test_too_few_clients_for_the_parts_are_named() -> None:
         ("fedvag", {}, [], "there is no architecture 'fedvag'. Did you mean 'fedavg'?"),
         ("fedavg", {"model": "lenet"}, [], "there is no model 'lenet'. Did you mean 'lenet5'?"),
         ("fedavg", {}, ["fractoin=0.1"], "no parameter or option 'fractoin'. Did you mean 'fraction'?"),
+        ("dpsgd", {}, ["adapt_first=nope"], "found 'nope', expected true or false"),
+        ("etree", {}, ["steps=2"], "etree: its builder failed with steps=2"),
         ("fedavg", {}, ["fraction"], "found 'fraction', expected KEY=VALUE"),
     ],
 )

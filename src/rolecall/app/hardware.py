@@ -36,7 +36,7 @@ def with_hardware(
             nodes, such as servers, get the device `server` unless they have one.
         network: a profile, a mix, or a list of these. Other nodes get the same profile if all clients have one, and
             otherwise `lan`, unless they have one.
-        clients: a pattern of the clients' nodes. By default, they are the nodes with a role that has an element `data`.
+        clients: a pattern of the clients' nodes. By default, those with an element `data`, or else a role `trainer`.
 
     Raises:
         ConfigError: a profile is unknown, a list is longer than the number of clients, or there are no clients.
@@ -62,6 +62,7 @@ def client_nodes(app: App, names: Sequence[str], pattern: str | None = None) -> 
     if pattern is not None and (found := select(pattern, names)):
         return found
     keys = [key for key, roles in app.roles.items() if any("data" in role.elements for role in roles.values())]
+    keys = keys or [key for key, roles in app.roles.items() if "trainer" in roles]  # they get their data from a role
     known = set(names)
     holders = {name for key in keys for name in ([key] if key in known else select(key, names))}
     if not holders:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from rolecall.architectures import CATALOGUE
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import DataDir, Debug, FormatOption, command
-from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.errors import ConfigError
 from rolecall.observe.events import Format
 from rolecall.observe.failures import ExitCode
 
@@ -21,11 +21,20 @@ if TYPE_CHECKING:
 
 _EACH = 1_000
 _SEEDS_MAX = 1_000
-_RUNS_MAX = 10_000
+_COSTS = {"samples": "samples", "time": "time_s", "bytes": "bytes", "messages": "messages"}
+_AXES = {"rounds": "round", **_COSTS}
+_CRITERIA = {"accuracy": "accuracy", "loss": "loss", **_COSTS}
 
 
 def compare(
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Architectures; see rolecall demo --list.")],
+    names: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="NAME...",
+            help="Architectures (see rolecall demo --list), all, or builders of your own: module:function or file.py. "
+            "LABEL=NAME gives one another name.",
+        ),
+    ],
     dataset: Annotated[
         str, typer.Option("--dataset", metavar="NAME", help="The data set; see rolecall data list.")
     ] = "fashion-mnist",
@@ -51,13 +60,23 @@ def compare(
             help=f"Without --partition: N random samples for each; {_EACH:,}, or an equal share of fewer.",
         ),
     ] = None,
+    samples: Annotated[
+        int | None, typer.Option("--samples", metavar="N", min=1, help="Budget of a run: samples read in training.")
+    ] = None,
+    seconds: Annotated[
+        float | None, typer.Option("--seconds", metavar="X", help="Budget of a run: virtual seconds.")
+    ] = None,
+    sent: Annotated[
+        float | None, typer.Option("--bytes", metavar="X", help="Budget of a run: bytes sent, such as 5e6.")
+    ] = None,
     rounds: Annotated[
-        int, typer.Option("--rounds", metavar="N", min=1, help="Amount of training of a run, in rounds.")
-    ] = 200,
+        int | None,
+        typer.Option("--rounds", metavar="N", min=1, help="Budget of a run: N times --share of all samples; 200."),
+    ] = None,
     share: Annotated[
-        float,
-        typer.Option("--share", metavar="X", min=0.0, max=1.0, help="A round trains on this share of all samples."),
-    ] = 0.4,
+        float | None,
+        typer.Option("--share", metavar="X", min=0.0, max=1.0, help="Fraction of all samples in one of --rounds; 0.4."),
+    ] = None,
     seeds: Annotated[
         str, typer.Option("--seeds", metavar="N|LIST", help="Number of seeds (0, 1, ...), or a list: 3,5 (one: 3,).")
     ] = "3",
@@ -67,48 +86,139 @@ def compare(
     ] = None,
     vary: Annotated[
         list[str] | None,
-        typer.Option("--vary", metavar="KEY=V1,V2,...", help="Compare each with these values; repeatable."),
+        typer.Option("--vary", metavar="[NAME:]KEY=V1,V2,...", help="Sweep an option over these values; repeatable."),
     ] = None,
-    lr: Annotated[float, typer.Option("--lr", metavar="X", help="Learning rate of all.")] = 0.1,
-    batch_size: Annotated[int, typer.Option("--batch-size", metavar="N", min=1, help="Batch size of all.")] = 32,
-    device: Annotated[str, typer.Option("--device", metavar="NAME", help="Device of each node.")] = "edge",
-    network: Annotated[str, typer.Option("--network", metavar="NAME", help="Network link of each node.")] = "wifi",
+    best: Annotated[
+        str | None,
+        typer.Option(
+            "--best",
+            metavar="BY",
+            help="Show each contender's best of the sweep, by accuracy, loss, or to --target: time, bytes, messages, "
+            "samples. Implies --keep-going.",
+        ),
+    ] = None,
+    keep_going: Annotated[
+        bool, typer.Option("--keep-going", show_default=False, help="Continue after a run that fails or diverges.")
+    ] = False,
+    target: Annotated[
+        float | None,
+        typer.Option("--target", metavar="X", help="Report the time, bytes and messages to this accuracy."),
+    ] = None,
+    stop_at_target: Annotated[
+        bool, typer.Option("--stop-at-target", show_default=False, help="End each run once it reaches --target.")
+    ] = False,
+    lr: Annotated[float | None, typer.Option("--lr", metavar="X", help="Learning rate of all; 0.1.")] = None,
+    batch_size: Annotated[
+        int | None, typer.Option("--batch-size", metavar="N", min=1, help="Batch size of all; 32.")
+    ] = None,
+    tuned: Annotated[
+        bool,
+        typer.Option(
+            "--tuned",
+            show_default=False,
+            help="Give each contender the learning rate and other settings of its demo, or of its builder.",
+        ),
+    ] = False,
+    device: Annotated[
+        str,
+        typer.Option("--device", "--devices", metavar="NAME", help="The clients' device, a mix, or a list: 1,1,0.2."),
+    ] = "edge",
+    network: Annotated[
+        str, typer.Option("--network", metavar="NAME", help="The clients' network link, a mix, or a list.")
+    ] = "wifi",
     points: Annotated[int, typer.Option("--points", metavar="N", min=1, help="Number of tests during a run.")] = 20,
     test_samples: Annotated[
         int, typer.Option("--test-samples", metavar="N", min=1, help="Samples of a test; the last one uses all.")
     ] = 2000,
     jobs: Annotated[int, typer.Option("--jobs", metavar="N", min=1, max=64, help="Number of concurrent runs.")] = 1,
     out: Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory of kept results.")] = Path("compare"),
+    over: Annotated[
+        str, typer.Option("--over", metavar="AXES", help="Axes of the figure: rounds, samples, time, bytes, messages.")
+    ] = "samples,time,bytes",
+    log: Annotated[str, typer.Option("--log", metavar="AXES", help="Those of them with a logarithmic scale.")] = "",
+    spread: Annotated[
+        str, typer.Option("--spread", metavar="HOW", help="The band over the seeds: range, std or none.")
+    ] = "range",
+    plots: Annotated[
+        list[Path] | None, typer.Option("--plot", metavar="FILE", help="Also save the curves as .png, .pdf or .svg.")
+    ] = None,
+    summary_plots: Annotated[
+        list[Path] | None,
+        typer.Option("--plot-summary", metavar="FILE", help="Save a figure with one row for each contender."),
+    ] = None,
     format: FormatOption = Format.TEXT,
     data_dir: DataDir = None,
     debug: Debug = False,
 ) -> None:
-    """Compare architectures on the same data, seeds, devices and network.
+    """Compare architectures on the same data, seeds, devices and budget.
 
-    All train on the same number of samples, in virtual time. The results are a table, and a figure in --out of the
-    accuracy over samples, bytes and time. Results are kept there: the same command continues where it was stopped.
+    They run in virtual time. The results are a table, and a figure in --out of the accuracy over samples, time and
+    bytes. Results are kept there: the same command resumes where it was stopped.
 
     Example:  rolecall compare fedavg etree gossip --dataset digits --model mlp --partition iid --rounds 20
     """
+    from rolecall.comparing.api import check_measuring, choose_budget
     from rolecall.comparing.comparison import Amount
-    from rolecall.comparing.runner import ComparisonRunner
+    from rolecall.comparing.plots import require_format
+    from rolecall.comparing.runner import ComparisonRunner, ReportSettings
     from rolecall.comparing.workload import Workload, model_for, total_samples
     from rolecall.learn.data.loading import load
 
     with command(format, debug) as printer:
         use_data_dir(data_dir)
+        check_measuring(points, test_samples, target, stop_at_target)
+        axes = [_choose("--over", name, _AXES) for name in over.split(",")]
+        shown = {name: axis for name, axis in {**_AXES, "accuracy": "accuracy"}.items() if axis in (*axes, "accuracy")}
+        report = ReportSettings(
+            target=target,
+            best=None if best is None else _choose("--best", best, _CRITERIA),
+            keep_going=keep_going or best is not None,
+            over=axes,
+            log=[_choose("--log", name, shown) for name in log.split(",") if name],
+            spread=_choose("--spread", spread, {"range": "range", "std": "std", "none": None}),
+            plots=plots or (),
+            summary_plots=summary_plots or (),
+        )
+        if report.best not in (None, "accuracy", "loss") and target is None:
+            raise ConfigError(f"--best {best}", "this is the cost to a target accuracy", hint="Give --target")
+        for path in (*report.plots, *report.summary_plots):
+            require_format(path)
         if partition is None:
             size = each if each is not None else max(1, min(_EACH, len(load(dataset)) // clients))
             partition = f"sizes({','.join([str(size)] * clients)})"
         work = Workload(
-            dataset=dataset, model=model_for(dataset) if model is None else model, clients=clients, partition=partition,
-            device=device, network=network, lr=lr, batch_size=batch_size,
-        )  # fmt: skip
-        budget = max(1, round(rounds * share * total_samples(work)))
-        amount = Amount(budget=budget, every=-(-budget // points), test_samples=test_samples)
+            dataset=dataset,
+            model=model_for(dataset) if model is None else model,
+            clients=clients,
+            partition=partition,
+            device=device,
+            network=network,
+            lr=0.1 if lr is None and not tuned else lr,
+            batch_size=32 if batch_size is None and not tuned else batch_size,
+            tuned=tuned,
+        )
+        if rounds is not None or share is not None or (samples, seconds, sent) == (None, None, None):
+            if (samples, seconds, sent) != (None, None, None):
+                hint = "Give one of --rounds, --samples, --seconds and --bytes"
+                raise ConfigError("rolecall compare", "there are several budgets", hint=hint)
+            samples = max(1, round((rounds or 200) * (0.4 if share is None else share) * total_samples(work)))
+        unit, budget = choose_budget({"samples": samples, "time_s": seconds, "bytes": sent}, dataset)
+        amount = Amount(
+            budget=budget,
+            every=-(-budget // points) if unit == "samples" else budget / points,
+            test_samples=test_samples,
+            unit=unit,
+            stop_at=target if stop_at_target else None,
+        )
         specs = run_specs(names, overrides or [], vary or [], seeds_of(seeds), work, amount)
-        stopped = ComparisonRunner(specs, out, jobs, printer).run()
+        stopped = ComparisonRunner(specs, out, jobs, printer, report).run()
         raise typer.Exit(int(ExitCode.STOPPED if stopped else ExitCode.OK))
+
+
+def _choose(flag: str, name: str, known: Mapping[str, Any]) -> Any:
+    if name.strip() not in known and name.strip() not in known.values():
+        raise ConfigError(f"{flag} {name}", f"found {name!r}, expected one of {', '.join(known)}")
+    return known.get(name.strip(), name.strip())
 
 
 def run_specs(
@@ -119,24 +229,70 @@ def run_specs(
     work: Workload,
     amount: Amount,
 ) -> list[RunSpec]:
-    """Return all runs, those of the first seed first; raise `ConfigError` for an application that is not valid.
-
-    An override for all applies to the architectures that have the parameter, of which there must be one.
-    """
+    """Return all runs, those of the first seed first; raise `ConfigError` for an application that is not valid."""
     from rolecall.app.validation import validate
+    from rolecall.comparing.api import check_plan
     from rolecall.comparing.comparison import RunSpec
+    from rolecall.comparing.contenders import OptionText
+    from rolecall.comparing.planning import plan_variants
+    from rolecall.comparing.workload import contender_for, read_overrides, shared_work
 
-    found: list[RunSpec] = []
-    for seed, name, varied in itertools.product(seeds, dict.fromkeys(names), _variations(vary)):
-        label = " ".join((name, *varied))
-        own = (*_own_overrides(name, names, overrides), *varied)
-        found.append(RunSpec(label=label, architecture=name, overrides=own, seed=seed, work=work, amount=amount))
-    if len(found) > _RUNS_MAX:
-        raise ConfigError("rolecall compare", f"these are {len(found):,} runs", hint=f"At most {_RUNS_MAX:,}")
-    for spec in found:
-        if spec.seed == seeds[0]:
-            validate(spec.app())
-    return found
+    builders = _name_builders(names)
+    contenders = [contender_for(name, builder, work) for name, builder in builders.items()]
+    swept: dict[str, list[OptionText]] = {}
+    for text in vary:
+        key, _, values = text.partition("=")
+        if not key.strip() or not all(split_values(values)):
+            raise ConfigError(f"--vary {text}", "expected KEY=V1,V2", hint="As in --vary fraction=0.1,0.4")
+        swept[key.strip()] = list(dict.fromkeys([*swept.get(key.strip(), ()), *map(OptionText, split_values(values))]))
+    variants = plan_variants(contenders, shared_work(work), read_overrides(overrides), swept)
+    check_plan(variants, seeds)
+    specs = [
+        RunSpec(
+            label=variant.label,
+            architecture=builders[variant.contender.name],
+            overrides=tuple(f"{key}={value}" for key, value in variant.options.items()),
+            seed=seed,
+            work=work,
+            amount=amount,
+            contender=variant.contender.name,
+            varied=tuple(variant.varied),
+        )
+        for seed in seeds
+        for variant in variants
+    ]
+    for spec in specs[: len(variants)]:
+        validate(spec.app())
+    return specs
+
+
+def _name_builders(names: Sequence[str]) -> dict[str, str]:
+    """Return the builder of each contender, by its name."""
+    builders: dict[str, str] = {}
+    for text in (each for name in names for each in (CATALOGUE if name == "all" else [name])):
+        name, equals, builder = text.partition("=")
+        if builders.setdefault(name, builder if equals else name) != (builder if equals else name):
+            raise ConfigError(f"rolecall compare {text}", f"two contenders are called {name!r}")
+    return builders
+
+
+def split_values(text: str) -> list[str]:
+    """Split a text at the commas outside of brackets and quotation marks."""
+    values = [""]
+    depth = 0
+    quote = None
+    for character in text:
+        if quote is not None:
+            quote = None if character == quote else quote
+        elif character in "'\"" and (depth or not values[-1].strip()):
+            quote = character
+        elif character in "([{)]}":
+            depth += 1 if character in "([{" else -1
+        elif character == "," and depth <= 0:
+            values.append("")
+            continue
+        values[-1] += character
+    return [value.strip() for value in values]
 
 
 def seeds_of(text: str) -> list[int]:
@@ -148,30 +304,3 @@ def seeds_of(text: str) -> list[int]:
     if not 0 < len(seeds) <= _SEEDS_MAX:
         raise ConfigError(f"--seeds {text}", f"found {len(seeds)} seeds", hint=f"Give 1 to {_SEEDS_MAX:,}")
     return seeds
-
-
-def _variations(vary: Sequence[str]) -> list[tuple[str, ...]]:
-    ways: list[list[str]] = []
-    for text in vary:
-        key, equals, values = text.partition("=")
-        if not equals or not key or not values:
-            raise ConfigError(f"--vary {text}", "expected KEY=V1,V2", hint="As in --vary fraction=0.1,0.4")
-        ways.append([f"{key}={value}" for value in values.split(",")])
-    return list(itertools.product(*ways))
-
-
-def _own_overrides(name: str, names: Sequence[str], overrides: Sequence[str]) -> list[str]:
-    """Return the overrides that apply to an architecture."""
-    from rolecall.comparing.workload import accepts
-
-    own: list[str] = []
-    for text in overrides:
-        whose, colon, setting = text.partition(":")
-        if colon and "=" not in whose:
-            if whose not in names:
-                hint = f"{nearest(whose, names).strip()} Compared are: {', '.join(names)}".strip()
-                raise ConfigError(f"--set {text}", f"{whose!r} is not compared", hint=hint)
-            own += [setting] if whose == name else []
-        elif accepts(name, key := text.partition("=")[0]) or not any(accepts(other, key) for other in names):
-            own.append(text)  # unknown to all: refused with the rest
-    return own

@@ -277,6 +277,10 @@ def demo(
         int | None,
         typer.Option("--nodes", metavar="N", min=2, help="Number of nodes that learn; each demo has its own default."),
     ] = None,
+    overrides: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="Set an option of the builder, such as lr=0.1; repeatable."),
+    ] = None,
     engine: Engine = "local",
     seed: shared.Seed = _SEED,
     format: shared.FormatOption = Format.TEXT,
@@ -297,20 +301,18 @@ def demo(
             for key, one in CATALOGUE.items():
                 printer.row("demo", {"name": key, "shows": one.shows}, {"demo": key, "what it shows": one.shows})
         return
-    overrides = () if rounds is None else (f"rounds={rounds}",)
+    given = [*([] if rounds is None else [f"rounds={rounds}"]), *(overrides or ())]
     run_application(
-        lambda: _packaged(name, nodes),
-        RunSettings(
-            engine=engine, overrides=overrides, seed=seed, format=format, runs_dir=runs_dir, debug=debug, evaluate=True
-        ),
+        lambda: _packaged(name, nodes, given),
+        RunSettings(engine=engine, seed=seed, format=format, runs_dir=runs_dir, debug=debug, evaluate=True),
     )
 
 
-def _packaged(name: str, nodes: int | None) -> App:
+def _packaged(name: str, nodes: int | None, overrides: list[str]) -> App:
     """Return the packaged application of an architecture, with another number of nodes if given."""
     from rolecall.comparing.workload import packaged
 
-    return packaged(name, nodes=nodes, where="rolecall demo", what="demo")
+    return packaged(name, nodes=nodes, overrides=overrides, where="rolecall demo", what="demo")
 
 
 # -------------------------------------------------------------------------------------------------------------- replay

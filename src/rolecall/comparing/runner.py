@@ -1,7 +1,7 @@
-"""Carry out the runs of a comparison, each in a process of its own, and print the results.
+"""Carry out the runs of `rolecall compare` in worker processes, and print the results.
 
-A worker process reads a `RunSpec` from stdin, writes the points it reaches to stdout as lines of JSON, and saves its
-result in the directory. It ends when nobody reads its output.
+A worker reads a `RunSpec` and its key from each line of stdin, writes the points that it reaches to stdout as lines of
+JSON, and saves the result in the directory. It ends with its input, or when nobody reads its output.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ import asyncio
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from contextlib import redirect_stdout, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import Any, TextIO
@@ -19,12 +21,13 @@ from typing import Any, TextIO
 import anyio
 from anyio.abc import Process
 from anyio.streams.text import TextReceiveStream
-from msgspec import convert, json, structs
+from msgspec import DecodeError, convert, json, structs
 
-from rolecall.comparing.comparison import Result, Row, RunSpec, Store, execute, save_figure, save_points, summarize
-from rolecall.comparing.measuring import Point
-from rolecall.core.errors import MissingDependency, RolecallError
-from rolecall.observe.events import Failure, Printer
+from rolecall.comparing.comparison import RunSpec, Store, execute, run_of
+from rolecall.comparing.meter import UNIT_NAMES, Point
+from rolecall.comparing.results import Comparison, Spread, format_row
+from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency, RolecallError
+from rolecall.observe.events import Failure, Printer, printable
 from rolecall.observe.failures import failure_of
 from rolecall.runtime.hosting.event_loop import handled
 
@@ -40,12 +43,30 @@ class RunFailed(RolecallError):
         self.add_note(failure.traceback)
 
 
+@dataclass(frozen=True, kw_only=True)
+class ReportSettings:
+    """What the command makes of its results; `plots` and `summary_plots` are further files for the two figures."""
+
+    target: float | None = None
+    best: str | None = None
+    keep_going: bool = False
+    over: Sequence[str] = ("samples", "time_s", "bytes")
+    log: Sequence[str] = ()
+    spread: Spread = "range"
+    plots: Sequence[Path] = ()
+    summary_plots: Sequence[Path] = ()
+
+
 class ComparisonRunner:
     """Carries out the runs of a comparison that have no stored result, `jobs` at a time, and prints all results."""
 
-    def __init__(self, specs: Sequence[RunSpec], directory: Path, jobs: int, printer: Printer) -> None:
+    def __init__(
+        self, specs: Sequence[RunSpec], directory: Path, jobs: int, printer: Printer, report: ReportSettings
+    ) -> None:
         self._specs, self._jobs, self._printer = specs, jobs, printer
+        self._report = report
         self._store = Store(directory)
+        self._errors: dict[RunSpec, str] = {}
         self._done = 0
         self._interrupted = False
 
@@ -56,29 +77,19 @@ class ComparisonRunner:
             RunFailed: a run has failed; the results of finished runs are stored.
             BrokenPipeError: nobody reads the output any more.
         """
-        missing = [spec for spec in self._specs if self._store.find(spec) is None]
+        missing = deque(spec for spec in self._specs if self._store.find(spec) is None)
         total, self._done = len(self._specs), len(self._specs) - len(missing)
         stored = f", {self._done} of them done before" if self._done else ""
-        self._printer.event(
-            "started", {"runs": total, "done": self._done, "out": str(self._store.directory)},
-            f"{total} runs of {self._specs[0].amount.budget:,} samples each{stored}",
-        )  # fmt: skip
+        facts = {"runs": total, "done": self._done, "out": str(self._store.directory)}
+        self._printer.event("started", facts, f"{total} runs of {_budget(self._specs[0])} each{stored}")
         try:
             anyio.run(self._run, missing)
         except BaseExceptionGroup as group:
             raise _first(group) from group
-        self._print_results([result for spec in self._specs if (result := self._store.find(spec)) is not None])
+        self._print_results()
         return self._interrupted
 
-    async def _run(self, missing: Sequence[RunSpec]) -> None:
-        places = anyio.Semaphore(self._jobs)
-
-        async def one(spec: RunSpec) -> None:
-            try:
-                await self._run_worker(spec)
-            finally:
-                places.release()
-
+    async def _run(self, missing: deque[RunSpec]) -> None:
         loop = asyncio.get_running_loop()
 
         def on_signal(number: int, frame: FrameType | None) -> None:
@@ -88,99 +99,137 @@ class ComparisonRunner:
         workers = anyio.create_task_group()
         with handled(dict.fromkeys((signal.SIGINT, signal.SIGTERM), on_signal)):
             async with workers:
-                for spec in missing:
-                    await places.acquire()
-                    workers.start_soon(one, spec)
+                for _ in range(min(self._jobs, len(missing))):
+                    workers.start_soon(self._run_worker, missing)
 
     def _stop(self, scope: anyio.CancelScope) -> None:
         if not self._interrupted:
             self._interrupted = True
-            _warn("Stopping; what is done is kept, and the same command goes on from there.")
+            _warn("Stopping. Finished runs are kept, and the same command resumes from there.")
             scope.cancel()
 
-    async def _run_worker(self, spec: RunSpec) -> None:
+    async def _run_worker(self, missing: deque[RunSpec]) -> None:
+        """Let one process carry out run after run: starting it takes longer than a small run."""
         command = [sys.executable, "-m", "rolecall.comparing.runner", str(self._store.directory)]
         # In a session of its own, so that Ctrl-C reaches this process alone, which ends the worker.
         process = await anyio.open_process(command, stderr=subprocess.PIPE, start_new_session=True)
         try:
-            await _follow(process, spec, self._on_point)
+            async with anyio.create_task_group() as tasks:
+                worker = _Worker(process)
+                tasks.start_soon(worker.read_errors)
+                while missing:
+                    await self._run_one(worker, missing.popleft())
+                tasks.cancel_scope.cancel()
         finally:
             with anyio.CancelScope(shield=True):
                 if process.returncode is None:
                     process.kill()
                 await process.aclose()
+
+    async def _run_one(self, worker: _Worker, spec: RunSpec) -> None:
+        await worker.send(spec, self._store.key(spec))
+        kind, facts = await worker.receive()
+        while kind == "point":
+            self._on_point(spec, convert(facts, Point))
+            kind, facts = await worker.receive()
+        if kind != "done":
+            failure = convert(facts, Failure)
+            if kind != "failed" or not self._report.keep_going:
+                raise RunFailed(spec, failure)
+            self._errors[spec] = failure.error
+            _warn(f"warning: {spec.label}, seed {spec.seed}: {failure.error}")
         self._done += 1
         facts = {"name": spec.label, "seed": spec.seed, "done": self._done, "runs": len(self._specs)}
-        text = f"{spec.label}, seed {spec.seed}: done; {self._done} of {len(self._specs)} runs"
-        self._printer.event("done", facts, text)
+        text = f"{spec.label}, seed {spec.seed}: {kind}; {self._done} of {len(self._specs)} runs"
+        self._printer.event(kind, facts, text)
 
     def _on_point(self, spec: RunSpec, point: Point) -> None:
-        reached = f"{point.samples:,} of {spec.amount.budget:,} samples, accuracy {point.accuracy:.3f}"
-        text = f"{spec.label}, seed {spec.seed}: {reached}, {point.time_s:,.0f} virtual s"
-        self._printer.event("point", {"name": spec.label, "seed": spec.seed, **structs.asdict(point)}, text)
+        spent = getattr(point, spec.amount.unit)
+        score = "" if point.accuracy is None else f", accuracy {point.accuracy:.3f}"
+        text = f"{spec.label}, seed {spec.seed}: {spent:,.{1 if isinstance(spent, float) else 0}f} of {_budget(spec)}"
+        facts = {"name": spec.label, "seed": spec.seed, **structs.asdict(point)}
+        self._printer.event("point", facts, text + score)
 
-    def _print_results(self, results: Sequence[Result]) -> None:
-        for row in summarize(results):
-            self._printer.row("compared", structs.asdict(row), _columns(row))
-        figure = self._save_points(results)
-        text = "" if figure is None else f"figure: {figure}\n"
+    def _print_results(self) -> None:
+        runs = []
+        for spec in self._specs:
+            if spec in self._errors:
+                runs.append(run_of(spec, error=self._errors[spec]))
+            elif (result := self._store.find(spec)) is not None:
+                runs.append(result.as_run())
+        comparison = Comparison(runs, self._report.target)
+        comparison.save(self._store.directory / "comparison.csv")
+        comparison.save(self._store.directory / "comparison.json")
+        shown = comparison if self._report.best is None else comparison.best(self._report.best)
+        for row in shown.summary():
+            facts = {**row, "spread": row["spread"] or 0.0, "virtual_s": row["time_s"]}
+            self._printer.row("compared", facts, format_row(row))
+        figures = self._save_figures(shown) if any(run.points for run in runs) else []
         status = "stopped" if self._interrupted else "ok"
-        self._printer.finish(text, status=status, runs=len(results), figure=figure)
+        text = "".join(f"figure: {figure}\n" for figure in figures)
+        self._printer.finish(text, status=status, runs=len(runs), figure=next(iter(figures), None))
 
-    def _save_points(self, results: Sequence[Result]) -> str | None:
-        """Write the points as a table and as a figure; return the path of the figure."""
-        path, work = self._store.directory / "comparison.png", self._specs[0].work
-        save_points(path.with_suffix(".csv"), results)
+    def _save_figures(self, comparison: Comparison) -> list[str]:
+        """Draw the figures, and return their paths."""
+        report, work = self._report, self._specs[0].work
+        title = f"{work.dataset}, {work.model}, {work.clients} clients on {work.device} and {work.network}"
+        title += f", {_budget(self._specs[0])} each"
+        plots = [self._store.directory / "comparison.png", *report.plots]
         try:
-            title = f"{work.dataset}, {work.clients} clients, {work.model}"
-            return str(path) if save_figure(path, results, title=title) else None
+            for path in plots:
+                comparison.plot(path, over=report.over, log=report.log, spread=report.spread, title=title)
+            for path in report.summary_plots:
+                comparison.plot_summary(path, title=title)
         except MissingDependency as error:
             _warn(str(error))
-            return None
+            return []
+        except OSError as error:
+            hint = "The results are kept: give the command again with another file"
+            raise ConfigError(str(path), f"the figure cannot be written ({error.strerror})", hint=hint) from error
+        return [str(path) for path in (*plots, *report.summary_plots)]
 
 
-def _columns(row: Row) -> dict[str, str]:
-    return {
-        "name": row.name,
-        "runs": str(row.runs),
-        "accuracy": f"{row.accuracy:.4f}",
-        "spread": f"{row.spread:.4f}" if row.runs > 1 else "-",
-        "best": f"{row.best:.4f}",
-        "samples": f"{row.samples:,.0f}",
-        "virtual s": f"{row.virtual_s:,.0f}",
-        "MB sent": f"{row.bytes / 1e6:,.1f}",
-        "messages": f"{row.messages:,.0f}",
-        "wall s": f"{row.wall_s:,.0f}",
-    }
+def _budget(spec: RunSpec) -> str:
+    return f"{spec.amount.budget:,.15g} {UNIT_NAMES[spec.amount.unit]}"
 
 
-async def _follow(process: Process, spec: RunSpec, on_point: Callable[[RunSpec, Point], None]) -> None:
-    """Send a worker its run, and pass on its points; raise `RunFailed` if it fails."""
-    assert process.stdin is not None and process.stdout is not None and process.stderr is not None
-    errors, failure = [""], None
+class _Worker:
+    """The pipes to a worker process."""
 
-    async def read_errors() -> None:
-        async for text in TextReceiveStream(process.stderr, errors="replace"):  # type: ignore[arg-type]
-            errors[0] = (errors[0] + text)[-_LAST_CHARACTERS:]
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._errors = ""
+        self._errors_read = anyio.Event()
+        self._lines = self._read_lines()
 
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(read_errors)
-        await process.stdin.send(json.encode(spec))
-        await process.stdin.aclose()
+    async def read_errors(self) -> None:
+        """Keep the end of what the process writes to stderr."""
+        async for text in TextReceiveStream(self._process.stderr, errors="replace"):  # type: ignore[arg-type]
+            self._errors = (self._errors + text)[-_LAST_CHARACTERS:]
+        self._errors_read.set()
+
+    async def _read_lines(self) -> AsyncIterator[str]:
         rest = ""
-        async for text in TextReceiveStream(process.stdout):
+        async for text in TextReceiveStream(self._process.stdout):  # type: ignore[arg-type]
             *lines, rest = (rest + text).split("\n")
-            for kind, facts in map(json.decode, lines):
-                if kind == "point":
-                    on_point(spec, convert(facts, Point))
-                else:
-                    failure = convert(facts, Failure)
-        code = await process.wait()
-    if failure is None and code:
-        error = f"its process ended with code {code}. {errors[0].strip()}".strip()
-        failure = Failure(status="failed", error=error, error_type="ProcessEnded", exit_code=1)
-    if failure is not None:
-        raise RunFailed(spec, failure)
+            for line in lines:
+                yield line
+
+    async def send(self, spec: RunSpec, key: str) -> None:
+        """Start a run."""
+        assert self._process.stdin is not None
+        with suppress(anyio.BrokenResourceError, BrokenPipeError):  # `receive` reports the end of the process
+            await self._process.stdin.send(json.encode([spec, key]) + b"\n")
+
+    async def receive(self) -> tuple[str, Any]:
+        """Return the next message: `point`, `done`, `failed` for a failure of the application, or else `error`."""
+        async for line in self._lines:
+            with suppress(DecodeError):  # what a library of the user's has printed past `sys.stdout`
+                return json.decode(line, type=tuple[str, Any])
+        code = await self._process.wait()
+        await self._errors_read.wait()
+        error = f"its process ended with code {code}. {self._errors.strip()}".strip()
+        return "error", structs.asdict(Failure(status="failed", error=error, error_type="ProcessEnded", exit_code=1))
 
 
 def _first(error: BaseException) -> BaseException:
@@ -190,15 +239,15 @@ def _first(error: BaseException) -> BaseException:
 
 
 def _warn(text: str) -> None:
-    sys.stderr.write(f"{text}\n")
+    sys.stderr.write(f"{printable(text)}\n")
     sys.stderr.flush()
 
 
 # -------------------------------------------------------------------------------------------------------------- worker
 
 
-def work(spec: RunSpec, store: Store, out: TextIO) -> int:
-    """Carry out a run in this process, and save its result; return the exit code."""
+def work(spec: RunSpec, key: str, store: Store, out: TextIO) -> None:
+    """Carry out a run in this process, save its result, and say how it has ended."""
 
     def write(kind: str, facts: Any) -> None:
         out.write(json.encode([kind, facts]).decode() + "\n")
@@ -206,15 +255,15 @@ def work(spec: RunSpec, store: Store, out: TextIO) -> int:
 
     try:
         with redirect_stdout(sys.stderr):
-            store.save(execute(spec, lambda point: write("point", point)))
+            store.save(execute(spec, key, lambda point: write("point", point)))
     except BrokenPipeError:
-        return 1
+        sys.exit(1)
     except Exception as error:
-        failure = failure_of(error)
-        write("failed", failure)
-        return failure.exit_code
-    return 0
+        write("failed" if isinstance(error, ApplicationFailed) else "error", failure_of(error))
+    else:
+        write("done", None)
 
 
 if __name__ == "__main__":
-    sys.exit(work(json.decode(sys.stdin.buffer.read(), type=RunSpec), Store(Path(sys.argv[1])), sys.stdout))
+    for request in sys.stdin.buffer:
+        work(*json.decode(request, type=tuple[RunSpec, str]), Store(Path(sys.argv[1])), sys.stdout)

@@ -124,9 +124,14 @@ class World:
     async def _run(self, node: SimulatedNode, opened: asyncio.Future[None]) -> None:
         """Run a node with its links until it is told to close, in a task of its own, from which its tasks inherit."""
         spec = node.spec
+
+        def find_role(role: RoleId) -> object:
+            return getattr(node.directory.get(role), "role", None)
+
+        computing = ModelledComputing(spec.device, self.loop, spec.name, node.disk, find_role)
         runtime = node.runtime = Node(
             spec.name, node.directory, spec.options, [partial(World._observe, self, node)], began_s=self.began_s,
-            native=spec.native, computing=ModelledComputing(spec.device, self.loop, spec.name, node.disk),
+            native=spec.native, computing=computing,
         )  # fmt: skip
         runtime.incarnation = node.incarnation
         async with runtime:

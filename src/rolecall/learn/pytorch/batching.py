@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from rolecall.core.randomness import GENERATORS, PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
@@ -50,6 +50,7 @@ class Batching:
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
         self._writes_constants: bool | None = None
+        self._flops: dict[tuple[tuple[int, ...], ...], float | None] = {}
 
     def batch_size(self, data: Dataset, given: int | None) -> int:
         """Return the batch size of rolecall's own loop.
@@ -169,6 +170,21 @@ class Batching:
                 with self._trial_copy() as module:
                     self._allows_channels_last = try_channels_last(module, sample_inputs(data, module, count=8))
         return self._allows_channels_last
+
+    def count_flops(self, data: Dataset) -> float | None:
+        """Return the operations of training on one sample, counted once for each shape; None if none can be counted."""
+        from rolecall.learn.pytorch.flops import count_flops
+
+        with suppress(Exception):  # such as a module that only a function of the user's can call
+            inputs = sample_inputs(data, self._module, count=2)
+            shapes = tuple(tuple(leaf.shape) for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor))
+            if shapes not in self._flops:
+                self._flops[shapes] = None
+                with PrivateRandom(0).drawing(once=True), self._trial_copy() as module:
+                    moved = tree_map_only(torch.Tensor, lambda value: value.to(device_here(self._device)), inputs)
+                    self._flops[shapes] = count_flops(module, moved) / 2 or None
+            return self._flops[shapes]
+        return None
 
     @contextmanager
     def _trial_copy(self) -> Iterator[nn.Module]:

@@ -206,6 +206,11 @@ class TorchModel:
         return bool(self._entries.local)
 
     @property
+    def clip_norm(self) -> float | None:
+        """The norm that gradients are clipped to before a step, if any."""
+        return self._technique.clip_norm
+
+    @property
     def has_own_training(self) -> bool:
         """Whether a function of the user's trains the module, so that there are no gradients."""
         return self._train is not None
@@ -500,6 +505,8 @@ class TorchModel:
         if gradient.buffers:
             known = tuple(entry for entry in self._spec if entry.part in ("statistics", "counter"))
             gradient.buffers.require_spec(known, f"{self!r}: the gradient's buffers")
+        if params.spec == self._spec and (found := self._step_tensors(params, gradient, lr, memory)) is not None:
+            return found
         with self._copies.borrowed(params, reuse=not self._has_own_optimizer) as module:
             training.put_gradients(module, gradient.values)
             self._technique.clip(module)
@@ -512,6 +519,20 @@ class TorchModel:
                 state = resumed.state()
             moved = self._entries.state(module).replace(gradient.buffers)
             return Trained(Update(moved, gradient.samples, gradient.loss), state)
+
+    def apply_gradient_to_part(
+        self, part: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None
+    ) -> Trained | None:
+        """Like `apply_gradient`, for some of the model's tensors; return None if a step needs all of them."""
+        is_overridden = type(self).apply_gradient is not TorchModel.apply_gradient
+        return None if is_overridden else self._step_tensors(part, gradient, lr, memory)
+
+    def _step_tensors(self, params: Tensors, gradient: Gradient, lr: float, memory: Tensors | None) -> Trained | None:
+        from rolecall.learn.pytorch.stepping import step_tensors
+
+        if self._has_own_optimizer or self.clip_norm is not None:
+            return None
+        return step_tensors(self._module, self._optimizer, params, gradient, lr, memory)
 
     def evaluate(self, params: Tensors, data: AnyDataset) -> Score:
         """Test `params` on all of `data`, in evaluation mode."""
@@ -580,6 +601,14 @@ class TorchModel:
         with self._borrowed(params, data) as module:
             stream = self._batching.stream(data, seed=0, training=False)
             return training.outputs(module, data, stream=stream, technique=self._technique)
+
+    def count_flops(self, data: AnyDataset) -> float | None:
+        """Return the floating-point operations of a forward and a backward pass for one sample of `data`.
+
+        The simulator's compute time follows it. It is None where `forward` cannot be called with a batch of `data`, or
+        has no operation that `torch.utils.flop_counter` knows.
+        """
+        return self._batching.count_flops(dataset_of(data))
 
     def check(self, data: Dataset) -> None:
         """Raise `CallerError` for data this model cannot take; models of a fixed input shape check more."""

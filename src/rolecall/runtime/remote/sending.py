@@ -64,8 +64,8 @@ class PeerLinks:
     """
 
     __slots__ = (
-        "_asked", "_bound_wanted", "_last", "_links", "_reach", "_subscribing", "_unlinked", "node", "sent_bytes",
-        "sent_messages", "turning",
+        "_asked", "_bound_wanted", "_last", "_links", "_reach", "_subscribing", "_unlinked", "node", "on_sent",
+        "sent_bytes", "sent_messages", "turning",
     )  # fmt: skip
 
     def __init__(self, node: LocalNode, reach: Callable[[str], bool]) -> None:
@@ -74,6 +74,8 @@ class PeerLinks:
         """Messages of roles that were sent to other nodes: calls, results, events and so on."""
         self.sent_bytes = 0
         """The bytes of arguments, results and events in them, without compression and headers."""
+        self.on_sent: Callable[[int], None] | None = None
+        """Called with the bytes of each such message."""
         self.turning = 0
         """How many roles have moved while messages were under way to where they were."""
         self._links: dict[str, Wire] = {}
@@ -105,6 +107,8 @@ class PeerLinks:
             self.sent_messages += 1
             for segment in segments:
                 self.sent_bytes += len(segment)
+            if self.on_sent is not None:
+                self.on_sent(sum(map(len, segments)))
 
     def _send_waiting(self, peer: str, link: Wire) -> None:
         """Send what has waited for a link, as far as it has room; what comes meanwhile goes after that."""

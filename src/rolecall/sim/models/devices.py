@@ -6,7 +6,7 @@ import asyncio
 import errno
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -45,7 +45,11 @@ class Disk:
 # ------------------------------------------------------------------------------------------------------------- devices
 
 SAMPLE_FLOPS: Final = 6e6
-"""Cost of a sample: forward and backward through a million parameters, at 6 operations each."""
+"""Cost of a sample for a role without a model."""
+SAMPLE_OVERHEAD_FLOPS: Final = SAMPLE_FLOPS - 20_224
+"""Cost of a sample beside its model's operations: reading it, and the framework. The digits' `MLP` adds the rest."""
+FLOPS_PER_PARAMETER: Final = 6
+"""Operations of a model that cannot be counted, for each value and sample: 2 forward and 4 backward."""
 DEFAULT_COST: Final = 32.0
 """Cost in samples of a computation that states none: one batch."""
 
@@ -172,25 +176,53 @@ class Device:
 class ModelledComputing:
     """Runs the computations of a node's roles in virtual time; without a device they take none.
 
-    A function runs at the end of its modelled time: if it is cancelled before, it never ran.
+    A function runs at the end of its modelled time: if it is cancelled before, it never ran. What a sample costs
+    follows the element `model` of the role, which `find_role` returns.
     """
 
-    __slots__ = ("_disk", "_loop", "_node", "device")
+    __slots__ = ("_disk", "_find_role", "_loop", "_node", "_sample_flops", "device")
 
-    def __init__(self, device: Device | None, loop: VirtualLoop, node: str, disk: Disk | None = None) -> None:
+    def __init__(
+        self,
+        device: Device | None,
+        loop: VirtualLoop,
+        node: str,
+        disk: Disk | None = None,
+        find_role: Callable[[RoleId], object] = lambda role: None,
+    ) -> None:
         self.device, self._loop, self._node, self._disk = device, loop, node, disk or Disk()
+        self._find_role = find_role
+        self._sample_flops: dict[RoleId, float] = {}
 
     async def run(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...], cost: float | None) -> Any:
         """Wait for a core and for the modelled time, then run the function."""
         if self.device is None:
             await anyio.lowlevel.checkpoint()
             return run_inline(partial(function, *args))
+        if not isinstance(cost, Flops) and cost != 0:
+            cost = Flops((DEFAULT_COST if cost is None else cost) * self._cost_of_sample(role, function, args))
         core = await self.device.core()
         try:
             await self._work(self.device, core, cost)
             return run_inline(partial(function, *args))
         finally:
             self.device.release(core)
+
+    def _cost_of_sample(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...]) -> float:
+        """Return the operations of one sample, which are counted when the role first computes with data."""
+        if role in self._sample_flops:
+            return self._sample_flops[role]
+        holder = self._find_role(role)
+        model = getattr(holder, "model", None)
+        if not callable(getattr(model, "parameters", None)):
+            return SAMPLE_FLOPS
+        given = (*getattr(getattr(function, "__wrapped__", function), "args", ()), *args)
+        candidates = (getattr(holder, "data", None), *given, getattr(holder, "test_data", None))
+        data = next((each for each in candidates if _is_dataset(each)), None)
+        flops = SAMPLE_OVERHEAD_FLOPS + run_inline(partial(_count_flops, model, data))
+        if data is not None or not hasattr(model, "count_flops"):
+            self._sample_flops[role] = flops
+        return flops
 
     async def _work(self, device: Device, core: Core, cost: float | None) -> None:
         begin_s = self._loop.now_s()
@@ -214,6 +246,21 @@ class ModelledComputing:
         """Run the function in no time; raise `OSError` if the disk is full."""
         self._disk.charge(_footprint(args[-1]) if args else 0)
         run_inline(partial(function, *args))
+
+
+def _is_dataset(value: object) -> bool:
+    return hasattr(value, "__len__") and (hasattr(type(value), "x") or "x" in getattr(value, "__dict__", ()))
+
+
+def _count_flops(model: Any, data: Any) -> float:
+    """Return the operations of a model for one sample, or an estimate from its size."""
+    counted: float | None = model.count_flops(data) if data is not None and hasattr(model, "count_flops") else None
+    if counted is not None:
+        return counted
+    values = model.parameters()
+    if isinstance(values, Iterator):  # of a bare torch module
+        return FLOPS_PER_PARAMETER * float(sum(each.numel() for each in values))
+    return FLOPS_PER_PARAMETER * float(getattr(values, "size", 0))
 
 
 def _end(over: asyncio.Future[None]) -> None:

@@ -1,0 +1,242 @@
+"""`rc.compare`: run several builders on the same work."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from numbers import Integral, Real
+from typing import TYPE_CHECKING, Any, Final
+
+from rolecall.app.resolution import deployment
+from rolecall.app.seeding import seed_models
+from rolecall.app.spec import App
+from rolecall.app.validation import validate
+from rolecall.architectures.base.workloads import made_model, model_element
+from rolecall.comparing.contenders import find_contender
+from rolecall.comparing.measuring import build_element
+from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
+from rolecall.comparing.planning import (
+    RUNS_MAX,
+    SharedWork,
+    Variant,
+    build_application,
+    describe,
+    plan_variants,
+    remove_testers,
+)
+from rolecall.comparing.results import ComparedRun, Comparison
+from rolecall.core.errors import ApplicationFailed, ConfigError
+from rolecall.learn import Scorable, load, test_set
+from rolecall.learn.data.items import dataset_of
+
+if TYPE_CHECKING:
+    from rolecall.app.hardware import Devices, Networks
+    from rolecall.architectures.base.workloads import AnyData, AnyDataset, AnyModel
+    from rolecall.learn import Partition
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_PASSES: Final = 20
+
+
+def compare(
+    contenders: Mapping[str, Any] | Sequence[Any],
+    model: AnyModel,
+    data: AnyData,
+    *,
+    seeds: int | Iterable[int] = 3,
+    vary: Mapping[str, Sequence[Any]] | None = None,
+    options: Mapping[str, Mapping[str, Any]] | None = None,
+    samples: int | None = None,
+    seconds: float | None = None,
+    bytes: float | None = None,
+    rounds: int | None = None,
+    target: float | None = None,
+    stop_at_target: bool = False,
+    clients: int | None = None,
+    partition: Partition = "iid",
+    test: str | AnyDataset | None = None,
+    devices: Devices = "edge",
+    network: Networks = "wifi",
+    points: int = 20,
+    test_samples: int = 2_000,
+    keep_going: bool = False,
+    on_run: Callable[[ComparedRun], None] | None = None,
+    **common: Any,
+) -> Comparison:
+    """Run several architectures on the same work, in virtual time, and return their results.
+
+    For each seed, all get the same partitions, initial weights, devices, links and budget.
+
+    Args:
+        contenders: builders by name, or a list of them. A builder is a function of (model, data, **options) that
+            returns an `rc.App`, such as `fedavg.app` or a `functools.partial` of it; `"module:function"`; a Python
+            file that defines `app`; or a name in `rolecall demo --list`, which has the settings of that demo.
+        model, data, clients, partition, test, devices, network: as for `fedavg.app`.
+        seeds: how many (0, 1, ...), or which.
+        vary: the values of options to sweep, in all combinations. A contender that lacks an option runs without it,
+            and `"name:option"` varies it for one contender.
+        options: options for single contenders, by their names.
+        samples, seconds, bytes, rounds: the budget of each run, at most one of them: samples read in training, virtual
+            seconds, bytes sent, or rounds, whose size differs between architectures. By default 20 passes over `data`.
+        target: an accuracy; the summary reports the time, bytes and messages to reach it.
+        stop_at_target: end each run once it has reached the target.
+        points: how often a run is tested, which is also how precisely the cost to the target is known.
+        test_samples: the size of these tests. The last one uses all test data.
+        keep_going: record a run that fails, such as one that diverges in a sweep, instead of raising its error.
+        on_run: called with each finished run.
+        common: options for all contenders whose builder has them, such as `lr=0.1`.
+
+    Raises:
+        ConfigError: a contender or an option is invalid. All are checked before the first run.
+        ApplicationFailed: a run has failed.
+    """
+    unit, budget = choose_budget({"samples": samples, "time_s": seconds, "bytes": bytes, "round": rounds}, data)
+    check_measuring(points, test_samples, target, stop_at_target)
+    if test is None and isinstance(data, str):
+        test = data  # for builders that get it partitioned
+    shared: dict[str, Any] = {"partition": partition, "test": test, "devices": devices, "network": network}
+    is_list = isinstance(data, Sequence) and not isinstance(data, str)
+    shared["clients"] = clients if clients is not None else len(data) if is_list else 10  # type: ignore[arg-type]
+    work = SharedWork(model=model, data=data, options=shared | ({} if rounds is None else {"rounds": rounds}))
+    own = {f"{name}:{key}": value for name, given in (options or {}).items() for key, value in given.items()}
+    found = [find_contender(name, given) for name, given in _name_contenders(contenders).items()]
+    variants = plan_variants(found, work, {**common, **own}, {key: _listed(of) for key, of in (vary or {}).items()})
+    seeds = _list_seeds(seeds)
+    check_plan(variants, seeds)
+    for variant in variants:
+        validate(remove_testers(build_application(variant, work, seeds[0])))
+    runs = []
+    for seed in seeds:
+        for variant, name in zip(variants, _unique_labels(variants), strict=True):
+            varied = {key: _recorded(value) for key, value in variant.varied.items()}
+            facts: dict[str, Any] = {"name": name, "contender": variant.contender.name, "seed": seed, "options": varied}
+            own_rounds = variant.options.get("rounds", variant.contender.bound.get("rounds", budget))
+            amount = own_rounds if unit == "round" else budget
+            try:
+                measured = measure_application(
+                    build_application(variant, work, seed),
+                    work,
+                    unit=unit,
+                    budget=amount,
+                    every=amount / points,
+                    test_samples=test_samples,
+                    stop_at=target if stop_at_target else None,
+                )
+                runs.append(ComparedRun(**facts, points=measured.points, wall_s=measured.wall_s))
+            except ApplicationFailed as failure:
+                if not keep_going:
+                    failure.add_note(f"In the run {name!r} with seed {seed}. keep_going=True lets the others run.")
+                    raise
+                logger.warning("compare: %s failed with seed %d: %s", name, seed, failure)
+                runs.append(ComparedRun(**facts, error=str(failure)))
+            if on_run is not None:
+                on_run(runs[-1])
+    return Comparison(runs, target)
+
+
+def measure_application(
+    app: App, work: SharedWork, on_point: Callable[[Point], None] = lambda point: None, **measuring: Any
+) -> Measured:
+    """Measure an expanded application in the place of its own testers, with the model and test data that they have."""
+    app, seed = seed_models(app), app.seed or 0
+    hostings = {hosting.id: hosting for of in deployment(app).hostings.values() for hosting in of}
+    model = build_element(hostings, "model", seed)
+    if not isinstance(model, Scorable):
+        element = model_element(work.model)
+        make: Any = element.class_ or element.factory
+        model = made_model(element.value) if make is None else make(**element.options)
+    given = work.options.get("test")
+    test = build_element(hostings, "test_data", seed)
+    if test is None and given is None:
+        given = work.data if isinstance(work.data, str) else getattr(work.data, "held_out", None)
+        if given is None:
+            raise ConfigError("compare", "there are no test data to compare the models on", hint="Give test=")
+    test = test_set(given) if test is None else test  # type: ignore[arg-type]
+    return measure(remove_testers(app), model=model, test=test, on_point=on_point, **measuring)
+
+
+def choose_budget(given: Mapping[BudgetUnit, float | None], data: Any) -> tuple[BudgetUnit, float]:
+    """Return the unit and the size of the one budget that is given, or of the default."""
+    budgets = [(unit, value) for unit, value in given.items() if value is not None]
+    if len(budgets) > 1:
+        raise ConfigError("compare", "there are several budgets", hint="Give one of samples, seconds, bytes and rounds")
+    if budgets:
+        if not (isinstance(budgets[0][1], Real) and 0 < budgets[0][1] < math.inf):
+            raise ConfigError("compare", f"the budget is {budgets[0][1]!r}", hint="Give a finite number above 0")
+        return budgets[0]
+    if callable(data):
+        problem = "only the clients know the size of their data, so there is no default budget"
+        raise ConfigError("compare", problem, hint="Give one of samples, seconds, bytes and rounds")
+    parts = [load(data)] if isinstance(data, str) else data if isinstance(data, Sequence) else [data]
+    return "samples", DEFAULT_PASSES * sum(len(dataset_of(part)) for part in parts)
+
+
+def check_measuring(points: int, test_samples: int, target: float | None, stop_at_target: bool) -> None:
+    """Raise `ConfigError` for invalid settings of the tests."""
+    for name, value in (("points", points), ("test_samples", test_samples)):
+        if not (isinstance(value, Integral) and value >= 1):
+            raise ConfigError("compare", f"{name} is {value!r}", hint="Give a whole number from 1")
+    if target is not None and not 0 < target <= 1:
+        raise ConfigError("compare", f"the target is {target}", hint="Give an accuracy above 0 and at most 1")
+    if stop_at_target and target is None:
+        raise ConfigError("compare", "there is no target to stop at", hint="Give a target accuracy, such as 0.9")
+
+
+def check_plan(variants: Sequence[Variant], seeds: Sequence[int]) -> None:
+    """Raise `ConfigError` for too many runs."""
+    if len(variants) * len(seeds) > RUNS_MAX:
+        problem = f"these are at least {len(variants) * len(seeds):,} runs"
+        raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,}")
+
+
+def _name_contenders(given: Mapping[str, Any] | Sequence[Any]) -> dict[str, Any]:
+    if isinstance(given, Mapping):
+        named = [(str(name), each) for name, each in given.items()]
+    else:
+        listed = given if isinstance(given, Sequence) and not isinstance(given, str) else [given]
+        named = [(_default_name(each), each) for each in listed]
+    if not named:
+        raise ConfigError("compare", "there are no contenders", hint='Give some, such as ["fedavg", "gossip"]')
+    [(name, count)] = Counter(name for name, _ in named).most_common(1)
+    if count > 1:
+        raise ConfigError("compare", f"two contenders are called {name!r}", hint="Give a dict from names to builders")
+    return dict(named)
+
+
+def _default_name(given: Any) -> str:
+    builder = getattr(given, "func", given)
+    name = getattr(builder, "__name__", None)
+    if name is None:
+        return str(given)
+    return str(builder.__module__ if name == "app" else name).rpartition(".")[2]
+
+
+def _listed(values: Any) -> Any:
+    if hasattr(values, "tolist"):
+        return values.tolist()
+    return list(values) if isinstance(values, Iterable) and not isinstance(values, str) else str(values)
+
+
+def _list_seeds(seeds: int | Iterable[int]) -> list[int]:
+    found = list(dict.fromkeys(seeds)) if isinstance(seeds, Iterable) else list(range(min(seeds, RUNS_MAX + 1)))
+    if not found or not all(isinstance(seed, Integral) and seed >= 0 for seed in found):
+        raise ConfigError("compare", f"seeds is {seeds!r}", hint="Give how many, or a list of whole numbers from 0")
+    return [int(seed) for seed in found]
+
+
+def _unique_labels(variants: Sequence[Variant]) -> list[str]:
+    """Return the labels, numbered where values look alike, as two lambdas do."""
+    totals = Counter(variant.label for variant in variants)
+    seen = Counter[str]()
+    labels = []
+    for variant in variants:
+        seen[variant.label] += 1
+        labels.append(variant.label if totals[variant.label] == 1 else f"{variant.label} #{seen[variant.label]}")
+    return labels
+
+
+def _recorded(value: Any) -> Any:
+    return value if value is None or type(value) in (bool, int, float) else describe(value)

@@ -1,0 +1,237 @@
+"""The builders of a comparison, and the applications that they make from shared work and their own options."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+import typing
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from msgspec import structs
+
+from rolecall.app import importing
+from rolecall.app.conversion import read_value
+from rolecall.app.spec import App, RoleSpec, with_fields
+from rolecall.app.values import overridden
+from rolecall.architectures import CATALOGUE
+from rolecall.core.annotations import signature_of
+from rolecall.core.errors import ConfigError, RolecallError, nearest
+
+_UNEXPECTED: Final = re.compile(r"(?:unexpected keyword argument|multiple values for keyword argument) '([^']+)'")
+_IMPORTED: Final = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_]")
+
+
+class OptionText(str):
+    """The value of an option as it was typed on the command line."""
+
+    __slots__ = ()
+
+    @property
+    def modules(self) -> list[str]:
+        """The modules that it names, as in `mymodule:MyCodec(0.1)`."""
+        return _IMPORTED.findall(self)
+
+
+@dataclass(frozen=True)
+class Contender:
+    """A builder under a name.
+
+    Attributes:
+        defaults: the options of its demo, which anything else overrides.
+        bound: the options of a `functools.partial`, which only options for this contender alone override.
+    """
+
+    name: str
+    builder: Callable[..., App]
+    defaults: Mapping[str, Any] = field(default_factory=dict)
+    bound: Mapping[str, Any] = field(default_factory=dict)
+
+
+def find_contender(name: str, given: Any, where: str = "compare", what: str = "architecture") -> Contender:
+    """Return the contender for a builder, its module, a name in the catalogue, `module:function` or a Python file.
+
+    Modules of the user's are looked up in the current directory.
+    """
+    if isinstance(given, str) and given in CATALOGUE:
+        demo = CATALOGUE[given]
+        builder = importing.find(f"rolecall.architectures.{demo.module}:app")
+        defaults = {"clients" if key == "nodes" else key: value for key, value in demo.fixed.items()}
+        return Contender(name, builder, {**demo.parameters, **defaults})
+    found = _load(str(given), where, what) if isinstance(given, str | Path) else given
+    if inspect.ismodule(found):
+        found = getattr(found, "app", None)
+    if not callable(found):
+        problem = f"found {type(found).__name__}, expected a builder"
+        hint = "Give a function of (model, data, **options) that returns an rc.App; in a file, name it `app`"
+        raise ConfigError(f"{where}: {name}", problem, hint=hint)
+    return Contender(name, found, bound=found.keywords if isinstance(found, partial) else {})
+
+
+def _load(text: str, where: str, what: str) -> Any:
+    file, colon, function = text.rpartition(":")
+    if not (colon and file.endswith(".py")):
+        file, function = text, "app"
+    if file.endswith(".py"):
+        if not Path(file).is_file():
+            raise ConfigError(f"{where}: {text}", "there is no such file")
+        try:
+            module = importing.module_at(Path(file))
+        except importing.NotFound as error:
+            raise ConfigError(f"{where}: {text}", str(error)) from error
+        return importing.load(f"{module.__name__}:{function}", f"{where}: {text}")
+    if colon:
+        return importing.load(text, f"{where}: {text}", [str(Path.cwd())])
+    hint = f"{nearest(text, CATALOGUE).strip()} There are: {', '.join(CATALOGUE)}; or module:function".strip()
+    raise ConfigError(where, f"there is no {what} {text!r}", hint=hint)
+
+
+def search_current_directory() -> str:
+    """Let options such as `mymodule:MyCodec` import from the current directory; return it."""
+    directory = str(Path.cwd())
+    if directory not in sys.path:
+        sys.path.insert(0, directory)
+    return directory
+
+
+# ------------------------------------------------------------------------------------------------------------ building
+
+
+@dataclass(frozen=True)
+class BuiltApp:
+    """What a builder has made, and the options that it does not take."""
+
+    contender: Contender
+    app: App
+    refused: Collection[str]
+
+    def find_level(self, key: str) -> Literal["builder", "role"] | None:
+        """Return what takes an option that was offered: the builder or its parameters, a role's class, or nothing."""
+        if key not in self.refused or key.partition(".")[0] in self.app.parameters:
+            return "builder"
+        return "role" if any(key in _role_options(spec) for spec in _role_specs(self.app)) else None
+
+    def known_options(self) -> list[str]:
+        """Return the names of the options, as far as they can be told."""
+        of_roles = (name for spec in _role_specs(self.app) for name in _role_options(spec))
+        return list(dict.fromkeys((*self.app.parameters, *_builder_options(self.contender.builder), *of_roles)))
+
+    def apply_rest(self, options: Mapping[str, Any]) -> App:
+        """Return the application with the options that the builder does not take, as parameters or options of roles.
+
+        Raises:
+            ConfigError: nothing takes one of them.
+        """
+        app = self.app
+        for key, value in options.items():
+            if key not in self.refused:
+                continue
+            level = self.find_level(key)
+            if level is None:
+                known = self.known_options()
+                hint = f"{nearest(key, known).strip()} There are: {', '.join(known)}".strip()
+                problem = f"{self.contender.name} has no parameter or option {key!r}"
+                raise ConfigError(f"{key}={value}", problem, hint=hint)
+            app = _set_parameter(app, key, value) if level == "builder" else _set_role_option(app, key, value)
+        return app
+
+
+def call_builder(contender: Contender, model: Any, data: Any, options: Mapping[str, Any]) -> BuiltApp:
+    """Call a builder with those of the options that it takes.
+
+    That is found out by trying, since a builder may pass `**options` on to another.
+    """
+    if any(isinstance(value, OptionText) and value.modules for value in options.values()):
+        directories = [search_current_directory()]
+    else:
+        directories = []
+    refused = [key for key in options if not key.isidentifier()]
+    taken = {key: _read(contender, key, value) for key, value in options.items() if key not in refused}
+    while True:
+        try:
+            app = contender.builder(model, data, **taken)
+            break
+        except (TypeError, ValueError) as error:
+            unexpected = _UNEXPECTED.search(str(error)) if isinstance(error, TypeError) else None
+            if unexpected is not None and unexpected[1] in taken:
+                key = unexpected[1]
+                refused.append(key)
+                del taken[key]
+                continue
+            typed = [f"{key}={value}" for key, value in options.items() if isinstance(value, OptionText)]
+            if isinstance(error, RolecallError) or not typed:
+                raise
+            problem = f"its builder failed with {', '.join(typed)}: {error}"
+            raise ConfigError(contender.name, problem, hint="Check the type of each value") from error
+    if not isinstance(app, App):
+        raise ConfigError(contender.name, f"its builder returned {type(app).__name__}, expected an rc.App")
+    if directories:
+        app = with_fields(app, import_from=[*app.import_from, *directories])
+    return BuiltApp(contender, app, refused)
+
+
+def read_option(key: str, value: Any) -> Any:
+    """Return the value of an option; text from the command line is YAML."""
+    return read_value(str(value), f"--set {key}={value}") if isinstance(value, OptionText) else value
+
+
+def _read(contender: Contender, key: str, value: Any) -> Any:
+    """Return the value of an option for a builder, which takes objects in the place of `{$import: name}`."""
+    if not isinstance(value, OptionText):
+        return value
+    found = read_option(key, value)
+    default = contender.defaults.get(key, _builder_options(contender.builder).get(key))
+    if isinstance(default, bool) and not isinstance(found, bool):
+        raise ConfigError(f"--set {key}={value}", f"found {found!r}, expected true or false")
+    if isinstance(found, dict) and list(found) == ["$import"]:
+        return importing.load(found["$import"], f"--set {key}={value}")
+    return found
+
+
+def _set_parameter(app: App, key: str, value: Any) -> App:
+    if isinstance(value, OptionText):
+        return with_fields(app, parameters=overridden(app.parameters, [f"{key}={value}"]))
+
+    def replace_in(tree: Any, path: Sequence[str]) -> dict[str, Any]:
+        if not isinstance(tree, Mapping) or path[0] not in tree:
+            raise ConfigError(app.name, f"there is no parameter {key!r}")
+        return {**tree, path[0]: replace_in(tree[path[0]], path[1:]) if path[1:] else value}
+
+    return with_fields(app, parameters=replace_in(app.parameters, key.split(".")))
+
+
+def _set_role_option(app: App, key: str, value: Any) -> App:
+    value = read_option(key, value)
+
+    def change(spec: RoleSpec) -> RoleSpec:
+        return structs.replace(spec, options={**spec.options, key: value}) if key in _role_options(spec) else spec
+
+    roles = {nodes: {name: change(spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}
+    return with_fields(app, roles=roles)
+
+
+def _role_specs(app: App) -> list[RoleSpec]:
+    return [spec for specs in app.roles.values() for spec in specs.values()]
+
+
+def _role_options(spec: RoleSpec) -> list[str]:
+    return [name for name in signature_of(importing.load(spec.class_, "role")).parameters if name != "self"]
+
+
+def _builder_options(builder: Callable[..., Any]) -> dict[str, Any]:
+    """Return the options that a builder declares, with their defaults where it states them."""
+    found: dict[str, Any] = {}
+    with suppress(TypeError, ValueError, NameError):  # a signature or an annotation that cannot be read
+        for name, parameter in list(inspect.signature(builder).parameters.items())[2:]:
+            if parameter.kind is not parameter.VAR_KEYWORD:
+                found[name] = parameter.default
+                continue
+            hint = typing.get_type_hints(getattr(builder, "func", builder)).get(name)
+            for declared in typing.get_args(hint):  # of `Unpack[Options]`
+                found |= dict.fromkeys(getattr(declared, "__annotations__", ()))
+    return found

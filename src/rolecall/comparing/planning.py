@@ -1,0 +1,220 @@
+"""What a comparison runs: which options go to which contender, and the same work for all of them."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from msgspec import structs
+
+from rolecall.app import importing
+from rolecall.app.expansion import expand
+from rolecall.app.hardware import with_hardware
+from rolecall.app.spec import App, RoleSpec, with_fields
+from rolecall.architectures.base import ClientTester, Tester
+from rolecall.architectures.base.testers import HeldOutTester
+from rolecall.architectures.base.workloads import Federated
+from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option
+from rolecall.core.declarations import combined, declarations
+from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.randomness import is_packaged, seed_for
+from rolecall.learn import shard
+
+logger = logging.getLogger(__name__)
+
+ENDLESS: Final = 1_000_000
+"""The rounds of a run that its budget ends."""
+RUNS_MAX: Final = 10_000
+
+SHARED_MEANING: Final = frozenset(
+    {
+        *Federated.__annotations__,
+        *("batch_size", "epochs", "local_steps", "keep_optimizer", "fraction", "topology", "rule"),
+        *("upload", "download", "sharing", "secure", "privacy", "data.dataset", "data.partition"),
+    }
+)
+"""Options that mean the same in every packaged builder that has them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SharedWork:
+    """What all contenders get. `options` are offered to each builder, and override only the settings of demos."""
+
+    model: Any
+    data: Any
+    options: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Variant:
+    """A contender with its options; `varied` are those among them that a sweep has set."""
+
+    contender: Contender
+    options: Mapping[str, Any] = field(default_factory=dict)
+    varied: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def label(self) -> str:
+        """The name in tables and figures, such as `fedavg lr=0.1`."""
+        return " ".join((self.contender.name, *(f"{key}={describe(value)}" for key, value in self.varied.items())))
+
+
+def describe(value: Any) -> str:
+    """Return the value of an option as short text that is the same in every process."""
+    if isinstance(value, str):
+        return str(value)
+    if hasattr(value, "__name__"):
+        return str(value.__name__)
+    return type(value).__name__ if " at 0x" in repr(value) else str(value)
+
+
+# ------------------------------------------------------------------------------------------------------------- options
+
+
+def plan_variants(
+    contenders: Sequence[Contender], work: SharedWork, settings: Mapping[str, Any], vary: Mapping[str, Sequence[Any]]
+) -> list[Variant]:
+    """Return each contender once for each combination of the varied options that it has.
+
+    A key is `option`, for all contenders whose builder has it, or `name:option` (`name,name:option`) for some.
+
+    Raises:
+        ConfigError: no contender has an option, or several have it with meanings of their own.
+    """
+    names = [contender.name for contender in contenders]
+    for key, values in vary.items():
+        if isinstance(values, str) or not len(values):
+            raise ConfigError(f"vary {key}", f"found {values!r}, expected a list of values")
+    general_settings, own_settings = _split_by_name(settings, names)
+    general_vary, own_vary = _split_by_name(vary, names)
+    general = {**general_settings, **{key: values[0] for key, values in general_vary.items()}}
+    takers: dict[str, list[str]] = {}
+    if general:
+        built = []
+        for each in contenders:
+            own = {**own_settings[each.name], **{key: values[0] for key, values in own_vary[each.name].items()}}
+            built.append(call_builder(each, work.model, work.data, _offered(each, work, {**general, **own})))
+        takers = {key: _find_takers(key, value, built) for key, value in general.items()}
+    variants = []
+    for each in contenders:
+        own = own_settings[each.name]
+        fixed = {key: value for key, value in general_settings.items() if each.name in takers[key]}
+        fixed = {key: value for key, value in fixed.items() if key not in each.bound} | own
+        swept = {key: values for key, values in general_vary.items() if each.name in takers[key]}
+        swept = {key: values for key, values in swept.items() if key not in own and key not in each.bound}
+        swept |= own_vary[each.name]
+        for values in itertools.islice(itertools.product(*swept.values()), RUNS_MAX + 1):
+            varied = dict(zip(swept, values, strict=True))
+            variants.append(Variant(each, fixed | varied, varied))
+    return variants
+
+
+def _split_by_name(given: Mapping[str, Any], names: Sequence[str]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
+    """Return the entries for all contenders, and those for each."""
+    general: dict[str, Any] = {}
+    own: dict[str, dict[str, Any]] = {name: {} for name in names}
+    for text, value in given.items():
+        whose, colon, key = text.rpartition(":")
+        if key in ("seed", "early_stopping"):
+            hint = "Give `seeds`" if key == "seed" else "A comparison ends its runs by its budget, or at its target"
+            raise ConfigError(text, "this option cannot be set in a comparison", hint=hint)
+        if not colon:
+            general[key] = value
+            continue
+        for name in [whose] if whose in own else whose.split(","):
+            if name not in own:
+                hint = f"{nearest(name, names).strip()} Compared are: {', '.join(names)}".strip()
+                raise ConfigError(text, f"{name!r} is not compared", hint=hint)
+            own[name][key] = value
+    return general, own
+
+
+def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
+    """Return the contenders that an option without a name is for.
+
+    Options of roles count only if no builder has the option: the `fraction` of a role deep inside one architecture is
+    not the `fraction` of another's builder.
+    """
+    if key.startswith("data."):
+        return [each.contender.name for each in built]
+    levels = [(each.contender, each.find_level(key)) for each in built]
+    takers = [contender for contender, level in levels if level == "builder"]
+    is_shared = bool(takers) and key in SHARED_MEANING
+    takers = takers or [contender for contender, level in levels if level == "role"]
+    if not takers:
+        known = list(dict.fromkeys(name for each in built for name in each.known_options()))
+        who = f"{built[0].contender.name} has" if len(built) == 1 else "the contenders have"
+        hint = f"{nearest(key, known).strip()} There are: {', '.join(known)}".strip()
+        raise ConfigError(f"{key}={describe(value)}", f"{who} no parameter or option {key!r}", hint=hint)
+    names = [contender.name for contender in takers]
+    packaged = {getattr(each.builder, "func", each.builder) for each in takers}
+    if not is_shared and sum(map(is_packaged, packaged)) > 1:
+        problem = f"{', '.join(names)} each have an option {key!r}, with meanings that may differ"
+        raise ConfigError(key, problem, hint=f"Say whose it is: {names[0]}:{key}, or {','.join(names)}:{key}")
+    if len(takers) < len(built):
+        others = [each.contender.name for each in built if each.contender.name not in names]
+        logger.warning("compare: %s applies to %s, and not to %s", key, ", ".join(names), ", ".join(others))
+    return names
+
+
+# -------------------------------------------------------------------------------------------------------- applications
+
+
+def _offered(contender: Contender, work: SharedWork, options: Mapping[str, Any], seed: int = 0) -> dict[str, Any]:
+    """Return all options for a builder. With `test_every=1`, workers report each round's samples."""
+    shared = {"rounds": ENDLESS, "test_every": 1, **work.options}
+    return {**contender.defaults, **shared, **contender.bound, **options, "seed": seed}
+
+
+def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
+    """Return the expanded application of one run, with its testers.
+
+    A builder that does not take `clients` or `partition` gets a data set for each client, and one that does not apply
+    `devices` or `network` has them applied to its application.
+    """
+    offered = _offered(variant.contender, work, variant.options, seed)
+    built = call_builder(variant.contender, work.model, work.data, offered)
+    if {"clients", "partition"} & set(built.refused) and not _is_partitioned(work.data):
+        count, scheme = _value(offered, "clients", 10), _value(offered, "partition", "iid")
+        data_seed = seed_for(seed, "element", "data")
+        parts = [shard(work.data, scheme, index, count, data_seed) for index in range(count)]
+        offered.pop("partition", None)
+        built = call_builder(variant.contender, work.model, parts, offered)
+    applied_here = ("clients", "partition", "devices", "network")
+    app = expand(built.apply_rest({k: v for k, v in variant.options.items() if k not in applied_here}), seed=seed)
+    nodes = app.nodes.values()
+    devices = None if any(node.device for node in nodes) else _value(offered, "devices", None)
+    network = None if any(node.network for node in nodes) else _value(offered, "network", None)
+    return with_hardware(app, devices, network)
+
+
+def _value(options: Mapping[str, Any], key: str, default: Any) -> Any:
+    return read_option(key, options.get(key, default))
+
+
+def _is_partitioned(data: Any) -> bool:
+    return callable(data) or (isinstance(data, Sequence) and not isinstance(data, str))
+
+
+def remove_testers(app: App) -> App:
+    """Return an expanded application without its own tests, which would cost each architecture other time and bytes."""
+
+    def load(name: Any) -> Any:
+        return importing.load(name, app.name, app.import_from)
+
+    def change(spec: RoleSpec) -> RoleSpec:
+        kept = [each for each in spec.extensions if not _is_tester(load(each))]
+        if len(kept) == len(spec.extensions):
+            return spec
+        declared = declarations(combined(load(spec.class_), tuple(map(load, kept)))).elements
+        elements = {slot: element for slot, element in spec.elements.items() if slot in declared}
+        return structs.replace(spec, extensions=kept, elements=elements)
+
+    return with_fields(app, roles={node: {n: change(s) for n, s in of.items()} for node, of in app.roles.items()})
+
+
+def _is_tester(extension: type) -> bool:
+    return is_packaged(extension) and issubclass(extension, Tester | ClientTester | HeldOutTester)

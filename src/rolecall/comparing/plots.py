@@ -1,0 +1,212 @@
+"""Figures of a comparison. Nothing of matplotlib's global state is used."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.imports import require_package
+from rolecall.observe.events import printable
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from rolecall.comparing.results import ComparedRun, Comparison, Spread
+
+FORMATS: Final = (".png", ".pdf", ".svg")
+
+_AXES: Final = {
+    "round": ("rounds", 1.0),
+    "samples": ("samples trained (thousands)", 1e3),
+    "time_s": ("virtual time (s)", 1.0),
+    "bytes": ("data sent (MB)", 1e6),
+    "messages": ("messages sent", 1.0),
+}
+# The palette of Okabe and Ito without its yellow. Markers and dashes repeat what the colours say.
+_COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#000000", "#CC79A7", "#E69F00", "#56B4E9")
+_MARKERS: Final = "osD^vPX"
+_DASHES: Final = ("-", "--", "-.", ":")
+_BANDS: Final = {"range": "band: lowest to highest seed", "std": "band: ± 1 standard deviation over the seeds"}
+
+
+def align_seeds(
+    runs: Sequence[ComparedRun], over: str, metric: str
+) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+    """Return common x values, and a row of interpolated y values for each run; nothing is extrapolated.
+
+    Curves that have no range in common, such as single points, are reduced to their last points at the mean x.
+    """
+    pairs = ([(getattr(point, over), getattr(point, metric)) for point in run.points] for run in runs)
+    curves = [np.array(known, float) for each in pairs if (known := [pair for pair in each if None not in pair])]
+    if not curves:
+        return np.empty(0), np.empty((0, 0))
+    if len(curves) == 1:
+        return curves[0][:, 0], curves[0][None, :, 1]
+    low, high = max(curve[0, 0] for curve in curves), min(curve[-1, 0] for curve in curves)
+    if low > high:
+        return np.array([np.mean([curve[-1, 0] for curve in curves])]), np.array([curve[-1:, 1] for curve in curves])
+    xs = np.unique(np.concatenate([curve[:, 0] for curve in curves]))
+    xs = xs[(xs >= low) & (xs <= high)]
+    return xs, np.array([np.interp(xs, curve[:, 0], curve[:, 1]) for curve in curves])
+
+
+def require_format(path: str | Path) -> None:
+    """Raise `ConfigError` unless a figure can be saved under this name."""
+    if Path(path).suffix.lower() not in FORMATS:
+        raise ConfigError(str(path), "this is no name of a figure", hint=f"End it with one of {', '.join(FORMATS)}")
+
+
+def plot_curves(
+    comparison: Comparison,
+    path: str | Path | None,
+    *,
+    over: Sequence[str],
+    metric: str,
+    log: Sequence[str],
+    spread: Spread,
+    title: str | None,
+) -> Figure:
+    """Draw a panel for each x axis. Many curves are split into rows, each with the others in grey behind its own."""
+    by_name = _finished_runs(comparison)
+    rows = [list(names) for names in np.array_split(list(by_name), math.ceil(len(by_name) / len(_COLOURS)))]
+    legend_width = 0.9 + 0.075 * max(map(len, by_name))
+    figure = _new_figure(path, 3.5 * len(over) + legend_width, 0.9 + 2.5 * len(rows))
+    grid = figure.subplots(len(rows), len(over), sharex="col", sharey=True, squeeze=False)
+    for column, axis in enumerate(over):
+        label, unit = _AXES[axis]
+        curves = {name: align_seeds(runs, axis, metric) for name, runs in by_name.items()}
+        curves = {name: (xs / unit, ys) for name, (xs, ys) in curves.items()}
+        for names, axes in zip(rows, grid[:, column], strict=True):
+            _draw_panel(axes, curves, names, spread)
+            axes.set(xscale="log" if axis in log else "linear", yscale="log" if metric in log else "linear")
+            if metric == "accuracy" and comparison.target is not None:
+                axes.axhline(comparison.target, color="0.4", linewidth=0.8, linestyle=(0, (6, 3)))
+            _style(axes)
+        grid[-1, column].set_xlabel(label)
+    for names, panels in zip(rows, grid, strict=True):
+        panels[0].set_ylabel(f"test {metric}")
+        lines = [line for line in panels[-1].lines if line.get_gid()]
+        labels = [printable(name) for name in names]
+        legend = panels[-1].legend(lines, labels, frameon=False, loc="center left", bbox_to_anchor=(1.02, 0.5))
+        for text in legend.get_texts():
+            text.set_parse_math(False)
+    seeds = _count_seeds(by_name)
+    notes = [f"line: mean of {seeds} seeds", *([_BANDS[spread]] if spread else [])] if seeds != "1" else ["one seed"]
+    notes += ["grey: the curves of the other rows"] if len(rows) > 1 else []
+    notes += [f"dashed level: target {comparison.target:g}"] if metric == "accuracy" and comparison.target else []
+    return _finish(figure, path, title, notes)
+
+
+def _draw_panel(axes: Axes, curves: Mapping[str, tuple[Any, Any]], names: Sequence[str], spread: Spread) -> None:
+    for name, (xs, ys) in curves.items():
+        if name not in names and len(xs):
+            axes.plot(xs, ys.mean(axis=0), color="0.88", linewidth=0.7, zorder=1)
+    for index, name in enumerate(names):
+        xs, ys = curves[name]
+        mean = ys.mean(axis=0) if len(xs) else xs
+        step = max(1, len(xs) // 5)
+        axes.plot(
+            xs,
+            mean,
+            color=_COLOURS[index],
+            linestyle=_DASHES[index % len(_DASHES)],
+            linewidth=1.4,
+            marker=_MARKERS[index],
+            markersize=4,
+            markevery=(index % step, step),
+            gid=f"curve-{axes.get_subplotspec().num1}-{index}",  # type: ignore[union-attr]
+            zorder=3,
+        )
+        if spread is not None and len(ys) > 1:
+            deviation = ys.std(axis=0, ddof=1)
+            low, high = (ys.min(axis=0), ys.max(axis=0)) if spread == "range" else (mean - deviation, mean + deviation)
+            axes.fill_between(xs, low, high, color=_COLOURS[index], alpha=0.13, linewidth=0, zorder=2)
+
+
+def plot_summary(comparison: Comparison, path: str | Path | None, *, target: float | None, title: str | None) -> Figure:
+    """Draw a row for each name, with a dot for the mean of each measure and a bar over the range of the seeds."""
+    by_name = _finished_runs(comparison)
+    figure = _new_figure(path, 9.0 + 0.075 * max(map(len, by_name)), 1.5 + 0.23 * len(by_name))
+    panels = figure.subplots(1, 4, sharey=True)
+    for axes, key in zip(panels, ("accuracy", "time_s", "bytes", "messages"), strict=True):
+        label, unit = _AXES.get(key, ("final test accuracy", 1.0))
+        is_to_target = target is not None and key != "accuracy"
+        for row, runs in enumerate(by_name.values()):
+            points = [run.reach(target or 0) if is_to_target else run.points[-1] for run in runs]
+            values = [getattr(point, key) / unit for point in points if point and getattr(point, key) is not None]
+            if row % 2:
+                axes.axhspan(row - 0.5, row + 0.5, color="0.95", linewidth=0, zorder=0)
+            if values:
+                fill = _COLOURS[0] if len(values) == len(runs) else "white"
+                axes.plot([min(values), max(values)], [row, row], color=_COLOURS[0], linewidth=1.2)
+                axes.plot(np.mean(values), row, "o", color=_COLOURS[0], markerfacecolor=fill, markersize=5)
+            elif is_to_target:
+                place = axes.get_yaxis_transform()
+                axes.text(0.98, row, "not reached", transform=place, ha="right", va="center", size=8, color="0.35")
+        if key != "accuracy" and axes.dataLim.x1 > 10 * axes.dataLim.minposx:
+            axes.set_xscale("log")
+        axes.set_xlabel(f"{label}\nto accuracy {target:g}" if is_to_target else label)
+        _style(axes)
+        axes.grid(False, axis="y")
+        axes.tick_params(axis="y", length=0)
+    panels[0].set_yticks(range(len(by_name)), [printable(name) for name in by_name], parse_math=False)
+    panels[0].set_ylim(len(by_name) - 0.5, -0.5)
+    seeds = _count_seeds(by_name)
+    notes = [f"dot: mean of {seeds} seeds", "bar: lowest to highest seed"] if seeds != "1" else ["one seed"]
+    notes += ["hollow: only the seeds that reached the target"] if target is not None and seeds != "1" else []
+    return _finish(figure, path, title, notes)
+
+
+def _finished_runs(comparison: Comparison) -> dict[str, list[ComparedRun]]:
+    found = {name: [run for run in runs if run.points] for name, runs in comparison.by_name().items()}
+    if not any(found.values()):
+        raise CallerError("Comparison.plot: no run has finished, so there is nothing to plot.")
+    return {name: runs for name, runs in found.items() if runs}
+
+
+def _count_seeds(by_name: Mapping[str, Sequence[ComparedRun]]) -> str:
+    counts = sorted({len(runs) for runs in by_name.values()})
+    return str(counts[0]) if len(counts) == 1 else f"{counts[0]} to {counts[-1]}"
+
+
+def _new_figure(path: str | Path | None, width: float, height: float) -> Figure:
+    if path is not None:
+        require_format(path)
+    with require_package("matplotlib", needed_for=f"the plot {Path(path or 'of a comparison').name}", extra="plots"):
+        import matplotlib.figure
+
+    return matplotlib.figure.Figure(figsize=(width, height), layout="constrained")
+
+
+def _style(axes: Axes) -> None:
+    from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+
+    axes.grid(alpha=0.25)
+    axes.spines[["top", "right"]].set_visible(False)
+    for axis in (axes.xaxis, axes.yaxis):
+        if axis.get_scale() == "log":  # plain numbers, and enough of them within one power of ten
+            low, high = axis.get_minpos(), max(axis.get_data_interval())
+            axis.set_major_locator(LogLocator(subs=(1.0,) if high > 60 * low else (1.0, 2.0, 5.0)))
+            axis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))
+            axis.set_minor_formatter(NullFormatter())
+
+
+def _finish(figure: Figure, path: str | Path | None, title: str | None, notes: Sequence[str]) -> Figure:
+    import matplotlib
+
+    if title:
+        figure.suptitle(printable(title), x=0.01, ha="left", parse_math=False, wrap=True)
+    figure.supxlabel("; ".join(notes), x=0.01, ha="left", size=8.5, color="0.3", wrap=True)
+    if path is not None:
+        undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}.get(Path(path).suffix.lower())
+        # Text stays text, and TrueType is what publishers ask for. The same results give the same file.
+        with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "rolecall", "pdf.fonttype": 42}):
+            figure.savefig(path, dpi=200, metadata=undated)
+    return figure

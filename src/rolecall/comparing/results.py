@@ -1,0 +1,282 @@
+"""The results of a comparison: records, summaries over the seeds, and the best of each sweep."""
+
+from __future__ import annotations
+
+import csv
+import math
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+
+import msgspec
+from msgspec import json, structs
+
+from rolecall.comparing.meter import Point
+from rolecall.core.errors import CallerError, DataError, nearest
+from rolecall.core.files import write_whole
+from rolecall.observe.events import aligned
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+Spread: TypeAlias = Literal["range", "std"] | None
+
+COSTS: Final = ("samples", "time_s", "bytes", "messages")
+AXES: Final = ("round", *COSTS)
+
+
+class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a comparison.
+
+    Attributes:
+        name: the contender with its varied options, such as `fedavg lr=0.1`; all seeds of it have this name.
+        contender: the name of the builder.
+        options: the varied options, as numbers or text.
+        points: its tests, in order. The last is on all test data.
+        error: why it failed, if it did; then it has no points.
+        wall_s: its real time.
+    """
+
+    name: str
+    contender: str
+    seed: int
+    options: dict[str, Any] = {}
+    points: list[Point] = []
+    error: str | None = None
+    wall_s: float = 0.0
+
+    def reach(self, target: float) -> Point | None:
+        """Return the first point with at least this accuracy, or None."""
+        return next((point for point in self.points if point.accuracy is not None and point.accuracy >= target), None)
+
+
+class Comparison:
+    """The results of `rc.compare`. Printing it shows the summary as a table, and `+` joins two comparisons.
+
+    Attributes:
+        runs: one for each contender, combination of varied options, and seed.
+        target: the accuracy to which `summary` reports the cost, if any.
+    """
+
+    def __init__(self, runs: Iterable[ComparedRun], target: float | None = None) -> None:
+        self.runs = list(runs)
+        self.target = target
+
+    def __add__(self, other: Comparison) -> Comparison:
+        runs = {(run.name, run.seed): run for run in (*self.runs, *other.runs)}
+        return Comparison(runs.values(), other.target if self.target is None else self.target)
+
+    def by_name(self) -> dict[str, list[ComparedRun]]:
+        """Return the runs of each name, one for each seed."""
+        found: dict[str, list[ComparedRun]] = {}
+        for run in self.runs:
+            found.setdefault(run.name, []).append(run)
+        return found
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return a dict for each point of each run, for `pandas.DataFrame`.
+
+        The keys are `name`, `seed`, the fields of `Point`, `contender`, and each varied option.
+        """
+        return [
+            _with_options({"name": run.name, "seed": run.seed, **structs.asdict(point)}, run)
+            for run in self.runs
+            for point in run.points
+        ]
+
+    def summary(self, target: float | None = None) -> list[dict[str, Any]]:
+        """Return a dict for each name, with means over the seeds whose runs did not fail.
+
+        `accuracy`, `loss`, `samples`, `time_s`, `bytes` and `messages` are those of the last point. `spread` is the
+        sample standard deviation of that accuracy, and `best` the mean of each run's highest accuracy. With a target,
+        `reached` counts the runs that have reached it, and `time_s_to_target`, `bytes_to_target`, `messages_to_target`
+        and `samples_to_target` are the means at their first such point; they are None unless all seeds reached it.
+        """
+        target = self.target if target is None else target
+        return [_summarize(runs, target) for runs in self.by_name().values()]
+
+    def best(self, by: str = "accuracy", target: float | None = None) -> Comparison:
+        """Return the best combination of varied options of each contender.
+
+        Args:
+            by: `accuracy` or `loss` of the last point, or the lowest cost to the target: `time_s`, `bytes`, `messages`
+                or `samples`. Among combinations that miss the target with some seed, the accuracy decides.
+
+        A combination with a failed run is chosen only if all have one.
+        """
+        _require("best", by, ("accuracy", "loss", *COSTS))
+        target = self.target if target is None else target
+        if by in COSTS and target is None:
+            raise CallerError(f"Comparison.best: by={by!r} is the cost to a target accuracy. Give target=0.9, say.")
+
+        def rank(row: dict[str, Any]) -> tuple[float, ...]:
+            cost = row[f"{by}_to_target"] if by in COSTS else row["loss"] if by == "loss" else 0.0
+            loss = math.inf if row["loss"] is None else row["loss"]
+            return row["failed"], math.inf if cost is None else cost, -(row["accuracy"] or 0.0), loss
+
+        winners: dict[str, str] = {}
+        for row in sorted(self.summary(target), key=rank):
+            winners.setdefault(row["contender"], row["name"])
+        return Comparison((run for run in self.runs if winners[run.contender] == run.name), target)
+
+    def curve(self, name: str, over: str = "samples", metric: str = "accuracy") -> list[tuple[float, float]]:
+        """Return the mean over the seeds of `accuracy` or `loss`, over `round`, `samples`, `time_s` or `bytes`.
+
+        Seeds are tested at different moments, so their curves are interpolated, over the range that all of them cover.
+        """
+        from rolecall.comparing.plots import align_seeds
+
+        runs = self.by_name()
+        _require("curve", name, list(runs))
+        _require("curve", over, AXES)
+        _require("curve", metric, ("accuracy", "loss"))
+        xs, ys = align_seeds(runs[name], over, metric)
+        return [(float(x), float(y)) for x, y in zip(xs, ys.mean(axis=0), strict=True)] if len(xs) else []
+
+    def plot(
+        self,
+        path: str | Path | None = None,
+        *,
+        over: str | Sequence[str] = ("samples", "time_s", "bytes"),
+        metric: str = "accuracy",
+        log: str | Sequence[str] = (),
+        spread: Spread = "range",
+        title: str | None = None,
+    ) -> Figure:
+        """Plot the curves, and return the matplotlib figure.
+
+        Args:
+            path: a file to save it to: `.png`, `.pdf` or `.svg`.
+            over: the x axis of each panel: `round`, `samples`, `time_s`, `bytes` or `messages`.
+            metric: `accuracy` or `loss`.
+            log: the axes with a logarithmic scale, such as `("bytes", "loss")`.
+            spread: the band around the mean: the `range` of the seeds, one standard deviation (`std`), or None.
+        """
+        from rolecall.comparing.plots import plot_curves
+
+        over, log = ([names] if isinstance(names, str) else list(names) for names in (over, log))
+        for name in over or [""]:
+            _require("plot", name, AXES)
+        _require("plot", metric, ("accuracy", "loss"))
+        for name in log:
+            _require("plot", name, (*over, metric))
+        _require("plot", spread, ("range", "std", None))
+        return plot_curves(self, path, over=over, metric=metric, log=log, spread=spread, title=title)
+
+    def plot_summary(
+        self, path: str | Path | None = None, *, target: float | None = None, title: str | None = None
+    ) -> Figure:
+        """Plot a row for each name: its final accuracy, and its time, bytes and messages; return the figure.
+
+        With a target, these are the costs to reach it; without, those of the whole run.
+        """
+        from rolecall.comparing.plots import plot_summary
+
+        return plot_summary(self, path, target=self.target if target is None else target, title=title)
+
+    def save(self, path: str | Path) -> None:
+        """Write the points to a `.csv` file, or everything to a JSON file for `Comparison.load`."""
+        if Path(path).suffix.lower() != ".csv":
+            write_whole(Path(path), [json.encode(_Stored(self.runs, self.target)), b"\n"])
+            return
+        records = self.records()
+        columns = dict.fromkeys(("name", "seed", *Point.__struct_fields__, *(key for row in records for key in row)))
+        with Path(path).open("w", newline="", encoding="utf-8") as file:
+            writer = csv.DictWriter(file, columns)
+            writer.writeheader()
+            writer.writerows(records)
+
+    @classmethod
+    def load(cls, path: str | Path) -> Comparison:
+        """Read the JSON file of `save`, or the directory `--out` of `rolecall compare`.
+
+        Raises:
+            DataError: it holds no results.
+        """
+        from rolecall.comparing.comparison import read_results
+
+        path = Path(path)
+        if path.is_dir() and not (path / "comparison.json").exists():
+            return cls(result.as_run() for result in read_results(path))
+        file = path / "comparison.json" if path.is_dir() else path
+        try:
+            stored = json.decode(file.read_bytes(), type=_Stored)
+        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
+            hint = "Name a JSON file of Comparison.save, or the directory of rolecall compare"
+            raise DataError(file, f"this is no saved comparison ({error})", hint=hint) from None
+        return cls(stored.runs, stored.target)
+
+    def __repr__(self) -> str:
+        rows = [format_row(row) for row in self.summary()]
+        return aligned([list(rows[0]), *(list(row.values()) for row in rows)]).rstrip() if rows else "no runs"
+
+
+class _Stored(msgspec.Struct):
+    runs: list[ComparedRun]
+    target: float | None = None
+
+
+def _require(method: str, value: Any, known: Sequence[Any]) -> None:
+    if value not in known:
+        listed = ", ".join(map(repr, known))
+        near = nearest(str(value), [str(each) for each in known])
+        raise CallerError(f"Comparison.{method}: found {value!r}, expected one of {listed}.{near}")
+
+
+def _with_options(row: dict[str, Any], run: ComparedRun) -> dict[str, Any]:
+    row = {**row, "contender": run.contender}
+    return row | {f"option_{key}" if key in row else key: value for key, value in run.options.items()}
+
+
+def _mean(values: Sequence[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return fmean(known) if known and len(known) == len(values) else None
+
+
+def _summarize(all_runs: Sequence[ComparedRun], target: float | None) -> dict[str, Any]:
+    runs = [run for run in all_runs if run.points]
+    finals = [run.points[-1] for run in runs]
+    accuracies = [final.accuracy for final in finals if final.accuracy is not None]
+    peaks = [max((point.accuracy for point in run.points if point.accuracy is not None), default=None) for run in runs]
+    row: dict[str, Any] = {
+        "name": all_runs[0].name,
+        "runs": len(runs),
+        "failed": len(all_runs) - len(runs),
+        "accuracy": _mean([final.accuracy for final in finals]),
+        "spread": stdev(accuracies) if len(accuracies) > 1 else None,
+        "best": _mean(peaks),
+        **{key: _mean([getattr(final, key) for final in finals]) for key in ("loss", *COSTS)},
+        "wall_s": _mean([run.wall_s for run in runs]),
+    }
+    if target is not None:
+        reached = [run.reach(target) for run in all_runs]
+        row["reached"] = sum(point is not None for point in reached)
+        row |= {f"{key}_to_target": _mean([point and getattr(point, key) for point in reached]) for key in COSTS}
+    return _with_options(row, all_runs[0])
+
+
+def format_row(row: dict[str, Any]) -> dict[str, str]:
+    """Return a row of `Comparison.summary` as the cells of a table."""
+
+    def cell(key: str, form: str, unit: float = 1) -> str:
+        return "-" if row[key] is None else format(row[key] / unit, form)
+
+    cells = {
+        "name": row["name"],
+        "runs": f"{row['runs']} ({row['failed']} failed)" if row["failed"] else str(row["runs"]),
+        "accuracy": cell("accuracy", ".4f"),
+        "spread": cell("spread", ".4f"),
+        "best": cell("best", ".4f"),
+        "samples": cell("samples", ",.0f"),
+        "virtual s": cell("time_s", ",.1f"),
+        "MB sent": cell("bytes", ",.2f", 1e6),
+        "messages": cell("messages", ",.0f"),
+        "wall s": cell("wall_s", ",.0f"),
+    }
+    if "reached" in row:
+        cells["reached"] = f"{row['reached']} of {row['runs'] + row['failed']}"
+        cells["s to target"] = cell("time_s_to_target", ",.1f")
+        cells["MB to target"] = cell("bytes_to_target", ",.2f", 1e6)
+        cells["messages to target"] = cell("messages_to_target", ",.0f")
+    return cells

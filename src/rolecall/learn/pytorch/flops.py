@@ -1,0 +1,53 @@
+"""Count the floating-point operations of training, by the formulas of `torch.utils.flop_counter`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+from torch.utils.flop_counter import flop_registry
+
+from rolecall.learn.pytorch.reading import Inputs, run_with_repairs
+
+
+class _FlopCounter(TorchDispatchMode):
+    """Does what `FlopCounterMode` does, whose first use imports torch's compiler and takes two seconds."""
+
+    flops = 0
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if (formula := flop_registry.get(func.overloadpacket)) is not None:
+            self.flops += formula(*args, **(kwargs or {}), out_val=result)
+        return result
+
+
+def count_flops(module: nn.Module, inputs: Inputs) -> int:
+    """Return the operations of a forward and a backward pass in matrix products, convolutions and attention.
+
+    The module is changed, so give a copy. Fused kernels of attention and recurrent layers, which have no formulas on a
+    CPU, are turned off meanwhile.
+    """
+    was_enabled = torch.backends.mkldnn.enabled
+    torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
+    counter = _FlopCounter()
+    try:
+        with torch.enable_grad(), sdpa_kernel(SDPBackend.MATH), counter:
+            outputs = run_with_repairs(module.train(), inputs)[0]
+            tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
+            if tensors:
+                torch.autograd.backward([tensor.sum() for tensor in tensors])
+    finally:
+        torch.backends.mkldnn.enabled = was_enabled
+    return counter.flops
