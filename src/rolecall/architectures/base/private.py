@@ -1,0 +1,274 @@
+"""The roles' part in `secure=` and `privacy=`: extensions of the coordinator, the trainers and the selector."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final, cast
+
+import msgspec
+import numpy as np
+
+import rolecall as rc
+from rolecall.architectures.base.coordinators import Coordinator
+from rolecall.architectures.base.secure import SecureSummation
+from rolecall.architectures.base.selectors import ClientSelector, RandomSelector
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, merging, overrides
+from rolecall.architectures.base.trainers import Learner
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import Update, mean_metrics
+from rolecall.learn.merging import Weighting, validate_updates
+from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, clip_change
+from rolecall.learn.privacy.accounting import PrivacyLedger
+from rolecall.learn.privacy.changes import AVERAGED, apply_noisy_change, compute_change
+from rolecall.learn.privacy.keystream import KeyStream
+from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
+
+UNCLIPPED: Final = "unclipped"
+"""The metric in which a client with `LocalDP` says, with noise, whether its change was within the bound."""
+
+
+class SecretSampling(rc.Extension, ClientSelector):
+    """Extends a selector: with `CentralDP`, a `RandomSelector` takes its samples from the operating system.
+
+    Sampling amplifies privacy only if it is secret, which the run's seed is not. Other selectors stay as they are.
+    """
+
+    privacy: CentralDP | LocalDP | None = rc.element(optional=True)
+
+    @rc.service
+    async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
+        sampling = await self.describe_sampling(clients)
+        if sampling is None or self.privacy is None:
+            return await super().select(round, clients)  # type: ignore[safe-super]  # pyright: ignore[reportAbstractUsage]
+        draws = KeyStream.from_seed(self.privacy.noise_seed, "select", round).uniform(len(clients))
+        if sampling.kind == "poisson":
+            return [clients[at] for at in np.flatnonzero(draws * len(clients) < sampling.expected).tolist()]
+        return [clients[at] for at in sorted(np.argsort(draws)[: int(sampling.expected)].tolist())]
+
+    @rc.service
+    async def describe_sampling(self, clients: list[rc.RoleId]) -> ClientSampling | None:
+        """Return how `select` samples from these clients; None if that is no secret random sample."""
+        selecting = [base for base in type(self).__mro__ if "select" in vars(base)]
+        if not isinstance(self.privacy, CentralDP) or selecting[:2] != [SecretSampling, RandomSelector]:
+            return None
+        own = cast(RandomSelector, self)
+        expected = own.fraction * len(clients) if self.privacy.sampling == "poisson" else own.count(clients)
+        return ClientSampling(self.privacy.sampling, len(clients), expected)
+
+
+class ClippingState(msgspec.Struct):
+    """The adaptive clipping bound; None before its first change."""
+
+    bound: float | None = None
+
+    def get_bound(self, privacy: CentralDP | LocalDP) -> float:
+        """Return the bound of the current round."""
+        return privacy.clip if privacy.quantile is None or self.bound is None else self.bound
+
+
+class PrivateTraining(rc.Extension, Learner):
+    """Extends a trainer: with `LocalDP`, clips its change and adds noise, and reports no loss or metrics."""
+
+    privacy: CentralDP | LocalDP | None = rc.element(optional=True)
+    clipping = rc.State(ClippingState)
+
+    @rc.service
+    async def set_clipping_bound(self, bound: float) -> None:
+        """Take the adaptive bound. The noise is proportional to it, so no bound weakens the guarantee."""
+        self.clipping.bound = bound
+
+    @rc.task
+    async def train(self, params: Tensors, round: int) -> Update:
+        update = await super().train(params, round)  # type: ignore[safe-super]  # pyright: ignore[reportAbstractUsage]
+        if not isinstance(self.privacy, LocalDP):
+            return update
+        return await merging(self, params, self._privatize, self.privacy, update, params, round)
+
+    def _privatize(self, privacy: LocalDP, update: Update, params: Tensors, round: int) -> Update:
+        bound = self.clipping.get_bound(privacy)
+        change = compute_change(validate_updates({self.id: update}, params)[self.id].params, params)
+        vote = privacy.add_noise(change, clip_change(change, bound), bound, 1, str(self.id), round)
+        metrics = {} if privacy.quantile is None else {UNCLIPPED: 0.5 + vote}
+        return Update(apply_noisy_change(params, change), 1, None, metrics)
+
+    async def report(
+        self, round: int, samples: int, loss: float | None, began_s: float, metrics: Mapping[str, float] | None = None
+    ) -> None:
+        if isinstance(self.privacy, LocalDP):
+            await super().report(round, samples, None, began_s)
+        else:
+            await super().report(round, samples, loss, began_s, metrics)
+
+
+class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
+    """Extends a coordinator: runs its rounds with a secure sum, with differential privacy, or with both."""
+
+    secure: SecureSum | None = rc.element(optional=True)
+    privacy: CentralDP | LocalDP | None = rc.element(optional=True)
+    sampler: SecretSampling = rc.one("selector")
+    private_trainers: rc.Group[PrivateTraining] = rc.many("trainers")
+    clipping = rc.State(ClippingState)
+    ledger = rc.State(PrivacyLedger)
+    _mean_vote = 0.0
+    _population: list[rc.RoleId] = []
+
+    async def round(self, round: int, params: Tensors) -> Tensors:
+        if isinstance(self.privacy, CentralDP):
+            self._population = list(self.clients)  # as the selector gets them; some may have left when it answers
+        return await super().round(round, params)
+
+    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
+        privacy = self.privacy
+        if privacy is None:
+            return await self._average_round(chosen, round, params)
+        bound = self.clipping.get_bound(privacy)
+        if isinstance(privacy, CentralDP):
+            sampling = await self._describe_sampling(privacy, chosen)
+            self.ledger.add_central_round(privacy, sampling)
+            epsilon = await self.compute(self.ledger.compute_epsilon, privacy, round, cost=0)
+            params = await self._central_round(privacy, bound, sampling.expected or 1, chosen, round, params)
+        else:
+            self.ledger.add_local_round(privacy, chosen)
+            epsilon = await self.compute(self.ledger.compute_epsilon, privacy, round, cost=0)
+            params = await self._local_round(privacy, bound, chosen, round, params)
+        self.clipping.bound = privacy.adapt_bound(bound, self._mean_vote)
+        self.log(round=round, epsilon=epsilon, clip=bound)
+        return params
+
+    async def _average_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
+        """Run a round without noise at the server."""
+        if self.secure is None:
+            return await super()._train_round(chosen, round, params)
+        weighting = await self._get_weighting("secure")
+        total = await self._sum_masked(self.secure, weighting, None, chosen, round, params)
+        self._mean_vote = total.metrics.get(UNCLIPPED, 0.5) - 0.5
+        mean = await merging(self, params, total.compute_mean, params)
+        return await self.merged({self.id: Update(mean, total.samples, total.metrics.get("loss"))}, params)
+
+    async def _local_round(
+        self, privacy: LocalDP, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> Tensors:
+        self._require_own_methods("privacy", "ask")  # another call than `train` would return updates without noise
+        if privacy.quantile is not None:
+            clients = self.private_trainers.only(self._drop_departed(chosen))
+            patient = clients.within(quorum=0, deadline_s=self.deadline_s)
+            await answered(self, patient.call(PrivateTraining.set_clipping_bound, bound))
+        return await self._average_round(self._drop_departed(chosen), round, params)
+
+    def _close_round(self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int) -> None:
+        super()._close_round(good, failures, round)
+        self._mean_vote = mean_metrics(good.values()).get(UNCLIPPED, 0.5) - 0.5
+
+    async def _central_round(
+        self, privacy: CentralDP, bound: float, expected: float, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> Tensors:
+        """Run a round of DP-FedAvg. The divisor is fixed, so a client that fails counts as one without a change."""
+        if await self._get_weighting("privacy") == "loss":
+            raise ConfigError("privacy", "weights by loss depend on private data", hint="Leave rule= out")
+        chosen = self._drop_departed(chosen)
+        if self.secure is not None and chosen:
+            total = await self._sum_masked(self.secure, "equal", bound, chosen, round, params)
+            change, votes = total.change, total.votes
+        else:
+            change, votes = await self._sum_clipped(bound, chosen, round, params)
+
+        def add_noise() -> tuple[Tensors, float]:
+            noisy_votes = privacy.add_noise(change, votes, bound, expected, str(self.id), round)
+            return apply_noisy_change(params, change / expected), noisy_votes / expected
+
+        mean, self._mean_vote = await merging(self, params, add_noise)
+        return await self.merged({self.id: Update(mean, 1)}, params)
+
+    async def _sum_clipped(
+        self, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> tuple[np.ndarray[Any, Any], float]:
+        """Return the sums of the clipped changes and of their votes; the server clips, so no client can skip it."""
+        total = np.zeros(sum(entry.size for entry in params.spec if entry.part in AVERAGED))
+        votes: list[float] = []
+
+        def add(update: Update) -> Update:
+            change = compute_change(update.params, params)
+            votes.append(clip_change(change, bound))
+            np.add(total, change, out=total)
+            return Update(NO_TENSORS, update.samples, update.loss, update.metrics)
+
+        sent: dict[rc.RoleId, Update] = {}
+        try:
+            if chosen and overrides(self, Coordinator, ("ask", *UPDATE_HOOKS)):
+                sent = await self.usable(self.ask(chosen, round, params), params, round)
+                await self.compute(lambda: [add(update) for update in sent.values()])
+            elif chosen:
+                call = self.call_round(self.trainers.only(chosen), Learner.train, params, round)
+                _, sent = await self._fold(call, params, round, add, lambda: None)
+        except rc.errors.QuorumMissed:
+            if self.quorum:
+                raise
+        self.log_means(round, "train", sent.values(), clients=len(sent))
+        return total, sum(votes)
+
+    async def _sum_masked(
+        self,
+        secure: SecureSum,
+        weighting: Weighting,
+        bound: float | None,
+        chosen: list[rc.RoleId],
+        round: int,
+        params: Tensors,
+    ) -> UpdateSum:
+        self._require_own_methods("secure", "ask", "usable", "fault")
+        refuse_codecs(getattr(self, "upload_codec", None), getattr(self, "download_codec", None))
+        format = SummandFormat(secure.fixed_point, max(1, len(chosen)), weighting, bound)
+        total = await self.sum_securely(chosen, round, params, secure, format)
+        means = {f"train_{name}": mean for name, mean in total.metrics.items()}
+        self.log(**means, clients=total.clients, trained=total.trained, round=round)
+        return total
+
+    async def _describe_sampling(self, privacy: CentralDP, chosen: list[rc.RoleId]) -> ClientSampling:
+        sampling = await self.sampler.describe_sampling(self._population)
+        if sampling is None:
+            return ClientSampling("known", len(self._population), len(chosen))
+        if self.secure is not None and sampling.kind == "poisson":
+            _require_large_samples(sampling, self.secure.min_clients, privacy.delta / self.rounds / 1000)
+        return sampling
+
+    async def _get_weighting(self, option: str) -> Weighting:
+        weighting = await ask_optional(lambda: self.aggregator.streamed_weighting())
+        if weighting is None or overrides(self, Coordinator, ("merged",)):
+            problem = "the rule or aggregator needs each client's update, and gets only their sum"
+            raise ConfigError(option, problem, hint="Leave rule= and aggregator= out, or use LocalDP alone")
+        return weighting
+
+    def _require_own_methods(self, option: str, *names: str) -> None:
+        for name in names:
+            if overrides(self, Coordinator, (name,)):
+                problem = f"{type(self).__name__} overrides `{name}`, which handles updates as their clients made them"
+                raise ConfigError(option, problem, hint=f"Use the packaged coordinator, or leave {option}= out")
+
+
+def refuse_codecs(upload: object, download: object) -> None:
+    """Raise `ConfigError` if there is a codec beside a secure sum."""
+    if upload is not None:
+        problem = "masks cancel only in dense vectors of integers, which an upload codec would not keep"
+        raise ConfigError("secure", problem, hint="Leave upload= out; SecureSum(bits=32) halves the uploads")
+    if download is not None:
+        raise ConfigError("secure", "a secure round sends the model whole", hint="Leave download= out")
+
+
+def _require_large_samples(sampling: ClientSampling, least: int, accepted: float) -> None:
+    """Raise `ConfigError` if a Poisson sample is too small for a secure sum more often than `accepted`.
+
+    Such a round cannot be skipped: one client would then decide whether the others count.
+    """
+    count, rate = sampling.population, sampling.expected / max(1, sampling.population)
+    if rate >= 1:
+        return
+    logs = (
+        math.log(math.comb(count, size)) + size * math.log(rate) + (count - size) * math.log1p(-rate)
+        for size in range(1, min(least, count + 1))
+    )
+    if (chance := sum(map(math.exp, logs))) > accepted:
+        problem = f"with probability {chance:.2g}, a Poisson sample has fewer than the {least} clients of a secure sum"
+        raise ConfigError("privacy", problem, hint="Give CentralDP(..., sampling='fixed'), or raise `fraction`")

@@ -1,0 +1,121 @@
+"""Add `secure=` and `privacy=` to the application that a builder has made."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import TypeAlias
+
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.app.spec import with_fields
+from rolecall.app.structure import graph_of
+from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.private import PrivateRounds, PrivateTraining, SecretSampling, refuse_codecs
+from rolecall.architectures.base.secure import SecureTraining
+from rolecall.architectures.base.selectors import LossSelector
+from rolecall.architectures.base.workloads import clients_test, role_class
+from rolecall.core.errors import ConfigError
+from rolecall.learn import WeightedMean
+from rolecall.learn.codecs import make_codec
+from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum, make_privacy, make_secure
+from rolecall.learn.privacy.names import to_text
+
+AnySecure: TypeAlias = SecureSum | str | None
+AnyPrivacy: TypeAlias = CentralDP | LocalDP | str | None
+
+logger = logging.getLogger(__name__)
+
+
+def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy = None) -> rc.App:
+    """Return an application of `fedavg.app` with secure aggregation, differential privacy, or both.
+
+    If either is given, even as "none", both become parameters. Raises `ConfigError` for a wrong combination.
+    """
+    if secure is None and privacy is None:
+        return app
+    secure, privacy = make_secure(secure), make_privacy(privacy)
+    server = dict(app.roles["server"])
+    _check_server(server, secure, privacy)
+    if secure is not None:
+        refuse_codecs(*(_get_codec(app, name) for name in ("upload", "download")))
+    parameters = BuilderParameters(app.name)
+    elements = {
+        "secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure)),
+        "privacy": rc.ElementSpec(factory=make_privacy, options=_refer(parameters, "privacy", privacy)),
+    }
+    server["coordinator"] = _extend(server["coordinator"], elements, PrivateRounds)
+    server["selector"] = _extend(server["selector"], {"privacy": elements["privacy"]}, SecretSampling)
+    roles = {**app.roles, "server": server}
+    for node, specs in app.roles.items():
+        if "trainer" in specs:
+            roles[node] = {**specs, "trainer": _extend(specs["trainer"], elements, SecureTraining, PrivateTraining)}
+    return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+
+
+def with_secure_mixing(app: rc.App, secure: AnySecure, extension: type[rc.Role]) -> rc.App:
+    """Return an application of peers whose workers have an extension with the element `secure`, if that is given."""
+    if secure is None:
+        return app
+    secure = make_secure(secure)
+    if secure is not None:
+        check_mixing_settings(secure)
+    parameters = BuilderParameters(app.name)
+    elements = {"secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure))}
+    roles = {
+        node: {**specs, "worker": _extend(specs["worker"], elements, extension)} for node, specs in app.roles.items()
+    }
+    app = with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+    if secure is not None:
+        _require_two_neighbours(app)
+    return app
+
+
+def check_mixing_settings(secure: SecureSum) -> None:
+    """Raise `ConfigError` for settings that only a server can use."""
+    if secure != SecureSum(bits=secure.bits, step=secure.step):
+        problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
+        raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
+
+
+def _require_two_neighbours(app: rc.App) -> None:
+    whole = rc.expand(app, seed=app.seed or 0)
+    target = whole.relationships["node*/worker"]["neighbours"]
+    for role, neighbours in graph_of(whole, target).items() if isinstance(target, rc.Topology) else ():
+        if len(neighbours) < 2:
+            problem = f"{role} has fewer than two neighbours, so their sum would hide nothing"
+            raise ConfigError("secure", problem, hint="Choose a topology such as ring or regular(4)")
+
+
+def _check_server(
+    server: Mapping[str, rc.RoleSpec], secure: SecureSum | None, privacy: CentralDP | LocalDP | None
+) -> None:
+    element = server["aggregator"].elements.get("rule")
+    rule = element.value if element is not None and element.class_ is None and element.factory is None else None
+    if rule is not None and type(rule) is not WeightedMean and (secure or isinstance(privacy, CentralDP)):
+        problem = f"{type(rule).__name__} needs each client's update, and gets only their sum"
+        raise ConfigError("secure" if secure else "privacy", problem, hint="Leave rule= out, or use LocalDP alone")
+    if privacy and isinstance(rule, WeightedMean) and rule.weighting != "equal":
+        problem = f"weights by {rule.weighting} would let one client's data exceed the clipping bound"
+        raise ConfigError("privacy", problem, hint="Leave rule= out: all clients then have the same weight")
+    if (secure or privacy) and issubclass(role_class(server["selector"]), LossSelector):
+        problem = "LossSelector selects by each client's loss, which is private"
+        raise ConfigError("secure" if secure else "privacy", problem, hint="Choose another selector")
+    if (secure or isinstance(privacy, LocalDP)) and clients_test(server["coordinator"]):
+        logger.warning("clients report their scores on held-out data without masks or noise; see docs/privacy.md")
+
+
+def _get_codec(app: rc.App, name: str) -> object:
+    element = app.roles["server"]["coordinator"].elements.get(f"{name}_codec")
+    return None if element is None else make_codec(app.parameters.get(name, element.options.get("given")))
+
+
+def _refer(
+    parameters: BuilderParameters, name: str, given: SecureSum | CentralDP | LocalDP | None
+) -> dict[str, object]:
+    return {"given": parameters.refer(**{name: to_text(given)})[name]}
+
+
+def _extend(role: rc.RoleSpec, elements: Mapping[str, rc.ElementSpec], *extensions: type[rc.Role]) -> rc.RoleSpec:
+    return structs.replace(role, elements={**role.elements, **elements}, extensions=[*role.extensions, *extensions])

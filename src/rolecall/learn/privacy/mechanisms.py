@@ -1,0 +1,135 @@
+"""Client-level differential privacy: clipping, Gaussian noise, and a clipping bound that follows a quantile."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import KW_ONLY, dataclass
+from typing import Final, Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from rolecall.core.errors import ConfigError
+from rolecall.learn.privacy.keystream import KeyStream
+from rolecall.learn.privacy.settings import is_integer, is_number, require
+
+_CHUNK: Final = 1 << 16
+
+
+@dataclass(frozen=True)
+class GaussianPrivacy:
+    """The settings that `CentralDP` and `LocalDP` share.
+
+    Args:
+        noise_multiplier: the standard deviation of the noise, divided by the clipping bound. With 0, updates are only
+            clipped, and epsilon is infinite.
+        clip: the bound on the Euclidean norm of a client's change to the model; with `quantile`, its first value.
+        delta: the delta for which epsilon is reported. Choose it below one over the number of clients.
+        quantile: adapt the bound so that this fraction of the changes is not clipped (Andrew et al. 2021).
+        clip_lr: the step size of that adaptation.
+        count_noise: the standard deviation of the noise on the count of unclipped changes. By default a twentieth of
+            the expected clients of a round, and at least `noise_multiplier`.
+        lost_rounds: rounds to add to the account, which a crashed run made after its last checkpoint.
+        noise_seed: makes noise and sampling reproducible, for experiments. Whoever knows it can remove the noise.
+    """
+
+    noise_multiplier: float = 1.0
+    _: KW_ONLY
+    clip: float = 0.1
+    delta: float = 1e-5
+    quantile: float | None = None
+    clip_lr: float = 0.2
+    count_noise: float | None = None
+    lost_rounds: int = 0
+    noise_seed: int | None = None
+
+    def __post_init__(self) -> None:
+        noise = self.noise_multiplier
+        require(self, "noise_multiplier", is_number(noise) and noise >= 0, "Give a number of 0 or more")
+        require(self, "clip", is_number(self.clip) and self.clip > 0, "Give a number above 0")
+        require(self, "clip_lr", is_number(self.clip_lr) and 0 < self.clip_lr <= 10, "It is above 0 and at most 10")
+        require(self, "delta", is_number(self.delta) and 0 < self.delta < 1, "It is above 0 and below 1")
+        require(self, "lost_rounds", is_integer(self.lost_rounds) and self.lost_rounds >= 0, "Give an int of 0 or more")
+        require(self, "noise_seed", self.noise_seed is None or is_integer(self.noise_seed), "Give an int, or None")
+        if self.quantile is not None:
+            require(self, "quantile", is_number(self.quantile) and 0 < self.quantile < 1, "It is above 0 and below 1")
+        elif self.count_noise is not None or self.clip_lr != GaussianPrivacy.clip_lr:
+            problem = "clip_lr and count_noise have no effect with a fixed bound"
+            raise ConfigError(type(self).__name__, problem, hint="Give quantile=0.5 for adaptive clipping")
+        if self.count_noise is not None:
+            hint = f"It must be above noise_multiplier / 2 = {noise / 2:g}, or the count uses up the whole budget"
+            require(self, "count_noise", is_number(self.count_noise) and self.count_noise > noise / 2, hint)
+
+    def split_noise(self, clients: float) -> tuple[float, float]:
+        """Return the noise multiplier of a sum of so many changes, and the deviation of the noise on their count.
+
+        Together they cost as much privacy as `noise_multiplier` does with a fixed bound.
+        """
+        if self.quantile is None or self.noise_multiplier == 0:
+            return self.noise_multiplier, self.count_noise or 0.0
+        count_noise = self.count_noise or max(clients / 20, self.noise_multiplier)
+        return (self.noise_multiplier**-2 - (2 * count_noise) ** -2) ** -0.5, count_noise
+
+    def add_noise(
+        self, total: npt.NDArray[np.float64], votes: float, bound: float, clients: float, *context: str | int
+    ) -> float:
+        """Add noise to a sum of clipped changes, in place, and return the sum of their votes with noise.
+
+        `context`, such as the role and the round, selects the noise if there is a `noise_seed`.
+        """
+        multiplier, count_noise = self.split_noise(clients)
+        stream = KeyStream.from_seed(self.noise_seed, "noise", *context)
+        for start in range(0, total.size, _CHUNK):
+            chunk = total[start : start + _CHUNK]
+            chunk += multiplier * bound * stream.normal(chunk.size)
+        return 0.0 if self.quantile is None else votes + count_noise * float(stream.normal(1)[0])
+
+    def adapt_bound(self, bound: float, mean_vote: float) -> float:
+        """Return the bound of the next round, given the noisy mean of the votes that `clip_change` returned."""
+        if self.quantile is None:
+            return bound
+        unclipped = min(1.0, max(0.0, 0.5 + mean_vote))
+        return bound * math.exp(-self.clip_lr * (unclipped - self.quantile))
+
+
+@dataclass(frozen=True, kw_only=True)
+class CentralDP(GaussianPrivacy):
+    """DP-FedAvg (McMahan et al. 2018): a trusted server adds noise to the sum of the clipped changes.
+
+    It takes the arguments of `GaussianPrivacy`, and:
+
+    Args:
+        sampling: with "poisson", each client takes part with probability `fraction`; with "fixed", each round has the
+            same number of clients, which gives a larger epsilon for the same noise.
+    """
+
+    sampling: Literal["poisson", "fixed"] = "poisson"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(self, "sampling", self.sampling in ("poisson", "fixed"), "Give 'poisson' or 'fixed'")
+
+
+@dataclass(frozen=True)
+class LocalDP(GaussianPrivacy):
+    """Each client clips its change and adds noise before sending it, so it need not trust the server.
+
+    It takes the arguments of `GaussianPrivacy`.
+    """
+
+
+def clip_change(change: npt.NDArray[np.float64], bound: float) -> float:
+    """Scale a vector down to a Euclidean norm of at most `bound`, in place.
+
+    Returns:
+        Its vote for adaptive clipping: 1/2 if it was within the bound, otherwise -1/2. Centred votes halve the
+        influence of one client on their sum.
+    """
+    norm = math.sqrt(np.einsum("i,i->", change, change))  # not BLAS, whose rounding depends on its threads
+    if norm <= bound:
+        return 0.5
+    if math.isfinite(norm):
+        change *= bound / norm
+    else:
+        change[:] = 0
+    return -0.5

@@ -1,0 +1,107 @@
+"""The settings of secure aggregation, and the size of its masking graph."""
+
+from __future__ import annotations
+
+import functools
+import math
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Final
+
+from rolecall.core.errors import ConfigError
+from rolecall.learn.privacy.fixed_point import FixedPoint
+from rolecall.learn.privacy.settings import is_integer, is_number, require
+
+_DEFAULT_STEPS: Final = {32: 2.0**-16, 64: 2.0**-24}
+_EXPOSURE: Final = 2.0**-41
+"""The accepted probability of each of the two ways in which a random graph can expose a client."""
+_ABORT: Final = 2.0**-20
+"""The accepted probability that drop-outs within their limit abort a sum."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecureSum:
+    """Secure aggregation: the receiver learns the sum of the updates, and no single one.
+
+    At a server it is SecAgg+ (Bell et al. 2020). Between neighbours, only `bits` and `step` apply.
+
+    Args:
+        corrupt: the fraction of a round's clients that may collude with the server.
+        dropouts: the fraction of a round's clients that may drop out between training and unmasking.
+        neighbours: how many others each client masks with, an even number. By default, the smallest that is safe for
+            `corrupt` and `dropouts`; in small rounds, all others.
+        threshold: how many of a client's neighbours, itself included, must remain to the end of a round.
+        bits: the size of a masked value, 64 or 32.
+        step: the resolution of the sum; by default 2**-24 with 64 bits, and 2**-16 with 32.
+    """
+
+    corrupt: float = 0.1
+    dropouts: float = 0.2
+    neighbours: int | None = None
+    threshold: int | None = None
+    bits: int = 64
+    step: float | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("corrupt", "dropouts"):
+            value = getattr(self, name)
+            require(self, name, is_number(value) and 0 <= value < 1, "Give a fraction of at least 0 and below 1")
+        require(self, "dropouts", self.corrupt + self.dropouts < 1, "corrupt + dropouts must be below 1")
+        require(self, "bits", is_integer(self.bits) and self.bits in _DEFAULT_STEPS, "Give 32 or 64")
+        if self.step is not None:
+            require(self, "step", is_number(self.step) and self.step > 0, "Give a number above 0")
+        if self.threshold is not None:
+            require(self, "threshold", is_integer(self.threshold) and self.threshold >= 2, "Give an int of 2 or more")
+        if self.neighbours is not None:
+            is_even = is_integer(self.neighbours) and self.neighbours >= 2 and self.neighbours % 2 == 0
+            require(self, "neighbours", is_even, "Give an even int of 2 or more")
+            if self.threshold is not None and self.threshold > self.neighbours + 1:
+                problem = f"threshold={self.threshold} cannot be reached with neighbours={self.neighbours}"
+                raise ConfigError("SecureSum", problem, hint=f"Give a threshold of at most {self.neighbours + 1}")
+
+    @property
+    def fixed_point(self) -> FixedPoint:
+        """The encoding of the summed values."""
+        return FixedPoint(self.bits, self.step or _DEFAULT_STEPS[self.bits])
+
+    @property
+    def min_clients(self) -> int:
+        """The smallest round whose sum can be computed."""
+        return self.threshold or 2
+
+    def plan_graph(self, clients: int) -> tuple[int, int]:
+        """Return the number of neighbours and the threshold for a round of so many clients."""
+        if self.neighbours is not None and self.neighbours < clients - 1:
+            return self.neighbours, self.threshold or self.neighbours // 2 + 1
+        if self.neighbours is None and (sparse := _search_graph(self, clients)):
+            return sparse
+        majority = min(clients // 2 + 1, clients - _count(self.dropouts, clients))
+        return clients - 1, self.threshold or max(2, _count(self.corrupt, clients) + 1, majority)
+
+
+def _count(fraction: float, clients: int) -> int:
+    return math.floor(fraction * clients + 1e-9)  # 0.29 * 100 is 28.999...
+
+
+@functools.lru_cache(maxsize=256)
+def _search_graph(settings: SecureSum, clients: int) -> tuple[int, int] | None:
+    """Return the smallest safe number of neighbours with its threshold, or None if only the complete graph is safe."""
+    for degree in range(2, clients - 1, 2):
+        # The honest survivors fall apart only where degree / 2 clients in a row are corrupt or gone.
+        if clients * (settings.corrupt + settings.dropouts) ** (degree // 2) >= _EXPOSURE:
+            continue
+        too_many_corrupt = _tail(clients - 1, _count(settings.corrupt, clients), degree)
+        too_many_gone = _tail(clients - 1, _count(settings.dropouts, clients), degree)
+        for needed in range(2, degree + 1):
+            is_safe = clients * too_many_corrupt[needed] < _EXPOSURE
+            is_robust = clients * too_many_gone[degree - needed + 1] < _ABORT
+            if is_safe and is_robust and settings.threshold in (None, needed):
+                return degree, needed
+    return None
+
+
+def _tail(population: int, marked: int, drawn: int) -> list[float]:
+    """Return for each count the probability of drawing at least so many marked items (hypergeometric)."""
+    ways = [math.comb(marked, count) * math.comb(population - marked, drawn - count) for count in range(drawn + 1)]
+    total = math.comb(population, drawn)
+    return [at_least / total for at_least in accumulate(reversed(ways))][::-1]

@@ -1,0 +1,115 @@
+"""An update as the integer vectors of a secure sum: its change to the model, its weight, and its metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensors import Tensors
+from rolecall.learn.merging import WeightedMean, Weighting
+from rolecall.learn.metrics import numbers
+from rolecall.learn.model import Update
+from rolecall.learn.privacy.changes import AVERAGED, apply_change, compute_change
+from rolecall.learn.privacy.fixed_point import FixedPoint, FixedPointOverflow
+from rolecall.learn.privacy.mechanisms import clip_change
+
+_WIDE: Final = FixedPoint(64, 2.0**-24)
+"""The encoding of all but the change to the model: few numbers, which may be large."""
+_TOTALS: Final = 5
+
+
+class Summand(NamedTuple):
+    """An encoded update. Each of `metrics` is a value times the samples, and the samples; `omitted` did not fit."""
+
+    change: Array
+    counters: Array
+    totals: Array
+    metrics: dict[str, Array]
+    omitted: list[str]
+
+
+class UpdateSum(NamedTuple):
+    """All that a server learns from a secure sum. `metrics` are means, weighted by samples; the rest are sums."""
+
+    change: npt.NDArray[np.float64]
+    counters: npt.NDArray[np.float64]
+    clients: int
+    weight: float
+    samples: int
+    trained: int
+    votes: float
+    metrics: dict[str, float]
+
+    def compute_mean(self, params: Tensors) -> Tensors:
+        """Return the weighted mean of the clients' models, which were trained from `params`."""
+        mean = apply_change(params, self.change / self.weight)
+        return apply_change(mean, self.counters / self.weight, ("counter",)) if self.counters.any() else mean
+
+
+class SummandFormat(msgspec.Struct, frozen=True):
+    """How up to `clients` clients encode their updates. With a `bound`, each clips its change and has weight 1."""
+
+    fixed_point: FixedPoint
+    clients: int
+    weighting: Weighting = "samples"
+    bound: float | None = None
+
+    def encode(self, update: Update, params: Tensors, trained: int) -> Summand:
+        """Encode a valid update of `params`, for which `trained` samples were read; raise `FixedPointOverflow`."""
+        change = compute_change(update.params, params)
+        counters = compute_change(update.params, params, ("counter",))
+        if self.bound is None:
+            weight, vote = WeightedMean(self.weighting).weight(update), 0.0
+            change *= weight
+            counters *= weight
+        else:
+            weight, vote = 1.0, clip_change(change, self.bound)
+            counters[:] = 0  # they get no noise
+        metrics, omitted = dict[str, Array](), list[str]()
+        for name, value in numbers(update).items():
+            try:
+                metrics[name] = _WIDE.encode([value * update.samples, update.samples], self.clients)
+            except FixedPointOverflow:
+                omitted.append(name)
+        return Summand(
+            self.fixed_point.encode(change, self.clients, truncate=self.bound is not None),
+            _WIDE.encode(counters, self.clients),
+            _WIDE.encode([1, weight, update.samples, trained, vote], self.clients),
+            metrics,
+            omitted,
+        )
+
+    def to_vectors(self, summand: Summand, metrics: Sequence[str]) -> list[Array]:
+        """Return the vectors to mask, given the names of the metrics of all clients."""
+        missing = np.zeros(2, _WIDE.dtype)
+        scalars = np.concatenate([summand.totals, *(summand.metrics.get(name, missing) for name in metrics)])
+        return [summand.change, summand.counters, scalars]
+
+    def describe_vectors(self, params: Tensors, metrics: Sequence[str]) -> list[Array]:
+        """Return arrays with the types and sizes of those of `to_vectors`."""
+        change = sum(entry.size for entry in params.spec if entry.part in AVERAGED)
+        counters = sum(entry.size for entry in params.spec if entry.part == "counter")
+        scalars = _TOTALS + 2 * len(metrics)
+        return [np.empty(change, self.fixed_point.dtype), *(np.empty(n, _WIDE.dtype) for n in (counters, scalars))]
+
+    def decode(self, vectors: Sequence[Array], metrics: Sequence[str]) -> UpdateSum:
+        """Decode the sum of the vectors of the clients."""
+        change, counters, encoded = vectors
+        scalars = _WIDE.decode(encoded).tolist()
+        clients, weight, samples, trained, votes = scalars[:_TOTALS]
+        triples = zip(metrics, scalars[_TOTALS::2], scalars[_TOTALS + 1 :: 2], strict=True)
+        return UpdateSum(
+            change=self.fixed_point.decode(change),
+            counters=_WIDE.decode(counters),
+            clients=round(clients),
+            weight=weight,
+            samples=round(samples),
+            trained=round(trained),
+            votes=votes,
+            metrics={name: total / count for name, total, count in triples if count > 0},
+        )
