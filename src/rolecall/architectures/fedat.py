@@ -1,0 +1,190 @@
+"""FedAT, federated learning with asynchronous tiers (Chai et al. 2021, algorithm 2).
+
+The clients are split into M tiers by their measured latency, tier 1 the fastest. Each tier runs synchronous rounds of
+federated averaging with a proximal term, at its own pace. When tier m ends a round, its mean becomes `w_m`, its count
+`T_m` rises by one, and the global model becomes `w = sum_m T_(M+1-m) / T * w_m`. The counts are reversed, so the slow
+tiers, which report least often, get the largest weights. All `w_m` start as the initial model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Unpack
+
+import anyio
+import msgspec
+import numpy as np
+
+import rolecall as rc
+from rolecall.architectures.base.options import check_ranges
+from rolecall.architectures.base.parameter_server import ParameterServer
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.parameter_server_worker import Push
+from rolecall.architectures.base.ranges import check_at_least
+from rolecall.architectures.base.selectors import round_half_up
+from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.core.ids import natural_key
+from rolecall.core.running_mean import RunningMean
+from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE
+
+__all__ = ("FedATServer", "Tier", "app")
+
+
+class Tier(msgspec.Struct):
+    """Clients of similar latency, the mean of their last round, and the number of their rounds."""
+
+    members: list[rc.RoleId]
+    model: Tensors
+    updates: int = 0
+
+
+class TierState(msgspec.Struct):
+    """The measured latency of each client, and the tiers from the fastest to the slowest."""
+
+    latencies_s: dict[rc.RoleId, float] = {}
+    tiers: list[Tier] = []
+
+
+@dataclass
+class _TierRound:
+    waiting: set[rc.RoleId]
+    mean: RunningMean = field(default_factory=RunningMean)
+    received: int = 0
+
+
+class FedATServer(ParameterServer):
+    """Times one job of each client, forms the tiers, and then runs the rounds of all tiers side by side.
+
+    The models of the timed jobs are discarded. A client that joins later is timed too, and enters the fastest tier that
+    has a client at least as slow. A tier without active clients has no weight, since its model would never change.
+    Each client's tier (from 1) is logged as `tier` with `client` and `latency_s`, each tier's round as `merged_tier`.
+    """
+
+    tiering = rc.State(TierState)
+
+    def __init__(
+        self,
+        rounds: int,
+        quorum: int | float = 0.5,
+        deadline_s: float | None = None,
+        tiers: int = 5,
+        fraction: float = 1.0,
+    ) -> None:
+        super().__init__(rounds, quorum, deadline_s)
+        check_ranges(self, fraction=fraction)
+        check_at_least(type(self).__name__, 1, tiers=tiers)
+        self.tiers = tiers
+        self.fraction = fraction
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        self._timed_since_s: dict[rc.RoleId, float] = {}
+        self._open: dict[int, _TierRound] = {}
+        await super().run()
+
+    def candidates(self) -> Iterator[rc.RoleId]:
+        for client in [client for client in self.clocks.idle if client not in self.tiering.latencies_s]:
+            self._timed_since_s[client] = anyio.current_time()
+            yield client
+        for number, tier in enumerate(self.tiering.tiers):
+            if number not in self._open and (active := [client for client in tier.members if client in self.clocks]):
+                count = max(1, round_half_up(self.fraction * len(active)))
+                drawn = self.rng(f"tier {number + 1}", tier.updates).choice(len(active), count, replace=False)
+                selected = [active[index] for index in sorted(drawn)]
+                self._open[number] = _TierRound(set(selected))
+                yield from selected
+
+    async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
+        if worker in self._timed_since_s:
+            self._record_latency(worker, anyio.current_time() - self._timed_since_s.pop(worker))
+            return
+        current = next(current for current in self._open.values() if worker in current.waiting)
+        await merging(self, self.params, current.mean.add, update.values, update.samples)
+        current.waiting.remove(worker)
+        current.received += 1
+
+    def on_exclude(self, worker: rc.RoleId) -> None:
+        self._timed_since_s.pop(worker, None)
+        for current in self._open.values():
+            current.waiting.discard(worker)
+
+    async def after_job(self) -> None:
+        if not self.tiering.tiers:
+            self.jobs_done = 0  # the timed jobs belong to no round
+            if not self._timed_since_s:
+                self._form_tiers()
+        for number in [number for number, current in self._open.items() if not current.waiting]:
+            if (ended := self._open.pop(number)).received:
+                await self._merge_tier(number, ended.mean)
+
+    async def _merge_tier(self, number: int, mean: RunningMean) -> None:
+        tier = self.tiering.tiers[number]
+        tier.model = await merging(self, self.params, mean.result)
+        tier.updates += 1
+        active = [
+            each for each in self.tiering.tiers if each is tier or any(who in self.clocks for who in each.members)
+        ]
+        weights = [each.updates for each in reversed(active)]
+        self.set_model(await merging(self, self.params, Tensors.mean, [each.model for each in active], weights))
+        self.log(round=self.state.round + 1, merged_tier=number + 1)
+
+    def _form_tiers(self) -> None:
+        latencies_s = self.tiering.latencies_s
+        ranked = sorted(latencies_s, key=lambda client: (latencies_s[client], natural_key(client)))
+        for number, ranks in enumerate(np.array_split(np.arange(len(ranked)), min(self.tiers, len(ranked)))):
+            self.tiering.tiers.append(Tier([], self.params))
+            for rank in ranks.tolist():
+                self._place(ranked[rank], number)
+
+    def _record_latency(self, client: rc.RoleId, latency_s: float) -> None:
+        latencies_s = self.tiering.latencies_s
+        latencies_s[client] = latency_s
+        if tiers := self.tiering.tiers:
+            limits_s = [max(latencies_s[member] for member in tier.members) for tier in tiers[:-1]]
+            self._place(client, sum(latency_s > limit_s for limit_s in limits_s))
+
+    def _place(self, client: rc.RoleId, number: int) -> None:
+        self.tiering.tiers[number].members.append(client)
+        self.log(client=client, tier=number + 1, latency_s=self.tiering.latencies_s[client])
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    tiers: int = 5,
+    fraction: float = 1.0,
+    mu: float = 0.4,
+    epochs: int = 1,
+    batch_size: int = DEFAULT_BATCH_SIZE,
+    keep_optimizer: bool = False,
+    **common: Unpack[ServerSettings],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data. A round is as many updates as there are clients.
+
+    Args:
+        model, data, epochs, batch_size, keep_optimizer: as for `fedavg.app`.
+        tiers: M, the number of tiers; with fewer clients, each is a tier.
+        fraction: the fraction of a tier's clients that train in each of its rounds.
+        mu: the weight of the proximal term in the clients' loss, the paper's lambda.
+        common: as for `fedavg.app`. `upload` and `download` are `Polyline(4)` unless they are given; None sends exact
+            values.
+    """
+    check_at_least("fedat", 1, tiers=tiers)
+    common.setdefault("upload", "polyline(4)")
+    common.setdefault("download", "polyline(4)")
+    return parameter_server_app(
+        "fedat",
+        FedATServer,
+        model,
+        data,
+        common,
+        server_options={"tiers": tiers, "fraction": fraction},
+        worker_options={"mu": mu, "epochs": epochs, "keep_optimizer": keep_optimizer},
+        pushes="model",
+        batch_size=batch_size,
+        defaults={"rounds": 30},
+    )

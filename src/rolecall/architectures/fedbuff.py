@@ -1,0 +1,165 @@
+"""FedBuff, federated learning with buffered asynchronous aggregation (Nguyen et al. 2022).
+
+Clients train at their own pace and send the change `d` of the model that they received. The server adds
+`(1 + staleness)^-0.5 d` to a buffer. After K arrivals it makes one step along the sum divided by K, and empties the
+buffer. It never divides by the sum of the discounts, which would undo them.
+"""
+
+from __future__ import annotations
+
+from typing import Unpack
+
+import msgspec
+import numpy as np
+
+import rolecall as rc
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.parameter_server_clocks import Clocks
+from rolecall.architectures.base.parameter_server_worker import Push
+from rolecall.architectures.base.ranges import check_positive
+from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.workloads import AnyData, AnyModel, server_optimizer
+from rolecall.architectures.fedasync import DiscountingServer, check_staleness
+from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE, OptimizerState, ServerOptimizer
+from rolecall.learn.model import NO_TENSORS
+
+__all__ = ("FedBuffServer", "app")
+
+
+class UpdateBuffer(msgspec.Struct, frozen=True):
+    """The updates since the last step.
+
+    Attributes:
+        senders: the client of each.
+        total: the sum of their discounted changes, as one vector of at least single precision.
+        statistics: the mean of their running statistics.
+        optimizer: the state of the server optimizer.
+    """
+
+    senders: tuple[rc.RoleId, ...] = ()
+    total: Tensors = NO_TENSORS
+    statistics: Tensors = NO_TENSORS
+    optimizer: OptimizerState = OptimizerState()
+
+
+class FedBuffServer(DiscountingServer):
+    """Makes a step whenever `buffer_size` updates have arrived, and with those that are left at the end."""
+
+    optimizer: ServerOptimizer | None = rc.element(optional=True)
+    buffer = rc.State(UpdateBuffer)
+
+    def __init__(
+        self,
+        rounds: int,
+        quorum: int | float = 0.5,
+        deadline_s: float | None = None,
+        discount: str = "polynomial",
+        discount_a: float = 0.5,
+        discount_b: int = 4,
+        max_staleness: int | None = None,
+        concurrency: int | None = None,
+        buffer_size: int = 10,
+        server_lr: float = 1.0,
+        distinct: bool = False,
+    ) -> None:
+        super().__init__(rounds, quorum, deadline_s, discount, discount_a, discount_b, max_staleness, concurrency)
+        check_positive(type(self).__name__, buffer_size=buffer_size, server_lr=server_lr)
+        self.buffer_size = buffer_size
+        self.server_lr = server_lr
+        self.distinct = distinct
+
+    def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
+        return not self.distinct or worker not in self.buffer.senders
+
+    async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
+        if weight := self.weigh(worker, staleness):
+            self.buffer = await merging(self, self.params, _add, self.buffer, worker, update, weight)
+
+    async def after_job(self) -> None:
+        is_stuck = not any(self.may_start(worker, self.clocks) for worker in self.clocks)
+        if len(self.buffer.senders) >= self.buffer_size or is_stuck:
+            await self.flush()
+
+    async def finish_round(self) -> None:
+        if self.buffer.senders and self.state.round + 1 >= self.rounds:
+            await self.flush()
+
+    async def flush(self) -> None:
+        """Make a step with the updates in the buffer, and empty it."""
+        params, state = await merging(self, self.params, self._step, self.params, self.buffer)
+        self.set_model(params)
+        self.buffer = UpdateBuffer(optimizer=state)
+
+    def _step(self, params: Tensors, buffer: UpdateBuffer) -> tuple[Tensors, OptimizerState]:
+        trained, state = params.only("trained"), buffer.optimizer
+        moved = trained.like(trained.flat + buffer.total.flat * (self.server_lr / self.buffer_size))
+        if self.optimizer is not None:
+            moved, state = self.optimizer.step(trained, moved, state)
+        return params.replace(moved).replace(buffer.statistics), state
+
+
+def _add(buffer: UpdateBuffer, sender: rc.RoleId, update: Push, weight: float) -> UpdateBuffer:
+    change = update.values.only("trained").flat
+    total = change.astype(np.result_type(change, np.float32), copy=False) * weight
+    statistics = update.buffers
+    if buffer.senders:
+        total += buffer.total.flat
+        statistics = Tensors.mean([buffer.statistics, statistics], [len(buffer.senders), 1])
+    return UpdateBuffer((*buffer.senders, sender), Tensors({"total": total}), statistics, buffer.optimizer)
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    buffer_size: int = 10,
+    server_lr: float = 1.0,
+    optimizer: ServerOptimizer | None = None,
+    distinct: bool = False,
+    discount: str = "polynomial",
+    discount_a: float = 0.5,
+    discount_b: int = 4,
+    max_staleness: int | None = None,
+    concurrency: int | None = None,
+    epochs: int = 1,
+    batch_size: int = DEFAULT_BATCH_SIZE,
+    keep_optimizer: bool = False,
+    **common: Unpack[ServerSettings],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data. A round is as many updates as there are clients.
+
+    Args:
+        model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
+        buffer_size: K, the updates in one step of the server.
+        server_lr: the factor of that step.
+        optimizer: takes that step as its gradient, such as `FedAdam()`; by default the step is added to the model.
+        distinct: a client whose update is in the buffer waits for the step, so that a step has K different clients.
+            If fewer than K are left, the server steps when all of them have sent an update.
+        discount, discount_a, discount_b, max_staleness, concurrency: see `fedasync.DiscountingServer`.
+    """
+    check_staleness("fedbuff", discount, discount_a, discount_b, max_staleness, concurrency)
+    check_positive("fedbuff", buffer_size=buffer_size, server_lr=server_lr)
+    server = {
+        "buffer_size": buffer_size,
+        "server_lr": server_lr,
+        "distinct": distinct,
+        "discount": discount,
+        "discount_a": discount_a,
+        "discount_b": discount_b,
+        "max_staleness": max_staleness,
+        "concurrency": concurrency,
+    }
+    return parameter_server_app(
+        "fedbuff",
+        FedBuffServer,
+        model,
+        data,
+        common,
+        server_options=server,
+        server_elements={} if optimizer is None else {"optimizer": rc.ElementSpec(value=server_optimizer(optimizer))},
+        worker_options={"epochs": epochs, "keep_optimizer": keep_optimizer},
+        pushes="change",
+        batch_size=batch_size,
+        defaults={"rounds": 30},
+    )
