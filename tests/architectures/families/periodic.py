@@ -1,6 +1,36 @@
 from __future__ import annotations
 
-MATRIX = {}
-CHANGED = {}
-FIXED = set()
-NEEDS = {}
+import inspect
+
+import numpy as np
+
+from rolecall.architectures import fedavg
+
+MATRIX = {
+    "prsgd": {"rounds": 6, "local_steps": 5},
+    "cosgd": {"rounds": 30, "tau": 2, "topology": "ring"},
+    "easgd": {"rounds": 20, "tau": 1, "local_steps": 2},
+    "selsync": {"rounds": 30, "delta": 0.2},
+    "gossip-pga": {"rounds": 30, "period": 5},
+    "diloco": {"rounds": 4, "local_steps": 10, "lr": 0.01},
+}
+CHANGED = {
+    "prsgd": {"budget_s": 0.05},
+    "cosgd": {"weights": np.eye(4) * 0.6 + 0.1, "auxiliary": 1},
+    "easgd": {"alpha": 0.1},
+    "selsync": {"delta": 0.0, "window": 1, "smoothing": 1.0, "rotate": False},
+    "gossip_pga": {"period": 2, "adaptive": True, "warmup": 3},
+    "diloco": {"outer_lr": 0.3, "outer_momentum": 0.5},
+}
+FIXED = {"weights", "auxiliary", "rotate"}
+_DILOCO = (None, "loader", "local_steps", *CHANGED["diloco"], *inspect.signature(fedavg.app).parameters)
+NEEDS = {
+    **{("diloco", option): {"local_steps": 4} for option in _DILOCO},  # the default of 500 is too slow here
+    ("prsgd", "budget_s"): {"devices": 1, "local_steps": 8},
+    ("selsync", "rotate"): {"delta": 9.0},
+    ("selsync", "window"): {"batch_size": 2, "rounds": 8, "delta": 0.9},
+    ("selsync", "smoothing"): {"batch_size": 2, "rounds": 8, "delta": 0.9},
+    ("gossip_pga", "adaptive"): {"period": 1},
+    ("gossip_pga", "warmup"): {"period": 1, "adaptive": True},
+}
+REFUSED = {"diloco": ["epochs", "keep_optimizer"], "cosgd": ["auxiliary"]}

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
-from numbers import Real
 
 import anyio
 
-from rolecall.core.errors import ConfigError
-
-__all__ = ("check_budget", "steps_within")
+__all__ = ("steps_within",)
 
 _ROUNDING = 1e-9  # virtual time is a sum of floats: five steps of 0.2 s must fit into 1 s
 
@@ -28,9 +24,3 @@ def steps_within(budget_s: float, max_steps: int) -> Iterator[int]:
         elapsed_s = anyio.current_time() - began_s
         if elapsed_s + elapsed_s / (step + 1) > budget_s * (1 + _ROUNDING):
             return
-
-
-def check_budget(who: str, budget_s: float | None) -> None:
-    """Raise `ConfigError` for a budget that is not a positive, finite number of seconds; None passes."""
-    if isinstance(budget_s, Real) and not 0 < budget_s < math.inf:
-        raise ConfigError(who, f"budget_s is {budget_s}", hint="Give a number of seconds above 0, or None for no limit")

@@ -175,6 +175,8 @@ class TorchModel:
             logger.warning("TorchModel: %s. Leave it out, or name the optimizer with optimizer=.", problem)
         if optimizer is not None or option:
             self._has_own_optimizer = False
+        self._has_chosen_optimizer = optimizer is not None or bool(momentum) or self._has_own_optimizer
+        self._weight_decay = weight_decay
         self._device = checked_device(device, self._module)
         self._module.cpu()
         self._entries = entries(self._module, exchange, local)
@@ -627,6 +629,19 @@ class TorchModel:
         self._is_shared = True
         replica = type(self).__new__(type(self))
         vars(replica).update(vars(self))
+        return replica
+
+    def with_default_optimizer(self, optimizer: str | OptimizerFactory) -> Self:
+        """Return a replica that trains with `optimizer` instead of plain SGD, and with the same `weight_decay`.
+
+        A model that was given an optimizer or momentum, or that makes its own optimizer, is returned as it is.
+        """
+        from rolecall.learn.pytorch.optimizers import optimizer_factory
+
+        if self._has_chosen_optimizer or self.has_own_training:
+            return self
+        replica = self.replicate()
+        replica._optimizer = optimizer_factory(optimizer, weight_decay=self._weight_decay)
         return replica
 
     def share_with(self, other: Self) -> bool:

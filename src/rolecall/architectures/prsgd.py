@@ -1,0 +1,107 @@
+"""PR-SGD, parallel restarted SGD (Yu, Yang and Zhu 2019), also known as local SGD.
+
+In each round every worker makes its local steps from the common model, and all continue from the unweighted mean of
+the results. That is cooperative SGD whose W is the mean of all, computed by an all-reduce. It is the adapt-then-combine
+variant: a step's gradient is that of the averaged model. With a time budget, each worker makes as many steps as fit in
+it, which is the paper's variant for heterogeneous workers.
+"""
+
+from __future__ import annotations
+
+from typing import Unpack
+
+import rolecall as rc
+from rolecall.architectures.base.budget import steps_within
+from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.peers import Common, PeerState, peers_app
+from rolecall.architectures.base.ranges import check_positive
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.cosgd import CooperativeWorker
+from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
+
+__all__ = ("RestartedWorker", "app")
+
+LOCAL_STEPS = 8
+MAX_STEPS = 1000
+"""The default of `local_steps` with a time budget, where it is only a limit."""
+
+
+class RestartedState(PeerState):
+    """A peer's state, and the number of its next batch."""
+
+    steps: int = 0
+
+
+class RestartedWorker(ElasticAllReduce, CooperativeWorker):
+    """Makes `local_steps` steps, or as many of them as fit in `budget_s` seconds, and then averages with all others.
+
+    With a budget, it logs the steps of each round as the metric `steps`.
+    """
+
+    state = rc.State(RestartedState)
+
+    def __init__(
+        self,
+        rounds: int = 100,
+        local_steps: int = LOCAL_STEPS,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        lr: LearningRate = 0.1,
+        test_every: int = 10,
+        deadline_s: float | None = None,
+        budget_s: float | None = None,
+    ) -> None:
+        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
+        check_positive(type(self).__name__, budget_s=budget_s)
+        self.budget_s = budget_s
+
+    async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
+        if self.budget_s is None:
+            return await self._run_next(self.local_steps, params, round)
+        first = self.state.steps
+        for _ in steps_within(self.budget_s, self.local_steps):
+            params = await self._run_next(1, params, round)
+        self.log(round=round + 1, steps=self.state.steps - first)
+        return params
+
+    async def _run_next(self, steps: int, params: Tensors, round: int) -> Tensors:
+        trained = await self.run_steps(params, round, range(self.state.steps, self.state.steps + steps))
+        self.state.steps += steps
+        return trained
+
+    async def mix(self, params: Tensors, round: int) -> Tensors:
+        return await self.all_reduce(params, round)
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    budget_s: float | None = None,
+    deadline_s: float | None = None,
+    **common: Unpack[Common],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data.
+
+    Args:
+        model, data: as for `dpsgd.app`.
+        budget_s: the seconds for which each worker trains in a round, on its own clock; None for a fixed number of
+            steps. Simulated nodes need `devices`, without which a step takes no time.
+        deadline_s: how long an average waits for late workers, None for as long as they take.
+        common: see `rolecall.architectures.base.peers.Common`. `local_steps` (8) are the steps between two averages;
+            with a budget they are a limit (1000).
+    """
+    check_positive("prsgd", budget_s=budget_s)
+    local_steps = LOCAL_STEPS if budget_s is None else MAX_STEPS
+    parameters = BuilderParameters("prsgd", rounds=30, lr=0.3, local_steps=local_steps)
+    return peers_app(
+        "prsgd",
+        RestartedWorker,
+        model,
+        data,
+        common,
+        options=parameters.refer(budget_s=budget_s, deadline_s=deadline_s),
+        related={"worker": {"members": "node*/worker"}},
+        parameters=parameters,
+    )
