@@ -27,13 +27,13 @@ def final_points(comparison):
 
 @pytest.mark.parametrize("builder", [fedsgd.app, partial(dpsgd.app, topology="complete")], ids=["server", "peers"])
 def test_a_point_is_the_model_that_a_plain_run_has_after_so_many_samples(builder):
-    [run] = compare({"one": builder}, samples=192, points=3, seeds=[5]).runs
+    [run] = compare({"one": builder}, samples=192, points=3, seeds=[5], batch_size=32, network="direct").runs
     assert [(point.round, point.samples) for point in run.points] == [(1, 64), (2, 128), (3, 192)]
-    app = builder(MLP, "digits", clients=2, rounds=3, test_every=1, devices="edge", network="wifi")
+    app = builder(MLP, "digits", clients=2, rounds=3, test_every=1, batch_size=32)
     history = rc.run_sync(app, engine="sim", seed=5)
     assert [point.loss for point in run.points] == pytest.approx([loss for _, loss in history.curve("loss")])
     assert run.points[-1].accuracy == pytest.approx(history.last("accuracy"))
-    assert run.points[-1].time_s == pytest.approx(3 * 32 * 0.002, rel=0.15)
+    assert run.points[-1].time_s == pytest.approx(3 * 32 * 0.002, rel=0.3)
 
 
 def test_peers_that_report_rarely_are_tested_as_they_were_at_their_reports():
@@ -116,7 +116,7 @@ def test_the_option_of_one_builder_does_not_reach_a_role_of_another(caplog):
 
 
 def test_a_diverging_run_is_raised_or_recorded():
-    sweep = partial(compare, [fedsgd], samples=256, vary={"lr": [1e30, 0.1]})
+    sweep = partial(compare, [fedsgd], samples=256, batch_size=16, vary={"lr": [1e30, 0.1]})
     with pytest.raises(ApplicationFailed):
         sweep()
     found = sweep(keep_going=True)

@@ -48,6 +48,8 @@ def test_of_several_models_it_is_their_mean_and_their_largest_distance() -> None
     assert params is not None
     state = fedavg.FederationState(2, params + 1.0)
     history = structs.replace(history, states={**history.states, "client1/trainer": state})
+    assert outcome(history).accuracy == history.last("accuracy")  # that of the role which the application names
+    history = structs.replace(history, app=structs.replace(history.app, model=None))
     found, model = outcome(history), MLP()
     both = [model.evaluate(each, test_set("digits")).accuracy for each in (params, params + 1.0)]
     assert found.accuracy == pytest.approx(sum(both) / 2)

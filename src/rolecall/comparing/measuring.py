@@ -28,7 +28,7 @@ class ModelQuality(msgspec.Struct, frozen=True, kw_only=True):
     """The quality of a run's models; a value is None if the run lacks the data for it.
 
     Attributes:
-        accuracy: on the test data, the mean over all models.
+        accuracy: on the test data: of the role `App.model`, or else the mean over all models.
         consensus: the largest distance between two models; 0 for one.
         local_only: the local-only baseline: the mean accuracy of one model for each trainer, trained on its own data
             alone, from the same weights, on as many samples as it read in the run.
@@ -53,7 +53,8 @@ def outcome(history: History) -> ModelQuality:
     consensus = max((one.distance(other) for one, other in combinations(found, 2)), default=0.0) if found else None
     if not isinstance(model, Scorable) or not isinstance(test, Dataset):
         return ModelQuality(consensus=consensus)
-    accuracy = fmean(model.evaluate(params, test).accuracy for params in found) if found else None
+    named = list(models_in(history.states.get(history.app.model or "")))
+    accuracy = fmean(model.evaluate(params, test).accuracy for params in named or found) if found else None
     alone = [model.evaluate(params, test).accuracy for params in _alone(history, hostings, seed)]
     return ModelQuality(accuracy=accuracy, consensus=consensus, local_only=fmean(alone) if alone else None)
 

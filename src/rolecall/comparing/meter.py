@@ -169,7 +169,7 @@ class _Meter:
         self._budget = budget
         self._every = every
         self._due = min(every, budget)
-        self._samples = self._bytes = self._messages = 0
+        self._samples = 0
         self._cost = Point(0, 0.0, 0, 0, None)  # of `models`
         self._rounds: dict[RoleId, int] = {}
         self._idle_steps = 0
@@ -212,10 +212,7 @@ class _Meter:
         self._kinds = _find_holders(self._app, [instance for node in nodes for instance in node.runtime.instances])
         if len(self._kinds) == 1:
             self._follow(self._kinds[0])
-        for node in nodes:
-            self._bytes += node.links.network.sent_bytes
-            self._messages += node.links.network.sent_messages
-            node.links.network.on_sent = partial(self._guard, self._on_sent, node.name)
+        self._sim.world.on_sending.append(partial(self._guard, self._poll))
         self._sim.world.loop.scheduler.on_advance.append(partial(self._guard, self._on_advance))
 
     def _follow(self, holders: list[RoleInstance]) -> None:
@@ -250,11 +247,6 @@ class _Meter:
         self._samples += samples
         self._count_step()
 
-    def _on_sent(self, node: str, size: int) -> None:
-        self._poll(node)
-        self._bytes += size
-        self._messages += 1
-
     def _on_advance(self) -> None:
         for node in self._polled:
             self._poll(node)
@@ -278,7 +270,8 @@ class _Meter:
             self._rounds[instance.id] = round
         mean_round = sum(self._rounds.values()) / len(self.models) if self._rounds else None
         before = self._cost
-        self._cost = Point(self._samples, self._sim.time_s, self._bytes, self._messages, None, round=mean_round)
+        sent = self._sim.world.sent_bytes, self._sim.world.sent_messages
+        self._cost = Point(self._samples, self._sim.time_s, *sent, accuracy=None, round=mean_round)
         spent = getattr(self._cost, self._unit) or 0
         if spent > (getattr(before, self._unit) or 0):
             self._idle_steps = 0
@@ -301,9 +294,12 @@ class _Meter:
         """Test the latest models if time or bytes have passed the next mark since they came to be."""
         if self._unit not in ("time_s", "bytes") or self._over.is_set() or not self.models:
             return
-        spent = self._sim.time_s if self._unit == "time_s" else self._bytes
+        spent = self._spent()
         if spent > self._budget or (spent > self._due and self._cost.samples):
             self._test(spent, is_last=spent > self._budget)
+
+    def _spent(self) -> float:
+        return {"time_s": self._sim.time_s, "bytes": self._sim.world.sent_bytes}.get(self._unit, self._samples)
 
     def _test(self, spent: float, *, is_last: bool) -> None:
         self._due = min((spent // self._every + 1) * self._every, self._budget)
@@ -326,8 +322,7 @@ class _Meter:
         if self._over.is_set():
             return
         if self._unit != "round":
-            spent = {"samples": self._samples, "time_s": self._sim.time_s, "bytes": self._bytes}[self._unit]
-            problem = f"it ended after {spent:,.10g} of {self._budget:,.10g} {UNIT_NAMES[self._unit]}"
+            problem = f"it ended after {self._spent():,.10g} of {self._budget:,.10g} {UNIT_NAMES[self._unit]}"
             raise ConfigError(self._app.name, problem, hint="Let it have more rounds")
         self._test(self._budget, is_last=True)
 

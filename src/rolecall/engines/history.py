@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from statistics import fmean
 from typing import Any
 
@@ -16,6 +16,8 @@ from rolecall.core.records import Metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
+
+_COSTS = ("time_s", "samples", "bytes")
 
 
 class History(msgspec.Struct, kw_only=True):
@@ -33,6 +35,8 @@ class History(msgspec.Struct, kw_only=True):
         best_round: the number of that round.
         resumed_round: the number of rounds in the checkpoint that the run resumed from, if any.
         digest: a hash of all parameters in the states of all roles; equal digests mean equal bits.
+        sent_bytes: for each metric, the bytes that all roles had sent to other nodes by then. Only the engine `sim`
+            counts them, and only in a run that was not resumed.
     """
 
     app: App
@@ -46,6 +50,7 @@ class History(msgspec.Struct, kw_only=True):
     best: Tensors | None = None
     best_round: int | None = None
     resumed_round: int | None = None
+    sent_bytes: list[int] | None = None
 
     @property
     def models(self) -> dict[str, Tensors]:
@@ -73,13 +78,16 @@ class History(msgspec.Struct, kw_only=True):
 
         Args:
             name: the metric.
-            over: what the points are numbered by.
+            over: the x axis: a metric such as `round`; or, unless they were logged with it, `time_s`, `samples` or
+                `bytes` as in `records`. Of several roles, a round is then placed where the last of them logged it.
             role: whose metric it is, as a pattern: `client3/trainer`, or `client*/trainer` for the mean of all. By
                 default that of the roles of one name (`coordinator`) that are fewest, where several log it.
 
         Raises:
             CallerError: one of the two was never logged, or is text; the message names the metrics with numbers.
         """
+        if over in _COSTS and not self._logged("*/*", name, over):
+            return self._curve_over_cost(name, over, role)
         numbers = {key for m in self.metrics for key, value in m.values.items() if not isinstance(value, str)}
         listed = f"Metrics with numbers are {', '.join(sorted(numbers)) or 'none'}."
         found = self._logged(role, name, over)
@@ -103,6 +111,47 @@ class History(msgspec.Struct, kw_only=True):
         for x, y in points:
             by_x.setdefault(x, []).append(y)
         return [(x, fmean(by_x[x])) for x in sorted(by_x)]
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return a dict for each metric, for `pandas.DataFrame`.
+
+        Beside the logged values it has `role`, `time_s`, `samples` (the sum of the metric `trained` so far) and, where
+        `sent_bytes` is known, `bytes`. A logged value with one of these names is under `logged_NAME`.
+        """
+        found = []
+        for metric, costs in zip(self.metrics, self._costs(), strict=True):
+            own = {"role": str(metric.role), **costs}
+            found.append(own | {f"logged_{key}" if key in own else key: value for key, value in metric.values.items()})
+        return found
+
+    def _costs(self) -> Iterator[dict[str, float]]:
+        """Yield what the run had spent at each metric."""
+        samples = 0
+        has_bytes = self.sent_bytes is not None and len(self.sent_bytes) == len(self.metrics)
+        for index, metric in enumerate(self.metrics):
+            if isinstance(trained := metric.values.get("trained"), int):
+                samples += trained
+            sent = {"bytes": self.sent_bytes[index]} if has_bytes and self.sent_bytes else {}
+            yield {"time_s": metric.time_s, "samples": samples, **sent}
+
+    def _curve_over_cost(self, name: str, over: str, role: str | None) -> list[tuple[float, float]]:
+        if over == "samples" and not self._logged("*/*", "trained"):
+            raise CallerError("history.curve: no role logged the metric 'trained', whose sum the samples are.")
+        if over == "bytes" and self.sent_bytes is None:
+            raise CallerError('history.curve: bytes are counted only with engine="sim", in a run that is not resumed.')
+        found = self._logged(role, name)
+        if not found or any(isinstance(metric.values[name], str) for metric in found):
+            return self.curve(name, name, role) if name != over else []  # raises what is wrong with the name
+        chosen = set(map(id, found))
+        has_several = len({metric.role for metric in found}) > 1
+        groups: dict[object, list[tuple[float, float]]] = {}
+        for index, (metric, costs) in enumerate(zip(self.metrics, self._costs(), strict=True)):
+            if id(metric) in chosen:
+                moment = ("round", metric.values["round"]) if "round" in metric.values else costs[over]
+                key = moment if has_several else index
+                groups.setdefault(key, []).append((float(costs[over]), float(metric.values[name])))
+        points = [(group[-1][0], fmean(y for _, y in group)) for group in groups.values()]
+        return sorted(points, key=lambda point: point[0])
 
     def _logged(self, role: str | None, *names: str) -> list[Metric]:
         """Return the metrics that have all these names, of the roles of a pattern or of the kind that is rarest."""

@@ -176,6 +176,8 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         kept = state.checkpoints
         earlier = [] if kept is None else kept.earlier_metrics
         made = history_of(state.app, result, [*earlier, *continue_time(metrics, earlier)], time.perf_counter() - began)
+        if len(state.sent_bytes) == len(made.metrics) > 0:
+            made.sent_bytes = state.sent_bytes
         if kept is not None and kept.resumed is not None:
             made.resumed_round = kept.resumed.round
         return made

@@ -81,6 +81,10 @@ class World:
         """Called with the roles of a restarted node once they are ready."""
         self.on_event: list[Callable[[], None]] = []
         """Called after each event."""
+        self.sent_bytes = self.sent_messages = 0
+        """What roles have sent to other nodes so far: their messages, and the bytes of arguments and results."""
+        self.on_sending: list[Callable[[str], None]] = []
+        """Called with the name of a node, before one of these messages is counted."""
         self.failure: Callable[[Exception], None] = lambda error: loop.call_exception_handler(
             {"message": "an error in a simulated world", "exception": error}
         )
@@ -121,6 +125,12 @@ class World:
             await node.task  # raises the error that kept it from opening
         return node
 
+    def _count_sent(self, node: str, size: int) -> None:
+        for listener in self.on_sending:
+            listener(node)
+        self.sent_bytes += size
+        self.sent_messages += 1
+
     async def _run(self, node: SimulatedNode, opened: asyncio.Future[None]) -> None:
         """Run a node with its links until it is told to close, in a task of its own, from which its tasks inherit."""
         spec = node.spec
@@ -139,6 +149,7 @@ class World:
                 runtime, secret=SECRET, limits=self.limits,
                 on_joined=partial(World._linked, self, node), on_lost=partial(World._lost, self, node),
             )  # fmt: skip
+            node.links.network.on_sent = partial(self._count_sent, node.name)
             async with node.links:
                 node.address = await self._transport.open(node.links.manager)
                 spec.opened(node)

@@ -92,6 +92,8 @@ class RunState:
         """Hashes of the application's own modules, for nodes that may have others."""
         self.addresses: Mapping[str, str] = {}
         self._script = script_name()
+        self.sent_bytes: list[int] = []
+        """For each metric, the bytes that all roles had sent by then; only the simulator knows them."""
         self.may_work_ahead = False
         """See `NodeOptions`."""
         self.cache = RunCache()

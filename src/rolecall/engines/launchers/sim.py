@@ -19,7 +19,7 @@ from rolecall.app.structure import device_of, first_nodes, network_of
 from rolecall.core.channels import service
 from rolecall.core.errors import NodeLost
 from rolecall.core.ids import RoleId
-from rolecall.core.records import SIMULATION, Observer, Record
+from rolecall.core.records import SIMULATION, Metric, Observer, Record
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.run_state import RunResult, RunState, failure_of
 from rolecall.engines.handle import OnControl, require_joiner
@@ -145,10 +145,15 @@ class WorldEngine(LocalEngine):
                 network.attach(name, network_for(DEFAULT_NETWORK, name))
         limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
         world = World(loop, network, transport=self._transport, log=self.log, limits=limits)
+        self._run.observers.append(self._note_sent_bytes)
         world.observers = self._run.observers  # those added later as well
         world.on_crashed, world.on_restarted = self._crashed, self._restarted
         world.failure = self._run.end
         return world
+
+    def _note_sent_bytes(self, record: Record) -> None:
+        if isinstance(record, Metric):
+            self._run.sent_bytes.append(self.world.sent_bytes)
 
     def _leave_dormant(self) -> Container[str]:
         """Open every node, so that faults can hit it; its roles may still be dormant."""
@@ -384,6 +389,7 @@ class _Aside:
             is_script=outer.is_script,
         )
         run.cache = outer.cache
+        run.sent_bytes = outer.sent_bytes
         try:
             return await WorldEngine(run, self._on_control).run()
         finally:
