@@ -1,0 +1,166 @@
+"""Hermes against BSP, ASP, SSP, elastic BSP and SelSync on heterogeneous devices, and its ablation.
+
+    python benchmarks/reproduce_hermes.py               # in virtual time, on Fashion-MNIST
+    python benchmarks/reproduce_hermes.py --containers  # real round times under unequal CPU limits
+
+Each contender's learning rate is tuned on the same grid, with a seed that is not among those reported. Every run ends
+when it reaches the target accuracy. The results are in docs/architectures/hermes.md.
+"""
+
+# ruff: noqa: T201
+
+from __future__ import annotations
+
+import argparse
+import logging
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+from statistics import fmean
+from typing import Any, ClassVar, NamedTuple
+
+import rolecall as rc
+from rolecall.architectures import asp, ebsp, hermes, ps, selsync, ssp
+from rolecall.learn import MLP
+
+DATASET = "fashion-mnist"
+SPEEDS = [0.35, 0.35, 1.0, 1.0, 1.0, 0.9, 0.9, 0.9, 1.2, 1.2, 1.9, 1.9]
+BATCH_SIZE = 64
+SHARD_SIZE = 750
+LEARNING_RATES = (0.1, 0.3, 0.03)
+TUNING_SEED = 100
+MOST_SAMPLES = 300_000
+
+Builder = Callable[..., rc.App]
+
+
+class CountingDataServer(hermes.DataServer):
+    """Records the size of each shard of a simulated run, so that the traffic can be reported without them."""
+
+    sizes: ClassVar[list[int]] = []
+
+    def log(self, **values: Any) -> None:
+        super().log(**values)
+        self.sizes.append(values["shard_bytes"])
+
+
+def build_hermes(model: Any, data: Any, **options: Any) -> rc.App:
+    app = hermes.app(model, data, shard_size=SHARD_SIZE, validation=0.01, **options)
+    return rc.replace(app, "server/data", CountingDataServer) if "data" in app.roles["server"] else app
+
+
+BASELINES: dict[str, Builder] = {
+    "BSP": ps.app,
+    "ASP": asp.app,
+    "SSP": ssp.app,
+    "elastic BSP": ebsp.app,
+    "SelSync": selsync.app,
+}
+ABLATIONS: dict[str, dict[str, Any]] = {
+    "without the gate": {"gate": False},
+    "without loss weights": {"loss_weights": False},
+    "without allocation": {"allocation": False},
+    "without prefetch": {"prefetch": False},
+    "without the data server": {"data_server": False},
+    "without half precision": {"upload": None, "download": None},
+}
+
+
+class Cost(NamedTuple):
+    """What a run has spent until it reached the target."""
+
+    time_s: float
+    samples: int
+    messages: int
+    bytes: int
+    shard_messages: int
+    shard_bytes: int
+
+
+def run_to_target(build: Builder, lr: float, seed: int, target: float, limit_s: float = math.inf) -> Cost | None:
+    """Return the cost of reaching the target; None if the run diverges, or exceeds `limit_s` or the most samples."""
+    CountingDataServer.sizes.clear()
+    budget: dict[str, Any] = {"samples": MOST_SAMPLES, "points": 100}
+    if limit_s < math.inf:
+        budget = {"seconds": limit_s, "points": 30}
+    [run] = rc.compare(
+        {"contender": build},
+        rc.ElementSpec(MLP, options={"hidden": 32, "dataset": DATASET}),
+        DATASET,
+        seeds=[seed],
+        clients=len(SPEEDS),
+        devices=SPEEDS,
+        network="wifi",
+        target=target,
+        stop_at_target=True,
+        test_samples=1_000,
+        keep_going=True,
+        lr=lr,
+        batch_size=BATCH_SIZE,
+        **budget,
+    ).runs
+    if not run.points or (run.points[-1].accuracy or 0) < target:
+        return None
+    last, shards = run.points[-1], CountingDataServer.sizes
+    return Cost(last.time_s, last.samples, last.messages, last.bytes, 2 * len(shards), sum(shards))
+
+
+def tune(name: str, build: Builder, target: float) -> float:
+    """Return the learning rate that reaches the target first; a run ends when it is later than the best so far."""
+    best, best_s = LEARNING_RATES[0], math.inf
+    for lr in LEARNING_RATES:
+        cost = run_to_target(build, lr, TUNING_SEED, target, best_s)
+        print(f"{name}, lr {lr}: {cost}; {time.process_time():.0f} CPU s", flush=True)
+        if cost is not None and cost.time_s < best_s:
+            best, best_s = lr, cost.time_s
+    return best
+
+
+def measure(name: str, build: Builder, lr: float, seeds: int, target: float) -> str:
+    """Return a row of the table: means over the seeds that reached the target, with the range of the times."""
+    costs = [cost for seed in range(seeds) if (cost := run_to_target(build, lr, seed, target)) is not None]
+    print(f"{name}: {costs}; {time.process_time():.0f} CPU s", flush=True)
+    cells = [name, f"{lr:g}", f"{len(costs)}/{seeds}"]
+    if costs:
+        mean = Cost(*(fmean(values) for values in zip(*costs, strict=True)))  # type: ignore[arg-type]
+        times = [cost.time_s for cost in costs]
+        cells += [f"{mean.time_s:,.1f} ({min(times):,.1f} to {max(times):,.1f})", f"{mean.samples:,.0f}"]
+        cells += [f"{mean.messages:,.0f}", f"{mean.messages - mean.shard_messages:,.0f}"]
+        cells += [f"{mean.bytes / 1e6:,.1f}", f"{(mean.bytes - mean.shard_bytes) / 1e6:,.1f}"]
+    return f"| {' | '.join(cells)} |"
+
+
+def simulate(seeds: int, target: float) -> None:
+    """Print the comparison and the ablation, whose variants use the learning rate of Hermes."""
+    contenders = {"Hermes": build_hermes, **BASELINES}
+    rates = {name: tune(name, build, target) for name, build in contenders.items()}
+    rows = [measure(name, build, rates[name], seeds, target) for name, build in contenders.items()]
+    for name, options in ABLATIONS.items():
+        rows.append(measure(f"Hermes {name}", partial(build_hermes, **options), rates["Hermes"], seeds, target))
+    print(f"\nTo an accuracy of {target}:\n")
+    print("| | lr | reached | virtual s | samples | messages | without shards | MB | without shards |")
+    print("|---" * 9 + "|", *rows, sep="\n")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--target", type=float, default=0.8, help="the test accuracy to reach")
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--containers", action="store_true", help="measure real round times on a Docker Engine")
+    parser.add_argument("--cpus", type=float, nargs="+", default=[0.1, 0.3, 0.3, 0.7], help="each container's limit")
+    parser.add_argument("--rounds", type=int, default=20, help="of each run in containers")
+    parser.add_argument("--image", help="an image with rolecall; by default one is built")
+    parser.add_argument("--mount", action="append", default=[], help="a directory for the containers; repeatable")
+    given = parser.parse_args()
+    logging.basicConfig(level=logging.WARNING)
+    if given.containers:
+        from reproduce_hermes_containers import measure_containers
+
+        measure_containers(given.cpus, given.rounds, given.image, given.mount)
+    else:
+        simulate(given.seeds, given.target)
+
+
+if __name__ == "__main__":
+    main()

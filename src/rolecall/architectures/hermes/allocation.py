@@ -1,0 +1,110 @@
+"""Straggler detection, and the allocation of shard and batch sizes that levels the workers' round times."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+import msgspec
+import numpy as np
+
+from rolecall.core.errors import ConfigError
+
+
+class WorkerLoad(msgspec.Struct, frozen=True):
+    """The size of a worker's shard, and of its batches."""
+
+    shard_size: int
+    batch_size: int
+
+
+class RoundTiming(msgspec.Struct, frozen=True):
+    """How long a worker has computed in a round, and on what."""
+
+    seconds: float
+    epochs: int
+    workload: WorkerLoad
+
+    @property
+    def step_s(self) -> float:
+        """The paper's K, in `seconds = K * epochs * shard_size / batch_size`."""
+        return self.seconds * self.workload.batch_size / (self.epochs * self.workload.shard_size)
+
+
+class AllocationState(msgspec.Struct):
+    """Each worker's latest round time and its K for each batch size that it has used; the round time to aim at."""
+
+    seconds: dict[str, float] = {}
+    step_s: dict[str, dict[int, float]] = {}
+    target_s: float | None = None
+
+
+def is_outlier(seconds: float, others: Sequence[float]) -> bool:
+    """Return whether a time is 1.5 interquartile ranges or more outside the quartiles of the others."""
+    if not others:
+        return False
+    low, high = map(float, np.percentile(others, [25, 75]))
+    margin = 1.5 * (high - low)
+    return seconds >= high + margin or seconds <= low - margin
+
+
+@dataclass(frozen=True)
+class Allocator:
+    """Gives a worker whose round time is an outlier a workload that takes the median time.
+
+    Args:
+        tolerance: how far a round time may be from the target, as a fraction of it.
+        batch_sizes: those to choose from, beside the builder's `batch_size`. With `()`, only shard sizes change.
+        max_shard_size: the most samples that a worker has memory for; by default there is no limit.
+        freeze_target: compute the median once, when all workers have reported, as the authors' code does. With False
+            it follows the latest times.
+    """
+
+    tolerance: float = 0.05
+    batch_sizes: Sequence[int] = (2, 4, 8, 16, 32, 64)
+    max_shard_size: int | None = None
+    freeze_target: bool = True
+
+    def __post_init__(self) -> None:
+        if not 0 < self.tolerance < 1:
+            raise ConfigError("Allocator", f"tolerance is {self.tolerance}", hint="Give a fraction between 0 and 1")
+        if not all(isinstance(size, int) and size >= 1 for size in self.batch_sizes):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ConfigError("Allocator", f"batch_sizes is {self.batch_sizes}", hint="Give whole numbers of 1 or more")
+        if self.max_shard_size is not None and not self.max_shard_size >= 2:
+            raise ConfigError("Allocator", f"max_shard_size is {self.max_shard_size}", hint="Give 2 or more, or None")
+
+    def record(self, state: AllocationState, worker: str, timing: RoundTiming, workers: Collection[str]) -> bool:
+        """Add a round to `state`; return whether its worker needs another workload. `workers` are those not lost."""
+        state.seconds[worker] = timing.seconds
+        state.step_s.setdefault(worker, {})[timing.workload.batch_size] = timing.step_s
+        others = [state.seconds[other] for other in workers if other != worker and other in state.seconds]
+        has_all = all(other in state.seconds for other in workers)
+        if has_all and (state.target_s is None or not self.freeze_target):
+            state.target_s = median([timing.seconds, *others])
+        if not state.target_s or not timing.seconds:  # simulated nodes without a device take no time
+            return False
+        is_on_target = abs(timing.seconds - state.target_s) <= self.tolerance * state.target_s
+        return not is_on_target and is_outlier(timing.seconds, others)
+
+    def choose(
+        self, state: AllocationState, worker: str, timing: RoundTiming, *, batch_size: int, available: int
+    ) -> WorkerLoad:
+        """Return the workload whose predicted time is within the tolerance of the target, or else nearest to it.
+
+        Of several, the one whose batch size is nearest to `batch_size` is chosen, since the learning rate is for that.
+        A shard has at least one batch, and at most the `available` samples.
+        """
+        target_s = state.target_s or timing.seconds
+        most = min(available, self.max_shard_size or available)
+
+        def fit(size: int) -> tuple[int, float, WorkerLoad]:
+            # K depends on the batch size on real hardware, so one that was measured goes before the paper's constant.
+            sample_s = (state.step_s[worker].get(size) or timing.step_s) * timing.epochs / size
+            shard_size = min(max(round(target_s / sample_s), size, 2), most)
+            misses = int(abs(shard_size * sample_s - target_s) / (self.tolerance * target_s))
+            return misses, abs(math.log(size / batch_size)), WorkerLoad(shard_size, size)
+
+        sizes = [batch_size, *(size for size in self.batch_sizes if size <= most)]
+        return min(map(fit, sizes), key=lambda found: found[:2])[2]

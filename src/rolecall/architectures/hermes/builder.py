@@ -1,0 +1,151 @@
+"""The builder of Hermes."""
+
+from __future__ import annotations
+
+import dataclasses
+from numbers import Real
+from typing import Any, Unpack
+
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures.base.encoding import encodes_models
+from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.workloads import AnyData, AnyDataset, AnyModel, clients_test, validated_shard
+from rolecall.architectures.hermes.allocation import Allocator
+from rolecall.architectures.hermes.data import (
+    DataServer,
+    check_validation,
+    is_one_dataset,
+    list_validation,
+    read_pool,
+    read_validation,
+)
+from rolecall.architectures.hermes.gate import PushGate
+from rolecall.architectures.hermes.server import HermesServer, require_shared_layers
+from rolecall.architectures.hermes.worker import HermesWorker, check_shard_size
+from rolecall.core.errors import ConfigError
+from rolecall.core.ids import expand_range
+from rolecall.learn import DEFAULT_BATCH_SIZE, ArrayDataset, dataset_of, hold_out
+from rolecall.learn.codecs import make_codec
+from rolecall.learn.data.classes import align_data
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    epochs: int = 1,
+    batch_size: int = DEFAULT_BATCH_SIZE,
+    shard_size: int | None = None,
+    keep_optimizer: bool = False,
+    gate: PushGate | bool = True,
+    loss_weights: bool = True,
+    allocation: Allocator | bool = True,
+    data_server: bool | None = None,
+    prefetch: bool = True,
+    validation: float | AnyDataset = 0.05,
+    **common: Unpack[ServerSettings],
+) -> rc.App:
+    """Build Hermes; the options that are not listed are those of `fedavg.app`.
+
+    A round of the run is as many local rounds as there are workers, whoever does them.
+
+    Args:
+        epochs: passes over the shard in a local round; the paper uses 5.
+        batch_size, shard_size: those of each worker until the allocator changes them. By default, a shard is as large
+            as the worker's part of the data, and has at most 2,500 samples.
+        gate: when a worker pushes. With False it does after every local round, and holds nothing out of its shards.
+        loss_weights: weight the global and the pushed model by the inverse of their losses; with False, equally.
+        allocation: how the round times are levelled. With False, all sizes stay as they are.
+        data_server: the server's node holds the training data, and sends the shards. With False, each worker draws
+            them from its own part. By default it is on for one data set, and off for data given for each client. A
+            worker's shards come from all samples if `partition` is "iid", and otherwise from its own part.
+        prefetch: a worker fetches its next shard from the data server while it trains.
+        validation: the data that the server measures losses on: a data set, or the fraction of each client's training
+            data that is held out for it. For a fraction, the server's node must be able to read the clients' data.
+        common: `upload` and `download` are "half" by default, and None sends models at their own precision.
+    """
+    common = {"upload": "half", "download": "half", **common}
+    if (codec := make_codec(common.get("upload"))) is not None and not encodes_models(codec):
+        problem = f"upload is {type(codec).__name__}, which encodes changes, but the workers push whole models"
+        raise ConfigError("hermes", problem, hint="Give half, quantize, lossless or None")
+    check_shard_size(shard_size)
+    if loss_weights:
+        require_shared_layers(model)
+    is_fraction = isinstance(validation, Real)
+    fraction = float(validation) if isinstance(validation, Real) else 0.0
+    check_validation(fraction)
+    if not is_fraction and validation is common.get("test"):
+        hint = "Give other samples, or a fraction of the training data"
+        raise ConfigError("hermes", "validation is the test data, which would then steer the training", hint=hint)
+    built = parameter_server_app(
+        "hermes",
+        HermesServer,
+        model,
+        data,
+        common,
+        server_options={"loss_weights": loss_weights, "allocation": allocation is not False},
+        server_elements=_make_element("allocation", allocation, "allocator", Allocator),
+        worker=HermesWorker,
+        worker_options={
+            "epochs": epochs,
+            "keep_optimizer": keep_optimizer,
+            "shard_size": shard_size,
+            "gate": gate is not False,
+            "prefetch": prefetch,
+        },
+        batch_size=batch_size,
+    )
+    [clients] = (key for key in built.roles if key != "server")
+    server, worker = built.roles["server"]["coordinator"], built.roles[clients]["trainer"]
+
+    parameters = BuilderParameters("hermes")
+    held_out = parameters.refer(validation=fraction) if is_fraction else {"validation": 0.0}
+    source = {**_describe_data(worker.elements["data"], len(expand_range(clients))), **held_out}
+    if is_fraction:
+        validating = rc.ElementSpec(factory=read_validation, options=source)
+    else:
+        _, aligned = align_data(data, validation)
+        validating = rc.ElementSpec(factory=list_validation, options={"dataset": dataset_of(aligned)})
+    of_server = {"coordinator": structs.replace(server, elements={**server.elements, "validation_data": validating})}
+
+    elements = {**_make_element("gate", gate, "push_gate", PushGate), **worker.elements}
+    if is_one_dataset(data) if data_server is None else data_server:
+        of_server["data"] = rc.RoleSpec(DataServer, {}, {"samples": rc.ElementSpec(factory=read_pool, options=source)})
+        # A worker needs the data set only to test on what it holds out, or for a DataLoader's settings.
+        if isinstance(source["dataset"], str | ArrayDataset) and not clients_test(server):
+            del elements["data"]
+    worker = structs.replace(worker, options={**worker.options, **held_out, "client": "$ordinal"}, elements=elements)
+    sources = {clients: {"data_servers": ["server/data"] if "data" in of_server else []}}
+    return structs.replace(
+        built,
+        parameters={**built.parameters, **parameters.values},
+        roles={"server": of_server, clients: {"trainer": worker}},
+        relationships={**built.relationships, **sources},
+    )
+
+
+def _make_element(option: str, given: object, slot: str, kind: type[PushGate | Allocator]) -> dict[str, rc.ElementSpec]:
+    """Return the element for a part that was given as an object; a switch needs none."""
+    if isinstance(given, bool):
+        return {}
+    if not isinstance(given, kind):
+        raise ConfigError("hermes", f"{option} is {given!r}", hint=f"Give True, False or {kind.__name__}(...)")
+    if type(given) is kind:  # an application file can hold this
+        return {slot: rc.ElementSpec(kind, options=dataclasses.asdict(given))}
+    return {slot: rc.ElementSpec(value=given)}
+
+
+def _describe_data(share: rc.ElementSpec, clients: int) -> dict[str, Any]:
+    """Return the options with which the server's node reads what the element `share` gives to each client."""
+    options = share.options
+    if "given" in options:
+        found = {"dataset": options["given"]["$cycle"]}
+    elif "read" in options:
+        found = {"dataset": options["read"]}
+    else:
+        found = {"dataset": options["dataset"], "partition": options["partition"]}
+    has_own = share.factory is validated_shard
+    return {**found, "clients": clients, "holds_out": share.initialize is hold_out and not has_own}

@@ -1,0 +1,141 @@
+"""The server: merges each pushed model by its validation loss, and allocates the workers' next rounds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures.base.parameter_server import ParameterServer
+from rolecall.architectures.base.parameter_server_worker import Job, Push
+from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.hermes.allocation import AllocationState, Allocator, WorkerLoad
+from rolecall.architectures.hermes.data import partition_seed
+from rolecall.architectures.hermes.worker import HermesJob, HermesPush
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+
+
+class HermesState(msgspec.Struct):
+    """The allocator's measurements and choices, and the workers that continue from a model of their own."""
+
+    timings: AllocationState = msgspec.field(default_factory=AllocationState)
+    workloads: dict[str, WorkerLoad] = {}
+    independent: dict[str, bool] = {}
+
+
+def weigh_push(global_loss: float, pushed_loss: float) -> float:
+    """Return the weight of a pushed model beside the global one, if each counts by the inverse of its loss."""
+    if not math.isfinite(pushed_loss):
+        return 0.0
+    if not math.isfinite(global_loss):
+        return 1.0
+    return 0.5 if global_loss == pushed_loss else global_loss / (global_loss + pushed_loss)
+
+
+def require_shared_layers(model: object) -> None:
+    """Raise `ConfigError` for a model whose loss the server cannot measure."""
+    if getattr(model, "has_personal_layers", False) is True:
+        problem = "loss_weights needs the server to test the model, but only the workers have its personal layers"
+        raise ConfigError("hermes", problem, hint="Give loss_weights=False")
+
+
+class HermesServer(ParameterServer):
+    """Merges pushed models, and replies to the pusher alone. See `hermes.app` for the options.
+
+    Each merge is logged with `merged` (the worker), `push_weight` and, with loss weights, `global_loss` and
+    `pushed_loss`. Each new workload is logged with `allocated` (the worker) and `target_s`.
+    """
+
+    model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
+    validation_data: rc.Fresh[list[learn.Dataset]] = rc.element()
+    allocator: Allocator = rc.element(default=Allocator)
+    hermes = rc.State(HermesState)
+    _validation: Sequence[learn.Dataset] = ()
+
+    def __init__(
+        self,
+        rounds: int,
+        quorum: int | float = 0.5,
+        deadline_s: float | None = None,
+        loss_weights: bool = True,
+        allocation: bool = True,
+    ) -> None:
+        super().__init__(rounds, quorum, deadline_s)
+        self.loss_weights = loss_weights
+        self.allocation = allocation
+
+    async def setup(self) -> None:
+        await super().setup()
+        if self.loss_weights:
+            require_shared_layers(self.model)
+            self._validation = await self.validation_data(seed=partition_seed(self))
+            if not self._validation:
+                hint = "Give validation= a fraction above 0 or a data set, or give loss_weights=False"
+                raise ConfigError(self.id, "there are no validation samples to measure losses on", hint=hint)
+
+    def assign(self, worker: rc.RoleId) -> Job:
+        pull = worker not in self.hermes.independent
+        workload = self.hermes.workloads.get(worker) if self.allocation else None
+        if workload is None:
+            return HermesJob(pull=pull)
+        return HermesJob(pull=pull, shard_size=workload.shard_size, batch_size=workload.batch_size)
+
+    async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
+        if self.allocation and isinstance(update, HermesPush):
+            self._allocate(worker, update)
+        if update.values:
+            await self._merge(worker, update.values)
+            self.hermes.independent.pop(worker, None)
+        else:
+            self.hermes.independent[worker] = True
+
+    def on_exclude(self, worker: rc.RoleId) -> None:
+        self.hermes.independent.pop(worker, None)
+
+    async def finish_round(self) -> None:
+        if self.state.round + 1 == self.rounds and not self.version:
+            text = "no gate has opened in %d rounds, so the model is untrained. Give more rounds, or gate=False."
+            self.logger.warning(text, self.rounds)
+
+    async def _merge(self, worker: rc.RoleId, pushed: Tensors) -> None:
+        """Average the two cumulative gradients `(w0 - w) / lr`, which is to average the two models."""
+        weight = 0.5
+        losses: dict[str, float] = {}
+        if self.loss_weights:
+            losses = {
+                "global_loss": await self._measure_loss(self.params),
+                "pushed_loss": await self._measure_loss(pushed),
+            }
+            self._require_weights(**losses)
+            weight = weigh_push(**losses)
+        if weight and not self.version:  # the initial model has no gradient to average with
+            weight = 1.0
+        self.log(round=self.state.round + 1, merged=worker, push_weight=weight, **losses)
+        if weight:
+            self.set_model(await merging(self, pushed, Tensors.mean, [self.params, pushed], [1 - weight, weight]))
+
+    async def _measure_loss(self, params: Tensors) -> float:
+        scores = [
+            await self.compute(self.model.evaluate, params, part, cost=len(part) / 3) for part in self._validation
+        ]
+        counts = [score.labels or score.samples for score in scores]
+        return sum(score.loss * count for score, count in zip(scores, counts, strict=True)) / sum(counts)
+
+    def _require_weights(self, global_loss: float, pushed_loss: float) -> None:
+        if global_loss < 0 or pushed_loss < 0 or not (math.isfinite(global_loss) or math.isfinite(pushed_loss)):
+            problem = f"the validation losses are {global_loss} and {pushed_loss}, whose inverses cannot be weights"
+            hint = "Let the model's test return a finite loss that is not negative, or give loss_weights=False"
+            raise ConfigError(self.id, problem, hint=hint)
+
+    def _allocate(self, worker: rc.RoleId, push: HermesPush) -> None:
+        timings, timing = self.hermes.timings, push.timing
+        if timing is None or not self.allocator.record(timings, worker, timing, self.clocks):
+            return
+        chosen = self.allocator.choose(timings, worker, timing, batch_size=push.batch_size, available=push.available)
+        if chosen != self.hermes.workloads.get(worker):
+            self.hermes.workloads[worker] = chosen
+            self.log(round=self.state.round + 1, allocated=worker, target_s=timings.target_s or 0.0)

@@ -1,0 +1,189 @@
+"""The worker: trains on shard after shard, and pushes its model when the gate opens."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import anyio
+import msgspec
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
+from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
+from rolecall.architectures.hermes.data import DataServer, SamplePool, ShardReply, check_validation, split_validation
+from rolecall.architectures.hermes.gate import GateState, PushGate
+from rolecall.architectures.hermes.shards import unpack
+from rolecall.core.endpoints import TaskHandle
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn.model import NO_TENSORS, computation
+
+GATE_FRACTION: Final = 0.15
+"""The part of each shard that is held out for the gate's loss."""
+
+
+class HermesJob(Job, frozen=True, kw_only=True):
+    """A local round. Its sizes are None until the allocator has chosen some."""
+
+    shard_size: int | None = None
+
+
+class HermesPush(Push, frozen=True, kw_only=True):
+    """The report of a local round; `values` has the model only if the gate has opened.
+
+    `timing` is None for a worker's first round, which includes warming up. `batch_size` is the worker's own setting,
+    and `available` the number of samples that it can draw.
+    """
+
+    timing: RoundTiming | None
+    batch_size: int
+    available: int
+
+
+class ShardRequest(msgspec.Struct, frozen=True):
+    """The shard for the job with this clock, and the batch size that was allocated with it."""
+
+    clock: int
+    shard_size: int | None
+    batch_size: int
+
+
+class HermesWorkerState(msgspec.Struct):
+    """The state of the gate, and the shard that is being prefetched."""
+
+    gate: GateState = GateState()
+    prefetched: ShardRequest | None = None
+
+
+class HermesWorker(PushWorker):
+    """Trains its own model on a new shard in each job. See `hermes.app` for the options.
+
+    Shards come from the relationship `data_servers`, or from the element `data` if that has no member. Each job is
+    logged with `clock`, `shard_size`, `batch_size`, `compute_s`, `shard_wait_s` and, with the gate, `gate_loss`.
+
+    The role must be named `trainer`.
+
+    Args:
+        client: the worker's index, from 0.
+        validation: the fraction of `data` that is the server's validation part, and is not trained on.
+    """
+
+    data: learn.Dataset = rc.element(optional=True)
+    push_gate: PushGate = rc.element(default=PushGate)
+    data_servers: rc.Group[DataServer] = rc.many()
+    me: HermesWorker = rc.one("trainer")
+    hermes = rc.State(HermesWorkerState)
+    _pool: SamplePool | None = None
+    _fetching: TaskHandle[ShardReply, None] | None = None
+    _is_warm = False
+    _has_warned = False
+
+    def __init__(
+        self,
+        epochs: int = 1,
+        batch_size: int = learn.DEFAULT_BATCH_SIZE,
+        lr: learn.LearningRate = 0.1,
+        keep_optimizer: bool = False,
+        shard_size: int | None = None,
+        gate: bool = True,
+        prefetch: bool = True,
+        validation: float = 0.0,
+        client: int = 0,
+    ) -> None:
+        super().__init__("model", epochs, batch_size=batch_size, lr=lr, keep_optimizer=keep_optimizer)
+        check_shard_size(shard_size)
+        check_validation(validation)
+        self.shard_size = shard_size
+        self.gate = gate
+        self.prefetch = prefetch
+        self.validation = validation
+        self.client = client
+
+    async def compute_push(self, params: Tensors, job: Job) -> Push:
+        """Do one local round."""
+        asked_s = anyio.current_time()
+        shard, batch_size, available = await self._next_shard(job)
+        began_s = anyio.current_time()
+        data = learn.hold_out(shard, GATE_FRACTION, self.seed("gate", job.clock)) if self.gate else shard
+        update = await self.train_model(params, msgspec.structs.replace(job, batch_size=batch_size), data)
+        loss = await self._measure_loss(update.params, data) if self.gate else math.nan
+        timing = RoundTiming(anyio.current_time() - began_s, self.epochs, WorkerLoad(len(shard), batch_size))
+
+        # The server rejects a model that has diverged, and sends its own with the next job.
+        should_push = not self.gate or not await merging(self, params, update.params.isfinite)
+        if should_push:
+            self.hermes.gate = GateState(relaxed=self.hermes.gate.relaxed)
+        else:
+            should_push = self._ask_gate(loss)
+        self.training.local = update.params
+        self._log_round(job, timing, began_s - asked_s, loss)
+        push = HermesPush(
+            values=update.params if should_push else NO_TENSORS,
+            samples=update.samples,
+            loss=update.loss,
+            metrics=update.metrics,
+            timing=timing if self._is_warm else None,
+            batch_size=self._batch_size(Job()),
+            available=available,
+        )
+        self._is_warm = True
+        return push
+
+    async def _measure_loss(self, params: Tensors, data: learn.Dataset) -> float:
+        held_out: learn.Dataset = getattr(data, "held_out", None) or data  # a single sample cannot be split
+        evaluate = computation(self.model.evaluate, self.model, held_out)
+        return (await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)).loss
+
+    def _ask_gate(self, loss: float) -> bool:
+        if not math.isfinite(loss) and not self._has_warned:
+            text = "the held-out loss is %s, so the gate stays shut. Let evaluate= return a loss, or give gate=False."
+            self.logger.warning(text, loss)
+            self._has_warned = True
+        is_open, self.hermes.gate = self.push_gate.decide(self.hermes.gate, loss)
+        return is_open
+
+    def _log_round(self, job: Job, timing: RoundTiming, wait_s: float, loss: float) -> None:
+        sizes = msgspec.structs.asdict(timing.workload)
+        of_gate = {"gate_loss": loss} if self.gate else {}
+        self.log(round=job.round, clock=job.clock, **sizes, compute_s=timing.seconds, shard_wait_s=wait_s, **of_gate)
+
+    # ------------------------------------------------------------------------------------------ shards
+
+    async def _next_shard(self, job: Job) -> tuple[learn.Dataset, int, int]:
+        """Return the shard of a job, its batch size, and the number of samples that it was drawn from."""
+        shard_size = (job.shard_size if isinstance(job, HermesJob) else None) or self.shard_size
+        wanted = ShardRequest(job.clock, shard_size, self._batch_size(job))
+        if not self.data_servers:
+            return await self._draw_own_shard(wanted)
+        request, fetching = self.hermes.prefetched, self._fetching
+        self._fetching = None
+        if request is None or request.clock != job.clock:
+            request, fetching = wanted, None
+        reply = await (self.fetch(request) if fetching is None else fetching.result())
+        if self.prefetch:
+            self.hermes.prefetched = msgspec.structs.replace(wanted, clock=job.clock + 1)
+            self._fetching = await self.me.fetch.start(self.hermes.prefetched)
+        return await self.compute(unpack, reply.samples, self.data, cost=0), request.batch_size, reply.available
+
+    @rc.task(concurrent=True)
+    async def fetch(self, request: ShardRequest) -> ShardReply:
+        """Get a shard from a data server. It is a task of the worker, so that starting it takes no round trip."""
+        server = self.data_servers.choice(request.clock)
+        return await server.fetch(self.client, request.shard_size, self.seed("shard", request.clock))
+
+    async def _draw_own_shard(self, request: ShardRequest) -> tuple[learn.Dataset, int, int]:
+        if self._pool is None:
+            if self.data is None:  # pyright: ignore[reportUnnecessaryComparison]
+                raise ConfigError(self.id, "it has neither data nor a data server", hint="Give it the element `data`")
+            self._pool = SamplePool([(await self.compute(split_validation, self.data, self.validation, cost=0))[0]])
+        [shard] = await self.compute(self._pool.draw, 0, request.shard_size, self.seed("shard", request.clock), cost=0)
+        return shard, request.batch_size, self._pool.count_available(0)
+
+
+def check_shard_size(shard_size: int | None) -> None:
+    """Raise `ConfigError` for a shard that is too small to hold a sample out of."""
+    if shard_size is not None and not shard_size >= 2:
+        raise ConfigError("hermes", f"shard_size is {shard_size}", hint="Give 2 or more, or None for the default")
