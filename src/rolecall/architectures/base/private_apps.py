@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from msgspec import structs
 
@@ -14,6 +14,7 @@ from rolecall.app.structure import graph_of
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.private import PrivateRounds, PrivateTraining, SecretSampling, refuse_codecs
 from rolecall.architectures.base.secure import SecureTraining
+from rolecall.architectures.base.secure_peers import check_mixing
 from rolecall.architectures.base.selectors import LossSelector
 from rolecall.architectures.base.workloads import clients_test, role_class
 from rolecall.core.errors import ConfigError
@@ -21,6 +22,7 @@ from rolecall.learn import WeightedMean
 from rolecall.learn.codecs import make_codec
 from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum, make_privacy, make_secure
 from rolecall.learn.privacy.names import to_text
+from rolecall.learn.sharing import make_sharing
 
 AnySecure: TypeAlias = SecureSum | str | None
 AnyPrivacy: TypeAlias = CentralDP | LocalDP | str | None
@@ -39,7 +41,8 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
     server = dict(app.roles["server"])
     _check_server(server, secure, privacy)
     if secure is not None:
-        refuse_codecs(*(_get_codec(app, name) for name in ("upload", "download")))
+        codecs = (_get_given(app, server["coordinator"], f"{name}_codec", name) for name in ("upload", "download"))
+        refuse_codecs(*map(make_codec, codecs))
     parameters = BuilderParameters(app.name)
     elements = {
         "secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure)),
@@ -54,13 +57,17 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
 
 
-def with_secure_mixing(app: rc.App, secure: AnySecure, extension: type[rc.Role]) -> rc.App:
-    """Return an application of peers whose workers have an extension with the element `secure`, if that is given."""
+def with_secure_mixing(app: rc.App, secure: AnySecure, base: type[rc.Role], extension: type[rc.Role]) -> rc.App:
+    """Return an application whose workers, of the class `base`, have the extension that masks what they share."""
     if secure is None:
         return app
     secure = make_secure(secure)
-    if secure is not None:
-        check_mixing_settings(secure)
+    worker = next(iter(app.roles.values()))["worker"]
+    for name in ("share", "received", "collected", "mixing_weights"):
+        if getattr(role_class(worker), name, None) is not getattr(base, name):
+            problem = f"{role_class(worker).__name__} lacks or overrides `{name}`, which secure aggregation replaces"
+            raise ConfigError("secure", problem, hint=f"Derive the trainer from {base.__name__}, and keep `{name}`")
+    check_mixing(secure, make_sharing(_get_given(app, worker, "sharing_method", "sharing")))
     parameters = BuilderParameters(app.name)
     elements = {"secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure))}
     roles = {
@@ -70,13 +77,6 @@ def with_secure_mixing(app: rc.App, secure: AnySecure, extension: type[rc.Role])
     if secure is not None:
         _require_two_neighbours(app)
     return app
-
-
-def check_mixing_settings(secure: SecureSum) -> None:
-    """Raise `ConfigError` for settings that only a server can use."""
-    if secure != SecureSum(bits=secure.bits, step=secure.step):
-        problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
-        raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
 
 
 def _require_two_neighbours(app: rc.App) -> None:
@@ -106,9 +106,9 @@ def _check_server(
         logger.warning("clients report their scores on held-out data without masks or noise; see docs/privacy.md")
 
 
-def _get_codec(app: rc.App, name: str) -> object:
-    element = app.roles["server"]["coordinator"].elements.get(f"{name}_codec")
-    return None if element is None else make_codec(app.parameters.get(name, element.options.get("given")))
+def _get_given(app: rc.App, role: rc.RoleSpec, element: str, option: str) -> Any:
+    """Return what the builder was given for an option that became an element of a role."""
+    return app.parameters.get(option, role.elements[element].options["given"]) if element in role.elements else None
 
 
 def _refer(

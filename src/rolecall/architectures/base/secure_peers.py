@@ -16,12 +16,15 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rolecall as rc
 from rolecall.architectures.base.graphs import GraphPeer
+from rolecall.architectures.base.sharing import SharingPeer
 from rolecall.architectures.base.tolerance import merging
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn.privacy import FixedPoint, FixedPointOverflow, SecureSumFailed
+from rolecall.learn.privacy import FixedPoint, FixedPointOverflow, SecureSum, SecureSumFailed
 from rolecall.learn.privacy.changes import AVERAGED
 from rolecall.learn.privacy.keystream import KEY_BYTES, apply_masks, is_public_key
 from rolecall.learn.privacy.secagg import create_checksum, derive_pair_keys, have_layout
+from rolecall.learn.sharing import Full, Sharing
 
 
 class NeighbourKey(msgspec.Struct, frozen=True):
@@ -44,11 +47,19 @@ class MaskedModel(msgspec.Struct, frozen=True):
     vectors: list[npt.NDArray[Any]] = []
 
 
-class NeighbourSummation(GraphPeer):
+class NeighbourSummation(SharingPeer, GraphPeer):
     """Base of peers that average their neighbours' models, with Metropolis-Hastings weights, without seeing any."""
 
-    async def send_masked(self, params: Tensors, round: int, fixed_point: FixedPoint) -> dict[rc.RoleId, NeighbourKey]:
-        """Agree on masks and send the masked model to each neighbour; return the members of this node's own group."""
+    secure: SecureSum | None = rc.element(optional=True)
+    _weights: Mapping[rc.RoleId, float] = {}
+    _degrees: Mapping[rc.RoleId, int] = {}
+
+    def check_sharing_method(self) -> None:
+        super().check_sharing_method()
+        check_mixing(self.secure, self.sharing_method)
+
+    async def send_masked(self, secure: SecureSum, params: Tensors, round: int) -> int:
+        """Agree on masks and send the masked model to each neighbour; return the number of neighbours."""
         private = X25519PrivateKey.from_private_bytes(os.urandom(KEY_BYTES))
         neighbours = await self.neighbours_in(round)
         mine = NeighbourKey(private.public_key().public_bytes_raw(), len(neighbours))
@@ -56,9 +67,11 @@ class NeighbourSummation(GraphPeer):
         members = {who: theirs for who, theirs in heard.items() if is_public_key(theirs.key)}
         self.leave_out({who: SecureSumFailed("its key is invalid") for who in heard if who not in members}, round + 1)
 
+        self._degrees = {who: theirs.degree for who, theirs in members.items()}
+        self._weights = {who: 1 / (1 + max(mine.degree, degree)) for who, degree in self._degrees.items()}
         keys = {str(who): theirs.key for who, theirs in members.items()}
-        weights = {str(who): 1 / (1 + max(mine.degree, theirs.degree)) for who, theirs in members.items()}
-        own = MaskingGroup(keys, weights)
+        own = MaskingGroup(keys, {str(who): weight for who, weight in self._weights.items()})
+        fixed_point = secure.fixed_point
         groups = await self.exchange(own, round, to=await self.neighbours_in(round), sources=heard, phase="group")
 
         def mask_all() -> dict[rc.RoleId, MaskedModel]:
@@ -73,29 +86,41 @@ class NeighbourSummation(GraphPeer):
         neighbours = await self.neighbours_in(round)
         messages = {who: masked.get(who, MaskedModel()) for who in neighbours}
         await self.send_values(messages, round, to=neighbours, phase="masked")
-        return members
+        return mine.degree
 
     async def receive_mean(
-        self, like: Tensors, round: int, fixed_point: FixedPoint, members: Mapping[rc.RoleId, NeighbourKey], degree: int
-    ) -> Tensors | None:
-        """Return the weighted mean of the members' models, with the counters and frozen tensors of `like`.
+        self, secure: SecureSum, like: Tensors, round: int
+    ) -> tuple[Tensors, Mapping[rc.RoleId, int]]:
+        """Return the weighted mean of the neighbours' models, and each neighbour's own number of neighbours.
 
-        Returns None, and logs `unmixed`, if there are fewer than two or one is missing. No key is ever disclosed, so
-        the models that did arrive stay masked.
+        If there are fewer than two, or one that has sent its key is missing, it returns no neighbours and logs
+        `unmixed`. No private key is ever disclosed, so the models that did arrive stay masked.
         """
+        members, weight = list(self._weights), sum(self._weights.values())
         received = await self.receive_values(MaskedModel, round, sources=members, phase="masked")
-        weight = sum(1 / (1 + max(degree, member.degree)) for member in members.values())
         try:
             if len(members) < 2:
                 raise SecureSumFailed(f"a secure sum needs two neighbours, and it has {len(members)}")
             messages = {who: received.get(who, MaskedModel()) for who in members}
-            return await merging(self, like, _unmask, messages, like, weight, fixed_point)
+            return await merging(self, like, _unmask, messages, like, weight, secure.fixed_point), self._degrees
         except SecureSumFailed as error:
             self.log(round=round + 1, unmixed=True)
             if (self.id, "unmixed") not in self._warned:
                 self.logger.warning("does not mix in round %d: %s", round + 1, error)
                 self._warned |= {(self.id, "unmixed")}
-            return None
+            return like, {}
+
+
+def check_mixing(secure: SecureSum | None, sharing: Sharing | None) -> None:
+    """Raise `ConfigError` for settings that only a server can use, and for a sharing method beside a secure sum."""
+    if secure is None:
+        return
+    if secure != type(secure)(bits=secure.bits, step=secure.step):
+        problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
+        raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
+    if sharing is not None and not (type(sharing) is Full and sharing.codec is None):
+        problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
+        raise ConfigError("secure", problem, hint="Leave sharing= out; SecureSum(bits=32) halves the messages")
 
 
 def _mask(
