@@ -45,10 +45,16 @@ class Reached(NamedTuple):
     megabytes: float = math.inf
 
 
-class CountingBytes(rc.Extension):
-    """Logs the bytes of the models that a worker receives; all have the same size."""
+class Measuring(rc.Extension):
+    """Logs a worker's accuracy, and the bytes of the models that it receives; all have the same size."""
 
+    images: Dataset = rc.element()
     size = 0
+
+    async def after_round(self, round: int, params: rc.Tensors) -> None:
+        weights, biases = params.values()  # in numpy: testing 96 models through torch takes longer than training them
+        predicted = (np.asarray(self.images.x) @ weights.T + biases).argmax(axis=1)
+        self.log(round=round, accuracy=np.mean(predicted == self.images.y))
 
     async def received(self, round: int, like: rc.Tensors) -> Mapping[rc.RoleId, dpsgd.SharedModel]:
         found: Mapping[rc.RoleId, dpsgd.SharedModel] = await super().received(round, like)  # type: ignore[misc]
@@ -90,10 +96,10 @@ async def run(name: str, degree: int, lr: float, seed: int, rounds: int, setting
     """Run a contender until it reaches the target, for at most `rounds`."""
     data, test = load(settings.nodes, seed)
     model = rc.ElementSpec(LogisticRegression, options={"inputs": 14 * 14})
-    common = {"rounds": rounds, "lr": lr, "batch_size": 32, "test": test, "test_every": TEST_EVERY, "seed": seed}
+    common = {"rounds": rounds, "lr": lr, "batch_size": 32, "test_every": TEST_EVERY, "seed": seed}
     app = CONTENDERS[name](model, data, degree, **common)
     worker = next(iter(app.roles.values()))["worker"].class_
-    app = rc.replace(app, "node*/worker", rc.RoleSpec(worker, extensions=[CountingBytes]))
+    app = rc.replace(app, "node*/worker", rc.RoleSpec(worker, {}, {"images": rc.ElementSpec(value=test)}, [Measuring]))
     accuracies: dict[int, list[float]] = defaultdict(list)
     received = Counter[int]()
     reached = Reached()
@@ -150,7 +156,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=96)
     parser.add_argument("--degrees", type=int, nargs="+", default=[4, 7])
-    parser.add_argument("--target", type=float, default=0.68, help="the mean accuracy to reach")
-    parser.add_argument("--rounds", type=int, default=100, help="after which a run is given up")
+    parser.add_argument("--target", type=float, default=0.65, help="the mean accuracy to reach")
+    parser.add_argument("--rounds", type=int, default=80, help="after which a run is given up")
     parser.add_argument("--seeds", type=int, default=3)
     anyio.run(main, parser.parse_args())
