@@ -19,6 +19,8 @@ from rolecall.architectures.base.exchange import take_now
 from rolecall.architectures.base.graphs import GraphPeer
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, PeerState, carried, peers_app, refer_to_training
+from rolecall.architectures.base.private_apps import AnySecure, with_secure_mixing
+from rolecall.architectures.base.secure_peers import NeighbourSummation
 from rolecall.architectures.base.sharing import AnySharing, SharingPeer, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
@@ -31,6 +33,7 @@ __all__ = (
     "DPSGDNode",
     "DPSGDState",
     "EncodedSharedModel",
+    "SecureMixing",
     "SharedModel",
     "app",
     "metropolis_hastings",
@@ -138,6 +141,21 @@ class AdaptThenCombine(DPSGDNode):
         return await self.mix_with_neighbours(await self.run_local_steps(params, round), round)
 
 
+class SecureMixing(rc.Extension, NeighbourSummation, DPSGDNode):
+    """Extends a node: it learns only the weighted mean of its neighbours' models, which stands in for each of them."""
+
+    async def share(self, params: Tensors, round: int) -> SharedModel:
+        if self.secure is None:
+            return await super().share(params, round)
+        return SharedModel(round, params, await self.send_masked(self.secure, params, round))
+
+    async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
+        if self.secure is None:
+            return await super().received(round, like)
+        mean, degrees = await self.receive_mean(self.secure, like, round)
+        return {who: SharedModel(round, mean, degree) for who, degree in degrees.items()}
+
+
 def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
     """Return the mean of a node's model and those it received, with the weights of Metropolis and Hastings."""
     weights = metropolis_hastings(mine.degree, [other.degree for other in received.values()])
@@ -167,6 +185,7 @@ def app(
     *,
     topology: AnyTopology = "regular(4)",
     sharing: AnySharing = None,
+    secure: AnySecure = None,
     epochs: int | None = None,
     keep_optimizer: bool = True,
     adapt_first: bool = False,
@@ -181,6 +200,7 @@ def app(
         topology: the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is drawn anew in each
             round, and a function `(round, ids, rng)` returns the edges of a round, from 1.
         sharing: what nodes send instead of whole models, such as `"jwins"`; see `rolecall.learn.sharing`.
+        secure: `SecureSum()` or `"secagg"`: a node learns only the weighted sum of its neighbours' models.
         epochs: train for whole epochs in each round, instead of `local_steps` batches.
         keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
         adapt_first: mix what the steps of a round made of the models, not the models before them.
@@ -192,7 +212,7 @@ def app(
         raise rc.errors.ConfigError("dpsgd", "trainer= overrides adapt_first=True", hint=hint)
     parameters = BuilderParameters("dpsgd", rounds=100, lr=0.3)
     worker = AdaptThenCombine if adapt_first else DPSGDNode
-    return mixing_app(
+    plain = mixing_app(
         worker,
         model,
         data,
@@ -203,6 +223,7 @@ def app(
         sharing=sharing,
         elements=refer_to_training(epochs, keep_optimizer, common, parameters),
     )
+    return with_secure_mixing(plain, secure, DPSGDNode, SecureMixing)
 
 
 def mixing_app(

@@ -10,9 +10,9 @@ MATRIX = {
 }
 _COMMON = {"sharing": "topk(0.5)", "keep_optimizer": False}
 CHANGED = {
-    "dpsgd": _COMMON,
+    "dpsgd": {**_COMMON, "secure": "secagg"},
     "gossip": _COMMON,
     "epidemic": {**_COMMON, "mode": "timeout", "fanout": 2, "listen_s": 2.0},
 }
-FIXED = {"mode"}
+FIXED = {"mode", "secure"}
 NEEDS = {("epidemic", "listen_s"): {"mode": "timeout"}}
