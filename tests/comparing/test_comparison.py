@@ -13,10 +13,12 @@ from rolecall.comparing.comparison import Amount, Result, RunSpec, Store
 from rolecall.comparing.measuring import Measured, Point
 from rolecall.comparing.workload import Workload
 from rolecall.core.errors import ConfigError, DataError
+from rolecall.learn import TrimmedMean
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 
+NARROW, WIDE = TrimmedMean(0.1), TrimmedMean(0.3)
 ENTRY = RunSpec(
     label="fedavg",
     architecture="fedavg",
@@ -92,6 +94,11 @@ def test_a_result_file_of_the_second_release_opens(tmp_path: Path) -> None:
         "round": None,
         "contender": "fedavg",
     }
+
+
+def test_objects_that_no_file_can_hold_are_told_apart() -> None:
+    names = (f"{__name__}:{name}" for name in ("NARROW", "WIDE"))
+    assert len({structs.replace(ENTRY, overrides=(f'rule={{$import: "{name}"}}',)).key for name in names}) == 2
 
 
 def test_the_source_of_a_builder_is_in_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from rolecall.app.importing import modules, sources
 from rolecall.app.spec import App
 from rolecall.app.validation import validate
 from rolecall.comparing.api import measure_application
-from rolecall.comparing.contenders import find_contender, read_option
+from rolecall.comparing.contenders import OptionText, builder_file, find_contender, read_option
 from rolecall.comparing.meter import BudgetUnit, Measured, Point
 from rolecall.comparing.results import ComparedRun
 from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, shared_work
@@ -63,14 +63,18 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
         """A hash of everything that determines the result, including the user's own source files."""
         builder = find_contender(self.architecture, self.architecture).builder
         own = [getattr(builder, "func", builder).__module__, self.work.model.partition(":")[0]]
+        own += OptionText(self.architecture).modules
         own += [module for text in read_overrides(self.overrides).values() for module in text.modules]
-        app = self.app()
-        try:
-            decides: Any = {key: value for key, value in written(app).items() if key != "import_from"}
-            own += modules(decides)
-        except ConfigError:  # it holds objects that no file can
-            decides = [self.architecture, self.overrides, self.seed]
-        parts = [METHOD, decides, msgspec.to_builtins(self.work), msgspec.to_builtins(self.amount), sources(own)]
+
+        def describe_object(value: object) -> Any:
+            """An object of Python is known only by what it was made from."""
+            return [type(value).__name__, self.architecture, self.overrides]
+
+        tree = {key: value for key, value in written(self.app(), describe_object).items() if key != "import_from"}
+        own += modules(tree)
+        parts = [METHOD, tree, msgspec.to_builtins(self.work), msgspec.to_builtins(self.amount), sources(own)]
+        if file := builder_file(self.architecture):
+            parts.append(file.read_bytes())
         return hashlib.blake2b(json.encode(parts, order="sorted"), digest_size=8).hexdigest()
 
 

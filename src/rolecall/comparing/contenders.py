@@ -44,7 +44,7 @@ class Contender:
 
     Attributes:
         defaults: the options of its demo, which anything else overrides.
-        bound: the options of a `functools.partial`, which only options for this contender alone override.
+        bound: the options of a `functools.partial`, which only a sweep or an option for this contender overrides.
     """
 
     name: str
@@ -73,19 +73,22 @@ def find_contender(name: str, given: Any, where: str = "compare", what: str = "a
     return Contender(name, found, bound=found.keywords if isinstance(found, partial) else {})
 
 
+def builder_file(text: str) -> Path | None:
+    """Return the file that `file.py` or `file.py:function` names, or None for any other text."""
+    return next((Path(name) for name in (text, text.rpartition(":")[0]) if name.endswith(".py")), None)
+
+
 def _load(text: str, where: str, what: str) -> Any:
-    file, colon, function = text.rpartition(":")
-    if not (colon and file.endswith(".py")):
-        file, function = text, "app"
-    if file.endswith(".py"):
-        if not Path(file).is_file():
+    if (file := builder_file(text)) is not None:
+        function = "app" if text.endswith(".py") else text.rpartition(":")[2]
+        if not file.is_file():
             raise ConfigError(f"{where}: {text}", "there is no such file")
         try:
-            module = importing.module_at(Path(file))
+            module = importing.module_at(file)
         except importing.NotFound as error:
             raise ConfigError(f"{where}: {text}", str(error)) from error
         return importing.load(f"{module.__name__}:{function}", f"{where}: {text}")
-    if colon:
+    if ":" in text:
         return importing.load(text, f"{where}: {text}", [str(Path.cwd())])
     hint = f"{nearest(text, CATALOGUE).strip()} There are: {', '.join(CATALOGUE)}; or module:function".strip()
     raise ConfigError(where, f"there is no {what} {text!r}", hint=hint)

@@ -32,7 +32,7 @@ RUNS_MAX: Final = 10_000
 SHARED_MEANING: Final = frozenset(
     {
         *Federated.__annotations__,
-        *("batch_size", "epochs", "local_steps", "keep_optimizer", "fraction", "topology", "rule"),
+        *("batch_size", "epochs", "local_steps", "keep_optimizer", "fraction", "mu", "topology", "rule"),
         *("upload", "download", "sharing", "secure", "privacy", "data.dataset", "data.partition"),
     }
 )
@@ -104,7 +104,7 @@ def plan_variants(
         fixed = {key: value for key, value in general_settings.items() if each.name in takers[key]}
         fixed = {key: value for key, value in fixed.items() if key not in each.bound} | own
         swept = {key: values for key, values in general_vary.items() if each.name in takers[key]}
-        swept = {key: values for key, values in swept.items() if key not in own and key not in each.bound}
+        swept = {key: values for key, values in swept.items() if key not in own}
         swept |= own_vary[each.name]
         for values in itertools.islice(itertools.product(*swept.values()), RUNS_MAX + 1):
             varied = dict(zip(swept, values, strict=True))
