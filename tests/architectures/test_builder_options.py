@@ -94,10 +94,12 @@ CHANGED = {
     "organize_every": 1,
     "partition": "dirichlet(1.0)",
     "period_s": 2.0,
+    "privacy": "central(0, clip=0.01, noise_seed=1)",
     "quorum": 1.0,
     "relocate": True,
     "rounds": 2,
     "rule": Median(),
+    "secure": "secagg",
     "seed": 2,
     "size": 2,
     "steps": 3,
@@ -113,6 +115,8 @@ CHANGED = {
 ROLE_OPTIONS = ("trainer", "aggregator", "selector")
 FIXED = {"adapt_first", "bipartite", "cells", "clients", "clusters", "devices", "kind", "network", "nodes", "relocate"}
 """Options that decide which nodes and roles there are."""
+ONCE_GIVEN = {"download": "none", "privacy": "none", "secure": "none", "test_every": 3, "upload": "none"}
+"""Options that are parameters only if the builder was given them."""
 NO_PARAMETERS = {*FIXED, *families.FIXED, "early_stopping", "optimizer", "rule", "seed", "test"}
 
 
@@ -126,7 +130,8 @@ def build(name, option=None, **options):
     }
     given |= {"test_every": 1} if name in PEERS else {}
     given |= {"organize_every": 2} if option == "relocate" else {}
-    given |= {option: "none"} if option in ("upload", "download") else {}  # else they are no parameters
+    given |= {option: ONCE_GIVEN[option]} if option in ONCE_GIVEN and option not in given else {}
+    given |= families.NEEDS.get((name, "all"), {})
     given |= families.NEEDS.get((name, option), {})
     data = DATA
     if option == "quorum":
@@ -175,10 +180,8 @@ def check_option(name, option, seen, **roles):
         with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
             rc.expand(plain, [f"{option}=1"])
         return complaint
-    is_special = (
-        option in ("deadline_s", "download", "mu", "nodes", "quorum", "relocate", "upload")
-        or (name, option) in families.NEEDS
-    )
+    is_special = option in ("deadline_s", "mu", "nodes", "quorum", "relocate", *ONCE_GIVEN)
+    is_special |= (name, option) in families.NEEDS
     setting = option if is_special else None
     if setting not in seen:
         seen[setting] = observe(plain)
@@ -203,9 +206,12 @@ def test_every_option_has_a_case(name):
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_takes_effect(name):
     options = [option for option in options_of(name) if option not in ROLE_OPTIONS]
+    if not SOAK and name not in ("fedavg", "dpsgd", "ssp"):  # its own options, and a sixth of those that it shares
+        shared = [option for option in options if option in (*options_of("fedavg"), *options_of("allreduce"))]
+        options = [option for option in options if option not in shared] + shared[[*BUILDERS].index(name) % 6 :: 6]
     seen = {}
-    refused = [option for option in options if check_option(name, option, seen)]
-    assert sorted(refused) == sorted(families.REFUSED.get(name, ["local_steps"] if name == "allreduce" else []))
+    refused = {option for option in options if check_option(name, option, seen)}
+    assert refused == set(options) & set(families.REFUSED.get(name, ["local_steps"] if name == "allreduce" else []))
 
 
 @pytest.mark.parametrize("kind", ROLE_OPTIONS)

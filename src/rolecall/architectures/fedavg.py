@@ -52,6 +52,7 @@ from rolecall.architectures.base import (
 )
 from rolecall.architectures.base.compression import AnyCodec, with_codecs
 from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
+from rolecall.architectures.base.private_apps import AnyPrivacy, AnySecure, with_privacy
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyDataset,
@@ -140,6 +141,8 @@ def app(
     optimizer: ServerOptimizer | None = None,
     upload: AnyCodec | None = None,
     download: AnyCodec | None = None,
+    secure: AnySecure = None,
+    privacy: AnyPrivacy = None,
     trainer: AnyRole | None = None,
     aggregator: AnyRole | None = None,
     selector: AnyRole | None = None,
@@ -170,6 +173,9 @@ def app(
         optimizer: what the server makes of that, such as `FedAdam()`; by default it is the next model.
         upload, download: codecs for the clients' updates and for the server's model, such as `Half()` or
             `"ef(topk(0.1))"`; see `rolecall.learn.codecs`.
+        secure: `SecureSum()` or `"secagg"`: the server learns only the sum of the updates.
+        privacy: differential privacy for each client: `CentralDP(1.0)`, `LocalDP(1.0)`, or text such as
+            `"central(1.0, clip=0.5)"`; see `rolecall.learn.privacy`.
         early_stopping: ends the run when its tests no longer improve: an `EarlyStopping`, or an int for its patience.
         trainer, aggregator, selector: roles in the place of `Trainer`, `Aggregator` and `RandomSelector`: a class, or
             a `RoleSpec` with its options and elements. They take the options above that are given, such as `lr`.
@@ -193,4 +199,4 @@ def app(
     own |= parameters.refer(lr=lr, keep_optimizer=keep_optimizer)
     client = rc.RoleSpec(Trainer, own, {"model": model_element(model), "data": share})
     plain = federation("fedavg", server, client, count, rounds, common, parameters)
-    return with_codecs(plain, upload, download)
+    return with_privacy(with_codecs(plain, upload, download), secure=secure, privacy=privacy)

@@ -15,6 +15,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base import Coordinator, Trainer
+from rolecall.architectures.base.options import without_privacy
 from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyRole
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, mean_metrics
@@ -40,7 +41,7 @@ class NormalizingCoordinator(Coordinator):
         return None if 1 <= steps < math.inf else f"it has made {steps} steps, as its metric `steps` says"
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
-        return await super().merged(await self.compute(normalized, sent, params), params)
+        return await super().merged(await self.compute(normalized, sent, params, cost=0), params)
 
 
 def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.RoleId, Update]:
@@ -55,5 +56,5 @@ def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.Rol
 
 def app(model: AnyModel, data: AnyData, *, trainer: AnyRole = CountingTrainer, **options: Any) -> rc.App:
     """Build an application; `options` are those of `fedavg.app`."""
-    plain = fedavg.app(model, data, trainer=trainer, **options)
+    plain = fedavg.app(model, data, trainer=trainer, **without_privacy("fednova", options))
     return structs.replace(rc.replace(plain, "server/coordinator", NormalizingCoordinator), name="fednova")

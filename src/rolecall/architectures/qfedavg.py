@@ -15,7 +15,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base import Coordinator, Trainer
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
+from rolecall.architectures.base.options import BuilderParameters, check_ranges, without_privacy
 from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyRole
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -52,7 +52,7 @@ class FairCoordinator(Coordinator):
         return f"its metrics `initial_loss` and `lr` are {loss} and {lr}, and q-FedAvg needs two finite numbers from 0"
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
-        model = await self.compute(fair_step, list(sent.values()), params, self.q)
+        model = await self.compute(fair_step, list(sent.values()), params, self.q, cost=0)
         return await super().merged({self.id: Update(model, sum(update.samples for update in sent.values()))}, params)
 
 
@@ -83,6 +83,6 @@ def app(
         raise ConfigError("rule", "q-FedAvg merges updates by a rule of its own", hint="Leave rule= out")
     parameters = BuilderParameters("qfedavg")
     own = parameters.refer(q=q)
-    plain = fedavg.app(model, data, trainer=trainer, **options)
+    plain = fedavg.app(model, data, trainer=trainer, **without_privacy("qfedavg", options))
     plain = structs.replace(plain, name="qfedavg", parameters={**plain.parameters, **parameters.values})
     return rc.replace(plain, "server/coordinator", FairCoordinator, **own)

@@ -16,6 +16,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base import Coordinator, Trainer
+from rolecall.architectures.base.options import without_privacy
 from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyRole
 from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
@@ -59,7 +60,7 @@ class ControlledCoordinator(Coordinator):
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
         there = {who: found for who, found in self.variates.of.items() if who in self.trainers}
-        controls = await self.compute(differences, there, chosen, params.only("trained"))
+        controls = await self.compute(differences, there, chosen, params.only("trained"), cost=0)
         called = self.trainers.only(self._drop_departed(chosen))
         return await self.call_round(called, ControlledTrainer.train_controlled, params, round, controls)
 
@@ -88,5 +89,5 @@ def differences(
 
 def app(model: AnyModel, data: AnyData, *, trainer: AnyRole = ControlledTrainer, **options: Any) -> rc.App:
     """Build an application; `options` are those of `fedavg.app`, the model is a `ResumableModel`, as torch's are."""
-    plain = fedavg.app(model, data, trainer=trainer, **options)
+    plain = fedavg.app(model, data, trainer=trainer, **without_privacy("scaffold", options))
     return structs.replace(rc.replace(plain, "server/coordinator", ControlledCoordinator), name="scaffold")

@@ -19,6 +19,7 @@ PUBLIC_MODULES: Final = (
     "rolecall.learn",
     "rolecall.learn.codecs",
     "rolecall.learn.models",
+    "rolecall.learn.privacy",
     "rolecall.learn.sharing",
     "rolecall.sim",
     "rolecall.testing",

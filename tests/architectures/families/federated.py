@@ -13,4 +13,8 @@ MATRIX = {
 CHANGED = {"qfedavg": {"q": 0.2}, "etree": {"steps": (3,)}}
 FIXED = set()
 NEEDS = {}
-REFUSED = {"qfedavg": ["rule"]}
+REFUSED = {
+    "fednova": ["privacy", "secure"],
+    "scaffold": ["privacy", "secure"],
+    "qfedavg": ["privacy", "rule", "secure"],
+}

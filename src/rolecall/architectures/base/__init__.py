@@ -11,6 +11,9 @@ from rolecall.architectures.base.aggregators import (
     UpdateAggregator,
 )
 from rolecall.architectures.base.budget import steps_within
+from rolecall.architectures.base.changing_graphs import ChangingGraph, make_graph
+from rolecall.architectures.base.collectives import AllReduceAggregator, PartialSum
+from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, GroupAverage, PartReducer, TensorPart
 from rolecall.architectures.base.compression import (
     CompressingClient,
     CompressingRelay,
@@ -19,13 +22,16 @@ from rolecall.architectures.base.compression import (
     with_codecs,
 )
 from rolecall.architectures.base.coordinators import ClientCoordinator, Coordinator, FederationState, RoundCoordinator
+from rolecall.architectures.base.exchange import PeerCaller, RoundExchange
+from rolecall.architectures.base.graphs import GraphPeer
+from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.parameter_server import ParameterServer, blend_statistics
 from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
 from rolecall.architectures.base.parameter_server_clocks import Clocks
 from rolecall.architectures.base.parameter_server_gradients import GradientServer
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
-from rolecall.architectures.base.peers import AllReduceAggregator, PartialSum
-from rolecall.architectures.base.replicas import Peer, PeerState, Replica
+from rolecall.architectures.base.peers import peers_app
+from rolecall.architectures.base.replicas import LocalTraining, Peer, PeerState, Replica
 from rolecall.architectures.base.selectors import (
     ClientConfigurator,
     ClientSelector,
@@ -39,6 +45,7 @@ from rolecall.architectures.base.selectors import (
     TrainingTimeProber,
     balanced,
 )
+from rolecall.architectures.base.sharing import SharingPeer, make_optional_sharing
 from rolecall.architectures.base.stoppers import EarlyStopper, PeerEarlyStopper
 from rolecall.architectures.base.testers import (
     Attacker,
@@ -76,6 +83,7 @@ from rolecall.architectures.base.workloads import made_model, own_data, validate
 __all__ = (
     "AllReduceAggregator",
     "Attacker",
+    "ChangingGraph",
     "ClientConfigurator",
     "ClientCoordinator",
     "ClientSelector",
@@ -93,27 +101,35 @@ __all__ = (
     "DataReport",
     "DataReporter",
     "EarlyStopper",
+    "ElasticAllReduce",
     "EpochsByData",
     "FastestSelector",
     "FederationState",
     "GradientAggregator",
     "GradientServer",
     "GradientTrainer",
+    "GraphPeer",
+    "GroupAverage",
     "HeldOutTester",
     "Job",
+    "JoinRequest",
     "LayeredCollectiveAggregator",
     "LayeredPlannedTrainer",
     "LeafTester",
     "LeafValidator",
     "Learner",
     "LocalTester",
+    "LocalTraining",
     "LossSelector",
+    "Matchmaker",
     "Monitor",
     "OnDemandValidator",
     "Organizer",
     "ParameterServer",
+    "PartReducer",
     "PartialSum",
     "Peer",
+    "PeerCaller",
     "PeerEarlyStopper",
     "PeerState",
     "PerClientSettings",
@@ -123,10 +139,14 @@ __all__ = (
     "PushWorker",
     "RandomSelector",
     "Replica",
+    "Roster",
     "RoundCoordinator",
+    "RoundExchange",
     "RoundHooks",
     "ServerSettings",
+    "SharingPeer",
     "Stalled",
+    "TensorPart",
     "Tester",
     "Tolerant",
     "Trainer",
@@ -140,10 +160,13 @@ __all__ = (
     "invert",
     "limit_tests",
     "made_model",
+    "make_graph",
     "make_model_codec",
+    "make_optional_sharing",
     "make_test_interval",
     "own_data",
     "parameter_server_app",
+    "peers_app",
     "steps_within",
     "validated_shard",
     "with_codecs",

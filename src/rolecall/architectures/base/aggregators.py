@@ -40,9 +40,9 @@ class UpdateAggregator(rc.Role):
 
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
-        merged, optimizer = await self.compute(self._merged, list(updates.values()), params)
+        merged, optimizer = await self.compute(self._merged, list(updates.values()), params, cost=0)
         if not await merging(self, merged, merged.isfinite):  # a coordinator of the user's may not have validated them
-            await self.compute(learn.validate_updates, updates, params)
+            await self.compute(learn.validate_updates, updates, params, cost=0)
         self.state.optimizer = optimizer
         return merged
 
@@ -217,7 +217,7 @@ class GradientStepper(rc.Role):
     ) -> Tensors:
         """Return `params` after a step in a round (from 1); gradients are weighted by their samples, or all `equal`."""
         lr = learn.lr_at(self.lr, round)
-        found = await self.compute(self._step, list(gradients.values()), params, lr, equal)
+        found = await self.compute(self._step, list(gradients.values()), params, lr, equal, cost=0)
         self.state.memory = found.memory
         return found.update.params
 

@@ -94,6 +94,15 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, int | float)
 
 
+def without_privacy(builder: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a builder whose server reads each update; raise `ConfigError` if they ask for privacy."""
+    for name in "secure", "privacy":
+        if options.get(name) not in (None, "none"):
+            problem = f"the server of {builder} reads more of each client than its update, which {name}= would not hide"
+            raise ConfigError(name, problem, hint="Use fedavg or fedprox")
+    return {name: value for name, value in options.items() if name not in ("secure", "privacy")}
+
+
 def require_kept_optimizer(model: Any) -> None:
     """Raise `ConfigError` for a model that has no optimizer whose state could be kept from round to round."""
     if getattr(model, "can_keep_optimizer", not getattr(model, "has_own_training", False)) is False:

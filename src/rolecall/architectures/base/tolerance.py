@@ -93,7 +93,7 @@ class Tolerant(rc.Role):
             QuorumMissed: they are fewer than the quorum.
         """
         replies = await self.answers(call, round)
-        good, invalid = await self.compute(split_updates, replies, like)
+        good, invalid = await self.compute(split_updates, replies, like, cost=0)
         problems = {who: self.fault(sent, like) for who, sent in good.items()}
         invalid |= {who: InvalidUpdate(who, problem) for who, problem in problems.items() if problem is not None}
         good = {who: sent for who, sent in good.items() if who not in invalid}
@@ -154,7 +154,7 @@ class Tolerant(rc.Role):
             await merging(self, like, lambda: add_if_valid(who, sent))
 
         replies = await self.answers(call.fold(receive), round)
-        result = await self.compute(lambda: finish() if good else None)
+        result = await self.compute(lambda: finish() if good else None, cost=0)
         self._close_round(good, {**replies.failures, **invalid}, round)  # raises if none is good
         return cast(T, result), good
 
