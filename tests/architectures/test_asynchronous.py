@@ -6,6 +6,7 @@ import math
 import os
 from collections import Counter
 
+import anyio
 import numpy as np
 import pytest
 
@@ -18,6 +19,7 @@ from rolecall.learn.codecs import Encoded, MalformedUpdate, Polyline
 
 from . import serial, serial_asynchronous
 from .small import MODEL, SEED, shares, start
+from .test_moved_roles import wander
 
 SOAK = "ROLECALL_SOAK" in os.environ
 DATA = shares(5)
@@ -243,6 +245,19 @@ def test_a_run_resumes_from_a_checkpoint_with_unfinished_jobs(name, tmp_path):
     again = run(BUILDERS[name](rounds=6), checkpoints=tmp_path, resume="last")
     assert again.resumed_round == 3 and len(arrivals(again)) == len(arrivals(first)) + 15
     assert tiers_of(again) == tiers_of(first)
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("name", ["fedbuff", "fedat"])
+async def test_a_server_that_migrates_keeps_its_buffer_and_its_tiers(name):
+    app, moved = BUILDERS[name](devices=0.05, **({"tiers": 1} if name == "fedat" else {"concurrency": 1})), []
+    async with rc.simulation(app) as sim:
+        expected = (await sim.finished()).final
+    async with rc.simulation(app) as sim, anyio.create_task_group() as tasks:
+        tasks.start_soon(wander, sim, rc.RoleId("server/coordinator"), SEED, moved)
+        history = await sim.finished()
+        tasks.cancel_scope.cancel()
+    assert moved and history.final.allclose(expected, rtol=1e-12)
 
 
 @pytest.mark.parametrize(

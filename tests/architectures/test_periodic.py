@@ -5,10 +5,12 @@ from __future__ import annotations
 import itertools
 import math
 import os
+import random
 
 import anyio
 import numpy as np
 import pytest
+from msgspec import structs
 from torch import nn
 
 import rolecall as rc
@@ -19,6 +21,7 @@ from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel, shard
 
 from . import serial, serial_periodic
 from .small import MODEL, SEED, assert_same, models, nodes, own_loop, shares, start
+from .test_moved_roles import wander
 from .test_resumed import killed_in_round_7
 
 SOAK = "ROLECALL_SOAK" in os.environ
@@ -261,6 +264,37 @@ def test_the_others_finish_without_a_lost_worker(module):
     assert logged(history, "trained", lost)[-1][0] < 10
     if module is prsgd:
         assert len({vector.tobytes() for node, vector in models(history).items() if node != lost.home}) == 1
+
+
+@pytest.mark.simulation(seeds=12 if SOAK else 1)
+@pytest.mark.parametrize("module", [selsync, gossip_pga], ids=["selsync", "gossip-pga"])
+async def test_the_survivors_of_a_crash_agree_on_when_to_average(module, sim_seed):
+    """Workers that disagreed would wait for each other in different steps."""
+    draws = random.Random(sim_seed)
+    app = structs.replace(build(module, devices=[1, 0.5], network="wifi", test_every=1), heartbeat_timeout_s=2.0)
+    async with rc.simulation(app) as sim:
+        sim.at(draws.uniform(0.1, 0.25)).crash(draws.choice(["node1", "node2"]), how=draws.choice(["reset", "silence"]))
+        with anyio.fail_after(60):
+            history = await sim.finished()
+    assert max(metric.time_s for metric in history.metrics) > 0.25
+    name = "synchronized" if module is selsync else "period"
+    assert logged(history, name, "node3/worker") == logged(history, name, "node4/worker") != []
+    assert history.states["node4/worker"].round == 10
+
+
+@pytest.mark.simulation
+@ALL
+async def test_roles_that_migrate_learn_the_same_models(module):
+    app, moved = build(module, devices=0.05, rounds=6), []
+    async with rc.simulation(app) as sim:
+        expected = (await sim.finished()).digest
+    async with rc.simulation(app) as sim, anyio.create_task_group() as tasks:
+        for role in [role for role in sim.world.roles.locations if role.name in ("worker", "trainer")][:2]:
+            tasks.start_soon(wander, sim, role, SEED, moved)
+        with anyio.fail_after(600):
+            history = await sim.finished()
+        tasks.cancel_scope.cancel()
+    assert moved and history.digest == expected
 
 
 def test_easgd_fails_with_the_name_of_a_lost_center():

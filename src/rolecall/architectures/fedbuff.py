@@ -77,7 +77,7 @@ class FedBuffServer(DiscountingServer):
             self.buffer = await merging(self, self.params, _add, self.buffer, worker, update, weight)
 
     async def after_job(self) -> None:
-        is_stuck = not any(self.may_start(worker, self.clocks) for worker in self.clocks)
+        is_stuck = self.distinct and not any(self.may_start(worker, self.clocks) for worker in self.clocks)
         if len(self.buffer.senders) >= self.buffer_size or is_stuck:
             await self.flush()
 

@@ -16,10 +16,10 @@ MATRIX = {
 }
 CHANGED = {
     "prsgd": {"budget_s": 0.05},
-    "cosgd": {"weights": np.eye(4) * 0.6 + 0.1, "auxiliary": 1},
-    "easgd": {"alpha": 0.1},
+    "cosgd": {"sharing": "topk(0.5)", "weights": np.eye(4) * 0.6 + 0.1, "auxiliary": 1},
+    "easgd": {"sharing": "topk(0.5)", "alpha": 0.1},
     "selsync": {"delta": 0.0, "window": 1, "smoothing": 1.0, "rotate": False},
-    "gossip_pga": {"period": 2, "adaptive": True, "warmup": 3},
+    "gossip_pga": {"sharing": "topk(0.5)", "period": 2, "adaptive": True, "warmup": 3},
     "diloco": {"outer_lr": 0.3, "outer_momentum": 0.5},
 }
 FIXED = {"weights", "auxiliary", "rotate"}
