@@ -215,7 +215,7 @@ def test_polyline_refuses_what_it_cannot_encode(value):
 # ----------------------------------------------------------------------------------------------------------------- all
 
 
-@pytest.mark.parametrize("name", BUILDERS)
+@pytest.mark.parametrize("name", BUILDERS if SOAK else ["fedat"])
 def test_the_run_continues_without_a_lost_client(name):
     history = run(rc.replace(BUILDERS[name](), "client2/trainer", Leaving))
     assert {one["left_out"] for one in logged(history, "left_out")} == {"client2/trainer"}
@@ -224,7 +224,7 @@ def test_the_run_continues_without_a_lost_client(name):
         run(rc.replace(BUILDERS[name](quorum=1.0), "client2/trainer", Leaving))
 
 
-@pytest.mark.parametrize("name", BUILDERS)
+@pytest.mark.parametrize("name", BUILDERS if SOAK else ["fedbuff"])
 def test_a_resumed_run_continues_from_the_state_of_the_server(name, tmp_path):
     """With one job at a time, none is unfinished at a checkpoint, so the resumed run equals the whole one."""
     options = {"tiers": 1} if name == "fedat" else {"concurrency": 1}
@@ -239,7 +239,7 @@ def test_a_resumed_run_continues_from_the_state_of_the_server(name, tmp_path):
     assert (again.resumed_round, again.digest) == (2, whole.digest)
 
 
-@pytest.mark.parametrize("name", BUILDERS)
+@pytest.mark.parametrize("name", BUILDERS if SOAK else ["fedat"])
 def test_a_run_resumes_from_a_checkpoint_with_unfinished_jobs(name, tmp_path):
     first = run(BUILDERS[name](rounds=3), checkpoints=tmp_path)
     again = run(BUILDERS[name](rounds=6), checkpoints=tmp_path, resume="last")
@@ -248,7 +248,7 @@ def test_a_run_resumes_from_a_checkpoint_with_unfinished_jobs(name, tmp_path):
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize("name", ["fedbuff", "fedat"])
+@pytest.mark.parametrize("name", ["fedbuff", "fedat"] if SOAK else ["fedat"])
 async def test_a_server_that_migrates_keeps_its_buffer_and_its_tiers(name):
     app, moved = BUILDERS[name](devices=0.05, **({"tiers": 1} if name == "fedat" else {"concurrency": 1})), []
     async with rc.simulation(app) as sim:

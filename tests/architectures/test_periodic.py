@@ -16,8 +16,10 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import allreduce, cosgd, diloco, dpsgd, easgd, fedavg, gossip_pga, prsgd, selsync
 from rolecall.architectures.base.budget import steps_within
+from rolecall.architectures.catalogue import asynchronous, periodic
+from rolecall.comparing.workload import packaged
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel, shard
+from rolecall.learn import MLP, ArrayDataset, EarlyStopping, TorchModel, shard, test_set
 
 from . import serial, serial_periodic
 from .small import MODEL, SEED, assert_same, models, nodes, own_loop, shares, start
@@ -37,7 +39,12 @@ DEFAULTS = {
     gossip_pga: {"period": 2, "adaptive": True},
     diloco: {"local_steps": 3, "lr": 0.05},
 }
-ALL = pytest.mark.parametrize("module", DEFAULTS, ids=lambda module: module.__name__.rpartition(".")[2])
+
+
+def each(*usual):
+    """Parametrize a test by these architectures; a soak takes all."""
+    modules = usual if usual and not SOAK else DEFAULTS
+    return pytest.mark.parametrize("module", modules, ids=lambda module: module.__name__.rpartition(".")[2])
 
 
 def build(module, model=MODEL, data=DATA, **options):
@@ -193,7 +200,7 @@ def rotation(worker, chunks):
 WHOLE = ArrayDataset(*(np.concatenate([getattr(part, name) for part in DATA]) for name in "xy"), serial.CLASSES)
 
 
-@pytest.mark.parametrize("form", ["list", "function", "one data set", "train="])
+@pytest.mark.parametrize("form", ["list", "one data set", "train=", *(["function"] if SOAK else [])])
 def test_selsync_equals_the_reference_on_rotated_chunks(form):
     model, data, chunks = MODEL, DATA, DATA
     if form == "function":
@@ -255,7 +262,7 @@ def with_failing(app, role):
     return rc.replace(app, role, rc.RoleSpec(rc.expand(app).roles[role.home][role.name].class_, extensions=[Failing]))
 
 
-@ALL
+@each(prsgd, easgd)
 def test_the_others_finish_without_a_lost_worker(module):
     lost = rc.RoleId("client1/trainer" if module is diloco else "node1/worker")
     history = run(with_failing(build(module, test_every=1), lost))
@@ -283,7 +290,7 @@ async def test_the_survivors_of_a_crash_agree_on_when_to_average(module, sim_see
 
 
 @pytest.mark.simulation
-@ALL
+@each(selsync)
 async def test_roles_that_migrate_learn_the_same_models(module):
     app, moved = build(module, devices=0.05, rounds=6), []
     async with rc.simulation(app) as sim:
@@ -306,7 +313,7 @@ def test_easgd_fails_with_the_name_of_a_lost_center():
         run(rc.replace(build(easgd), "center/worker", Broken))
 
 
-@ALL
+@each(selsync, gossip_pga, diloco)
 def test_a_run_that_was_killed_resumes_to_the_same_models(module, tmp_path):
     model = TorchModel(linear, momentum=None if module is diloco else 0.5, seed=0)
     app, whole, left = build(module, model, test_every=1), tmp_path / "whole", tmp_path / "left"
@@ -315,7 +322,7 @@ def test_a_run_that_was_killed_resumes_to_the_same_models(module, tmp_path):
     assert again.resumed_round in (4, 6) and again.digest == expected.digest
 
 
-@ALL
+@each(selsync, easgd, diloco)
 def test_personal_layers_stay_with_their_workers(module):
     model = TorchModel(lambda: nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 3)).double(), local="1.*", seed=0)
     history = run(build(module, model, rounds=3))
@@ -349,7 +356,18 @@ def test_the_builder_refuses_an_invalid_option(module, options, message):
 
 
 @pytest.mark.skipif(not SOAK, reason="starts processes")
-@ALL
+@each()
 def test_processes_give_the_models_of_the_simulation(module):
     found, expected = rc.run_sync(build(module), engine="processes"), run(build(module))
     assert all(found.models[role].allclose(params, rtol=1e-9) for role, params in expected.models.items())
+
+
+@pytest.mark.skipif(not SOAK, reason="takes minutes")
+@pytest.mark.parametrize("name", [*periodic.DEMOS, *asynchronous.DEMOS])
+def test_the_demo_learns_for_five_seeds(name):
+    accuracies = []
+    for seed in range(1, 6):
+        history = run(packaged(name), seed=seed)
+        found = [history.final] if history.app.model else history.models.values()
+        accuracies.append(np.mean([MLP().evaluate(params, test_set("digits")).accuracy for params in found]))
+    assert min(accuracies) >= 0.8, accuracies
