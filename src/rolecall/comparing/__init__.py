@@ -10,7 +10,8 @@ if TYPE_CHECKING:
     from rolecall.comparing.api import compare
     from rolecall.comparing.measuring import ModelQuality, outcome
     from rolecall.comparing.meter import Point
-    from rolecall.comparing.results import ComparedRun, Comparison
+    from rolecall.comparing.results import Comparison
+    from rolecall.comparing.runs import ComparedRun
 else:
     __getattr__ = lazy_exports(
         __name__,
@@ -18,7 +19,8 @@ else:
             "rolecall.comparing.api": ("compare",),
             "rolecall.comparing.measuring": ("ModelQuality", "outcome"),
             "rolecall.comparing.meter": ("Point",),
-            "rolecall.comparing.results": ("ComparedRun", "Comparison"),
+            "rolecall.comparing.results": ("Comparison",),
+            "rolecall.comparing.runs": ("ComparedRun",),
         },
     )
 

@@ -26,7 +26,8 @@ from rolecall.comparing.planning import (
     plan_variants,
     remove_testers,
 )
-from rolecall.comparing.results import ComparedRun, Comparison
+from rolecall.comparing.results import Comparison
+from rolecall.comparing.runs import ComparedRun
 from rolecall.core.errors import ApplicationFailed, ConfigError
 from rolecall.learn import Scorable, load, test_set
 from rolecall.learn.data.items import dataset_of
@@ -164,7 +165,7 @@ def choose_budget(given: Mapping[BudgetUnit, float | None], data: Any) -> tuple[
     if len(budgets) > 1:
         raise ConfigError("compare", "there are several budgets", hint="Give one of samples, seconds, bytes and rounds")
     if budgets:
-        if not (isinstance(budgets[0][1], Real) and 0 < budgets[0][1] < math.inf):
+        if not _is_number(budgets[0][1], Real, above=0):
             raise ConfigError("compare", f"the budget is {budgets[0][1]!r}", hint="Give a finite number above 0")
         return budgets[0]
     if callable(data):
@@ -177,7 +178,7 @@ def choose_budget(given: Mapping[BudgetUnit, float | None], data: Any) -> tuple[
 def check_measuring(points: int, test_samples: int, target: float | None, stop_at_target: bool) -> None:
     """Raise `ConfigError` for invalid settings of the tests."""
     for name, value in (("points", points), ("test_samples", test_samples)):
-        if not (isinstance(value, Integral) and value >= 1):
+        if not _is_number(value, Integral, above=0):
             raise ConfigError("compare", f"{name} is {value!r}", hint="Give a whole number from 1")
     if target is not None and not 0 < target <= 1:
         raise ConfigError("compare", f"the target is {target}", hint="Give an accuracy above 0 and at most 1")
@@ -192,11 +193,15 @@ def check_plan(variants: Sequence[Variant], seeds: Sequence[int]) -> None:
         raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,}")
 
 
+def _is_number(value: Any, kind: type, *, above: float) -> bool:
+    return isinstance(value, kind) and above < float(value) < math.inf  # type: ignore[arg-type]
+
+
 def _name_contenders(given: Mapping[str, Any] | Sequence[Any]) -> dict[str, Any]:
     if isinstance(given, Mapping):
         named = [(str(name), each) for name, each in given.items()]
     else:
-        listed = given if isinstance(given, Sequence) and not isinstance(given, str) else [given]
+        listed = given if isinstance(given, list | tuple) else [given]
         named = [(_default_name(each), each) for each in listed]
     if not named:
         raise ConfigError("compare", "there are no contenders", hint='Give some, such as ["fedavg", "gossip"]')
@@ -222,7 +227,7 @@ def _listed(values: Any) -> Any:
 
 def _list_seeds(seeds: int | Iterable[int]) -> list[int]:
     found = list(dict.fromkeys(seeds)) if isinstance(seeds, Iterable) else list(range(min(seeds, RUNS_MAX + 1)))
-    if not found or not all(isinstance(seed, Integral) and seed >= 0 for seed in found):
+    if not found or not all(_is_number(seed, Integral, above=-1) for seed in found):
         raise ConfigError("compare", f"seeds is {seeds!r}", hint="Give how many, or a list of whole numbers from 0")
     return [int(seed) for seed in found]
 

@@ -18,7 +18,7 @@ from rolecall.app.validation import validate
 from rolecall.comparing.api import measure_application
 from rolecall.comparing.contenders import OptionText, builder_file, find_contender, read_option
 from rolecall.comparing.meter import BudgetUnit, Measured, Point
-from rolecall.comparing.results import ComparedRun
+from rolecall.comparing.runs import ComparedRun
 from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, shared_work
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import write_whole
@@ -126,9 +126,12 @@ class Store:
     def find(self, spec: RunSpec) -> Result | None:
         """Return the stored result of a run, or None; raise `DataError` for an invalid file."""
         path = self.path(spec, self.key(spec))
-        if not path.exists():
+        try:
+            result = json.decode(path.read_bytes(), type=Result)
+        except FileNotFoundError:
             return None
-        result = _read_result(path)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise DataError(path, f"this is no result ({error})", hint="Remove it, and it is made again") from None
         if result.key != self.key(spec):
             raise DataError(path, "this is the result of other settings", hint="Remove it, and it is made again")
         return msgspec.structs.replace(result, spec=spec)  # the label may differ in another comparison
@@ -137,24 +140,6 @@ class Store:
         """Write a result, whole or not at all."""
         content = json.format(json.encode(result), indent=1) + b"\n"
         write_whole(self.path(result.spec, result.key), [content])
-
-
-def _read_result(path: Path) -> Result:
-    try:
-        return json.decode(path.read_bytes(), type=Result)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise DataError(path, f"this is no result ({error})", hint="Remove it, and it is made again") from None
-
-
-def read_results(directory: Path) -> list[Result]:
-    """Return all results in a directory; raise `DataError` if there are none, or two of one name and seed."""
-    results = [_read_result(path) for path in sorted(directory.glob("*-seed*-*.json"))]
-    if not results:
-        raise DataError(directory, "there are no results of rolecall compare in it")
-    if len({(result.spec.label, result.spec.seed) for result in results}) < len(results):
-        hint = "Move the files of each comparison into a directory of their own"
-        raise DataError(directory, "it holds the results of several comparisons", hint=hint)
-    return results
 
 
 def execute(spec: RunSpec, key: str, on_point: Callable[[Point], None] = lambda point: None) -> Result:

@@ -149,33 +149,34 @@ def call_builder(contender: Contender, model: Any, data: Any, options: Mapping[s
 
     That is found out by trying, since a builder may pass `**options` on to another.
     """
-    if any(isinstance(value, OptionText) and value.modules for value in options.values()):
-        directories = [search_current_directory()]
-    else:
-        directories = []
-    refused = [key for key in options if not key.isidentifier()]
-    taken = {key: _read(contender, key, value) for key, value in options.items() if key not in refused}
-    while True:
-        try:
-            app = contender.builder(model, data, **taken)
-            break
-        except (TypeError, ValueError) as error:
-            unexpected = _UNEXPECTED.search(str(error)) if isinstance(error, TypeError) else None
-            if unexpected is not None and unexpected[1] in taken:
-                key = unexpected[1]
-                refused.append(key)
-                del taken[key]
-                continue
-            typed = [f"{key}={value}" for key, value in options.items() if isinstance(value, OptionText)]
-            if isinstance(error, RolecallError) or not typed:
-                raise
-            problem = f"its builder failed with {', '.join(typed)}: {error}"
-            raise ConfigError(contender.name, problem, hint="Check the type of each value") from error
+    names_modules = any(isinstance(value, OptionText) and value.modules for value in options.values())
+    directories = [search_current_directory()] if names_modules else []
+    taken = {key: _read(contender, key, value) for key, value in options.items() if key.isidentifier()}
+    try:
+        app = _call_without_refused(partial(contender.builder, model, data), taken)
+    except (TypeError, ValueError) as error:
+        typed = [f"{key}={value}" for key, value in options.items() if isinstance(value, OptionText)]
+        if isinstance(error, RolecallError) or not typed:
+            raise
+        problem = f"its builder failed with {', '.join(typed)}: {error}"
+        raise ConfigError(contender.name, problem, hint="Check the type of each value") from error
     if not isinstance(app, App):
         raise ConfigError(contender.name, f"its builder returned {type(app).__name__}, expected an rc.App")
     if directories:
         app = with_fields(app, import_from=[*app.import_from, *directories])
-    return BuiltApp(contender, app, refused)
+    return BuiltApp(contender, app, options.keys() - taken.keys())
+
+
+def _call_without_refused(build: Callable[..., object], options: dict[str, Any]) -> object:
+    """Call a function, and remove from `options` those that it does not take."""
+    while True:
+        try:
+            return build(**options)
+        except TypeError as error:
+            unexpected = _UNEXPECTED.search(str(error))
+            if unexpected is None or unexpected[1] not in options:
+                raise
+            del options[unexpected[1]]
 
 
 def read_option(key: str, value: Any) -> Any:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
+from rolecall.comparing.runs import ComparedRun, align_seeds
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.imports import require_package
 from rolecall.observe.events import printable
@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from rolecall.comparing.results import ComparedRun, Comparison, Spread
+Spread: TypeAlias = Literal["range", "std"] | None
+RunsByName: TypeAlias = Mapping[str, Sequence[ComparedRun]]
 
 FORMATS: Final = (".png", ".pdf", ".svg")
 
@@ -36,27 +37,6 @@ _DASHES: Final = ("-", "--", "-.", ":")
 _BANDS: Final = {"range": "band: lowest to highest seed", "std": "band: ± 1 standard deviation over the seeds"}
 
 
-def align_seeds(
-    runs: Sequence[ComparedRun], over: str, metric: str
-) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-    """Return common x values, and a row of interpolated y values for each run; nothing is extrapolated.
-
-    Curves that have no range in common, such as single points, are reduced to their last points at the mean x.
-    """
-    pairs = ([(getattr(point, over), getattr(point, metric)) for point in run.points] for run in runs)
-    curves = [np.array(known, float) for each in pairs if (known := [pair for pair in each if None not in pair])]
-    if not curves:
-        return np.empty(0), np.empty((0, 0))
-    if len(curves) == 1:
-        return curves[0][:, 0], curves[0][None, :, 1]
-    low, high = max(curve[0, 0] for curve in curves), min(curve[-1, 0] for curve in curves)
-    if low > high:
-        return np.array([np.mean([curve[-1, 0] for curve in curves])]), np.array([curve[-1:, 1] for curve in curves])
-    xs = np.unique(np.concatenate([curve[:, 0] for curve in curves]))
-    xs = xs[(xs >= low) & (xs <= high)]
-    return xs, np.array([np.interp(xs, curve[:, 0], curve[:, 1]) for curve in curves])
-
-
 def require_format(path: str | Path) -> None:
     """Raise `ConfigError` unless a figure can be saved under this name."""
     if Path(path).suffix.lower() not in FORMATS:
@@ -64,9 +44,10 @@ def require_format(path: str | Path) -> None:
 
 
 def plot_curves(
-    comparison: Comparison,
+    all_runs: RunsByName,
     path: str | Path | None,
     *,
+    target: float | None,
     over: Sequence[str],
     metric: str,
     log: Sequence[str],
@@ -74,7 +55,7 @@ def plot_curves(
     title: str | None,
 ) -> Figure:
     """Draw a panel for each x axis. Many curves are split into rows, each with the others in grey behind its own."""
-    by_name = _finished_runs(comparison)
+    by_name = _finished_runs(all_runs)
     rows = [list(names) for names in np.array_split(list(by_name), math.ceil(len(by_name) / len(_COLOURS)))]
     legend_width = 0.9 + 0.075 * max(map(len, by_name))
     figure = _new_figure(path, 3.5 * len(over) + legend_width, 0.9 + 2.5 * len(rows))
@@ -86,8 +67,8 @@ def plot_curves(
         for names, axes in zip(rows, grid[:, column], strict=True):
             _draw_panel(axes, curves, names, spread)
             axes.set(xscale="log" if axis in log else "linear", yscale="log" if metric in log else "linear")
-            if metric == "accuracy" and comparison.target is not None:
-                axes.axhline(comparison.target, color="0.4", linewidth=0.8, linestyle=(0, (6, 3)))
+            if metric == "accuracy" and target is not None:
+                axes.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (6, 3)))
             _style(axes)
         grid[-1, column].set_xlabel(label)
     for names, panels in zip(rows, grid, strict=True):
@@ -100,7 +81,7 @@ def plot_curves(
     seeds = _count_seeds(by_name)
     notes = [f"line: mean of {seeds} seeds", *([_BANDS[spread]] if spread else [])] if seeds != "1" else ["one seed"]
     notes += ["grey: the curves of the other rows"] if len(rows) > 1 else []
-    notes += [f"dashed level: target {comparison.target:g}"] if metric == "accuracy" and comparison.target else []
+    notes += [f"dashed level: target {target:g}"] if metric == "accuracy" and target else []
     return _finish(figure, path, title, notes)
 
 
@@ -130,9 +111,9 @@ def _draw_panel(axes: Axes, curves: Mapping[str, tuple[Any, Any]], names: Sequen
             axes.fill_between(xs, low, high, color=_COLOURS[index], alpha=0.13, linewidth=0, zorder=2)
 
 
-def plot_summary(comparison: Comparison, path: str | Path | None, *, target: float | None, title: str | None) -> Figure:
+def plot_summary(all_runs: RunsByName, path: str | Path | None, *, target: float | None, title: str | None) -> Figure:
     """Draw a row for each name, with a dot for the mean of each measure and a bar over the range of the seeds."""
-    by_name = _finished_runs(comparison)
+    by_name = _finished_runs(all_runs)
     figure = _new_figure(path, 9.0 + 0.075 * max(map(len, by_name)), 1.5 + 0.23 * len(by_name))
     panels = figure.subplots(1, 4, sharey=True)
     for axes, key in zip(panels, ("accuracy", "time_s", "bytes", "messages"), strict=True):
@@ -164,14 +145,14 @@ def plot_summary(comparison: Comparison, path: str | Path | None, *, target: flo
     return _finish(figure, path, title, notes)
 
 
-def _finished_runs(comparison: Comparison) -> dict[str, list[ComparedRun]]:
-    found = {name: [run for run in runs if run.points] for name, runs in comparison.by_name().items()}
+def _finished_runs(all_runs: RunsByName) -> dict[str, list[ComparedRun]]:
+    found = {name: [run for run in runs if run.points] for name, runs in all_runs.items()}
     if not any(found.values()):
         raise CallerError("Comparison.plot: no run has finished, so there is nothing to plot.")
     return {name: runs for name, runs in found.items() if runs}
 
 
-def _count_seeds(by_name: Mapping[str, Sequence[ComparedRun]]) -> str:
+def _count_seeds(by_name: RunsByName) -> str:
     counts = sorted({len(runs) for runs in by_name.values()})
     return str(counts[0]) if len(counts) == 1 else f"{counts[0]} to {counts[-1]}"
 

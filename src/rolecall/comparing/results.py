@@ -7,12 +7,14 @@ import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec import json, structs
 
 from rolecall.comparing.meter import Point
+from rolecall.comparing.plots import Spread, plot_curves, plot_summary
+from rolecall.comparing.runs import ComparedRun, align_seeds, read_runs
 from rolecall.core.errors import CallerError, DataError, nearest
 from rolecall.core.files import write_whole
 from rolecall.observe.events import aligned
@@ -20,35 +22,8 @@ from rolecall.observe.events import aligned
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-Spread: TypeAlias = Literal["range", "std"] | None
-
 COSTS: Final = ("samples", "time_s", "bytes", "messages")
 AXES: Final = ("round", *COSTS)
-
-
-class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of a comparison.
-
-    Attributes:
-        name: the contender with its varied options, such as `fedavg lr=0.1`; all seeds of it have this name.
-        contender: the name of the builder.
-        options: the varied options, as numbers or text.
-        points: its tests, in order. The last is on all test data.
-        error: why it failed, if it did; then it has no points.
-        wall_s: its real time.
-    """
-
-    name: str
-    contender: str
-    seed: int
-    options: dict[str, Any] = {}
-    points: list[Point] = []
-    error: str | None = None
-    wall_s: float = 0.0
-
-    def reach(self, target: float) -> Point | None:
-        """Return the first point with at least this accuracy, or None."""
-        return next((point for point in self.points if point.accuracy is not None and point.accuracy >= target), None)
 
 
 class Comparison:
@@ -125,8 +100,6 @@ class Comparison:
 
         Seeds are tested at different moments, so their curves are interpolated, over the range that all of them cover.
         """
-        from rolecall.comparing.plots import align_seeds
-
         runs = self.by_name()
         _require("curve", name, list(runs))
         _require("curve", over, AXES)
@@ -153,8 +126,6 @@ class Comparison:
             log: the axes with a logarithmic scale, such as `("bytes", "loss")`.
             spread: the band around the mean: the `range` of the seeds, one standard deviation (`std`), or None.
         """
-        from rolecall.comparing.plots import plot_curves
-
         over, log = ([names] if isinstance(names, str) else list(names) for names in (over, log))
         for name in over or [""]:
             _require("plot", name, AXES)
@@ -162,7 +133,9 @@ class Comparison:
         for name in log:
             _require("plot", name, (*over, metric))
         _require("plot", spread, ("range", "std", None))
-        return plot_curves(self, path, over=over, metric=metric, log=log, spread=spread, title=title)
+        return plot_curves(
+            self.by_name(), path, target=self.target, over=over, metric=metric, log=log, spread=spread, title=title
+        )
 
     def plot_summary(
         self, path: str | Path | None = None, *, target: float | None = None, title: str | None = None
@@ -171,9 +144,7 @@ class Comparison:
 
         With a target, these are the costs to reach it; without, those of the whole run.
         """
-        from rolecall.comparing.plots import plot_summary
-
-        return plot_summary(self, path, target=self.target if target is None else target, title=title)
+        return plot_summary(self.by_name(), path, target=self.target if target is None else target, title=title)
 
     def save(self, path: str | Path) -> None:
         """Write the points to a `.csv` file, or everything to a JSON file for `Comparison.load`."""
@@ -194,11 +165,9 @@ class Comparison:
         Raises:
             DataError: it holds no results.
         """
-        from rolecall.comparing.comparison import read_results
-
         path = Path(path)
         if path.is_dir() and not (path / "comparison.json").exists():
-            return cls(result.as_run() for result in read_results(path))
+            return cls(read_runs(path))
         file = path / "comparison.json" if path.is_dir() else path
         try:
             stored = json.decode(file.read_bytes(), type=_Stored)
@@ -252,7 +221,7 @@ def _summarize(all_runs: Sequence[ComparedRun], target: float | None) -> dict[st
     if target is not None:
         reached = [run.reach(target) for run in all_runs]
         row["reached"] = sum(point is not None for point in reached)
-        row |= {f"{key}_to_target": _mean([point and getattr(point, key) for point in reached]) for key in COSTS}
+        row |= {f"{key}_to_target": _mean([getattr(point, key, None) for point in reached]) for key in COSTS}
     return _with_options(row, all_runs[0])
 
 

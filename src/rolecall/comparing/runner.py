@@ -25,7 +25,8 @@ from msgspec import DecodeError, convert, json, structs
 
 from rolecall.comparing.comparison import RunSpec, Store, execute, run_of
 from rolecall.comparing.meter import UNIT_NAMES, Point
-from rolecall.comparing.results import Comparison, Spread, format_row
+from rolecall.comparing.plots import Spread
+from rolecall.comparing.results import Comparison, format_row
 from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency, RolecallError
 from rolecall.observe.events import Failure, Printer, printable
 from rolecall.observe.failures import failure_of
@@ -185,7 +186,8 @@ class ComparisonRunner:
             return []
         except OSError as error:
             hint = "The results are kept: give the command again with another file"
-            raise ConfigError(str(path), f"the figure cannot be written ({error.strerror})", hint=hint) from error
+            problem = f"the figure cannot be written ({error.strerror})"
+            raise ConfigError(str(error.filename), problem, hint=hint) from error
         return [str(path) for path in (*plots, *report.summary_plots)]
 
 

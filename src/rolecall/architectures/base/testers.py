@@ -121,13 +121,15 @@ class ClientTester(PeriodicTests):
         return testers.within(quorum=quorum, deadline_s=limits.deadline_s)
 
     async def after_round(self, round: int, params: Tensors) -> None:
+        """Have the clients test the model of a round, if a test is due."""
+        if self.is_test_due(round):
+            await self.test_on_clients(round, params)
+        await super().after_round(round, params)
+
+    async def test_on_clients(self, round: int, params: Tensors) -> None:
         """Log the means of the round, such as `client_accuracy`, and their spread, where anything is held out."""
-        if not self.is_test_due(round):
-            await super().after_round(round, params)
-            return
         testers = await self.select_testers()
         if self.testers and not testers:
-            await super().after_round(round, params)
             return
         replies = await self.answers(self._limit(testers).call(LocalTester.evaluate, params, round), round)
         tested = {who: score for who, score in replies.items() if score.samples}
@@ -147,7 +149,6 @@ class ClientTester(PeriodicTests):
             self.log_means(round, "client", scores.values(), test_failures=failures)
         elif failures:
             self.log(round=round, test_failures=failures)
-        await super().after_round(round, params)
 
 
 class LeafTester(ClientTester):

@@ -15,7 +15,7 @@ from torch.utils.flop_counter import flop_registry
 from rolecall.learn.pytorch.reading import Inputs, run_with_repairs
 
 
-class _FlopCounter(TorchDispatchMode):
+class _FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Does what `FlopCounterMode` does, whose first use imports torch's compiler and takes two seconds."""
 
     flops = 0
@@ -41,7 +41,7 @@ def count_flops(module: nn.Module, inputs: Inputs) -> int:
     """
     was_enabled = torch.backends.mkldnn.enabled
     torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
-    counter = _FlopCounter()
+    counter = _FlopCounter()  # type: ignore[no-untyped-call]
     try:
         with torch.enable_grad(), sdpa_kernel(SDPBackend.MATH), counter:
             outputs = run_with_repairs(module.train(), inputs)[0]

@@ -1,0 +1,92 @@
+"""The finished runs of a comparison."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from rolecall.comparing.meter import Measured, Point
+from rolecall.core.errors import DataError
+
+
+class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a comparison.
+
+    Attributes:
+        name: the contender with its varied options, such as `fedavg lr=0.1`; all seeds of it have this name.
+        contender: the name of the builder.
+        options: the varied options, as numbers or text.
+        points: its tests, in order. The last is on all test data.
+        error: why it failed, if it did; then it has no points.
+        wall_s: its real time.
+    """
+
+    name: str
+    contender: str
+    seed: int
+    options: dict[str, Any] = {}
+    points: list[Point] = []
+    error: str | None = None
+    wall_s: float = 0.0
+
+    def reach(self, target: float) -> Point | None:
+        """Return the first point with at least this accuracy, or None."""
+        return next((point for point in self.points if point.accuracy is not None and point.accuracy >= target), None)
+
+
+def align_seeds(
+    runs: Sequence[ComparedRun], over: str, metric: str
+) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+    """Return common x values, and a row of interpolated y values for each run; nothing is extrapolated.
+
+    Curves that have no range in common, such as single points, are reduced to their last points at the mean x.
+    """
+    pairs = ([(getattr(point, over), getattr(point, metric)) for point in run.points] for run in runs)
+    curves = [np.array(known, float) for each in pairs if (known := [pair for pair in each if None not in pair])]
+    if not curves:
+        return np.empty(0), np.empty((0, 0))
+    if len(curves) == 1:
+        return curves[0][:, 0], curves[0][None, :, 1]
+    low, high = max(curve[0, 0] for curve in curves), min(curve[-1, 0] for curve in curves)
+    if low > high:
+        return np.array([np.mean([curve[-1, 0] for curve in curves])]), np.array([curve[-1:, 1] for curve in curves])
+    xs = np.unique(np.concatenate([curve[:, 0] for curve in curves]))
+    xs = xs[(xs >= low) & (xs <= high)]
+    return xs, np.array([np.interp(xs, curve[:, 0], curve[:, 1]) for curve in curves])
+
+
+class _StoredSpec(msgspec.Struct):
+    label: str
+    architecture: str
+    seed: int
+
+
+class _StoredRun(msgspec.Struct):
+    """What the result files of every release have."""
+
+    spec: _StoredSpec
+    measured: Measured
+
+
+def read_runs(directory: Path) -> list[ComparedRun]:
+    """Return the runs in the result files of `rolecall compare`; raise `DataError` unless they are one comparison."""
+    runs = []
+    for path in sorted(directory.glob("*-seed*-*.json")):
+        try:
+            stored = msgspec.json.decode(path.read_bytes(), type=_StoredRun)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise DataError(path, f"this is no result ({error})", hint="Remove it") from None
+        spec, measured = stored.spec, stored.measured
+        names: dict[str, Any] = {"name": spec.label, "contender": spec.architecture, "seed": spec.seed}
+        runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s))
+    if not runs:
+        raise DataError(directory, "there are no results of rolecall compare in it")
+    if len({(run.name, run.seed) for run in runs}) < len(runs):
+        hint = "Move the files of each comparison into a directory of their own"
+        raise DataError(directory, "it holds the results of several comparisons", hint=hint)
+    return runs
