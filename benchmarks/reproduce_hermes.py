@@ -27,10 +27,10 @@ from rolecall.learn import MLP
 DATASET = "fashion-mnist"
 SPEEDS = [0.35, 0.35, 1.0, 1.0, 1.0, 0.9, 0.9, 0.9, 1.2, 1.2, 1.9, 1.9]
 BATCH_SIZE = 64
-SHARD_SIZE = 750
-LEARNING_RATES = (0.1, 0.3, 0.03)
+SHARD_SIZE = 500
+LEARNING_RATES = (0.03, 0.1, 0.3, 1.0)
 TUNING_SEED = 100
-MOST_SAMPLES = 300_000
+MOST_SAMPLES = 200_000
 
 Builder = Callable[..., rc.App]
 
@@ -81,9 +81,9 @@ class Cost(NamedTuple):
 def run_to_target(build: Builder, lr: float, seed: int, target: float, limit_s: float = math.inf) -> Cost | None:
     """Return the cost of reaching the target; None if the run diverges, or exceeds `limit_s` or the most samples."""
     CountingDataServer.sizes.clear()
-    budget: dict[str, Any] = {"samples": MOST_SAMPLES, "points": 100}
+    budget: dict[str, Any] = {"samples": MOST_SAMPLES, "points": 80}
     if limit_s < math.inf:
-        budget = {"seconds": limit_s, "points": 30}
+        budget = {"seconds": limit_s, "points": 20}
     [run] = rc.compare(
         {"contender": build},
         rc.ElementSpec(MLP, options={"hidden": 32, "dataset": DATASET}),
@@ -108,8 +108,10 @@ def run_to_target(build: Builder, lr: float, seed: int, target: float, limit_s: 
 
 def tune(name: str, build: Builder, target: float) -> float:
     """Return the learning rate that reaches the target first; a run ends when it is later than the best so far."""
-    best, best_s = LEARNING_RATES[0], math.inf
-    for lr in LEARNING_RATES:
+    # The order only saves time: ASP makes a full step for each gradient, and diverges at the others' rates.
+    rates = sorted(LEARNING_RATES, key=lambda lr: abs(math.log(lr / (0.03 if name == "ASP" else 0.3))))
+    best, best_s = rates[0], math.inf
+    for lr in rates:
         cost = run_to_target(build, lr, TUNING_SEED, target, best_s)
         print(f"{name}, lr {lr}: {cost}; {time.process_time():.0f} CPU s", flush=True)
         if cost is not None and cost.time_s < best_s:
@@ -145,7 +147,7 @@ def simulate(seeds: int, target: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--target", type=float, default=0.8, help="the test accuracy to reach")
+    parser.add_argument("--target", type=float, default=0.75, help="the test accuracy to reach")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--containers", action="store_true", help="measure real round times on a Docker Engine")
     parser.add_argument("--cpus", type=float, nargs="+", default=[0.1, 0.3, 0.3, 0.7], help="each container's limit")
