@@ -117,7 +117,7 @@ FIXED = {"adapt_first", "bipartite", "cells", "clients", "clusters", "devices", 
 """Options that decide which nodes and roles there are."""
 ONCE_GIVEN = {"download": "none", "privacy": "none", "secure": "none", "test_every": 3, "upload": "none"}
 """Options that are parameters only if the builder was given them."""
-NO_PARAMETERS = {*FIXED, *families.FIXED, "early_stopping", "optimizer", "rule", "seed", "test"}
+NO_PARAMETERS = {*FIXED, "early_stopping", "optimizer", "rule", "seed", "test"}
 
 
 def build(name, option=None, **options):
@@ -189,7 +189,7 @@ def check_option(name, option, seen, **roles):
     assert before != after, f"{option} has no effect"
     if option not in ("quorum", "deadline_s"):
         assert not isinstance(before, str) and not isinstance(after, str), (before, after)
-    if option in NO_PARAMETERS or (name == "etree" and option in ("steps", "organize_every")):
+    if option in (*NO_PARAMETERS, *families.FIXED[name]) or (name == "etree" and option in ("steps", "organize_every")):
         with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
             rc.expand(plain, [f"{option}=1"])
     else:

@@ -8,11 +8,13 @@ change. `NEEDS` maps a module and an option to the other options without which t
 
 from __future__ import annotations
 
+from rolecall.architectures import CATALOGUE
+
 from . import adaptive, asynchronous, federated, groups, peers, periodic, servers
 
 FAMILIES = (federated, servers, asynchronous, adaptive, peers, periodic, groups)
 MATRIX = {name: options for family in FAMILIES for name, options in family.MATRIX.items()}
 CHANGED = {name: options for family in FAMILIES for name, options in family.CHANGED.items()}
-FIXED = {option for family in FAMILIES for option in family.FIXED}
+FIXED = {CATALOGUE[name].module: family.FIXED for family in FAMILIES for name in family.MATRIX}
 NEEDS = {key: options for family in FAMILIES for key, options in family.NEEDS.items()}
 REFUSED = {name: options for family in FAMILIES for name, options in getattr(family, "REFUSED", {}).items()}
