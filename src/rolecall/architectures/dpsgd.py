@@ -75,7 +75,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     weights of those left still keep their mean.
     """
 
-    neighbours: rc.Group[DPSGDNode] = rc.many()
+    neighbours: rc.Group[DPSGDNode] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
     models = rc.Inbox(SharedModel, key=lambda shared: shared.round)
     state = rc.State(DPSGDState)
 
@@ -141,7 +141,7 @@ class AdaptThenCombine(DPSGDNode):
         return await self.mix_with_neighbours(await self.run_local_steps(params, round), round)
 
 
-class SecureMixing(rc.Extension, NeighbourSummation, DPSGDNode):
+class SecureMixing(rc.Extension, NeighbourSummation, DPSGDNode):  # pyright: ignore[reportIncompatibleVariableOverride]
     """Extends a node: it learns only the weighted mean of its neighbours' models, which stands in for each of them."""
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
