@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, TensorPart
+from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives_parts import PackedValues, TensorPart
 from rolecall.core.tensor_buffers import TensorSpec
 
 STEPS = 4
@@ -125,7 +126,7 @@ async def test_survivors_agree_whenever_a_node_crashes(sim_seed):
 class AnswersOnlyOne(Member):
     """The third member answers the second with its part of the mean of step 1, and then leaves."""
 
-    async def reduce_part(self, part: TensorPart) -> rc.Tensors:
+    async def reduce_part(self, part: TensorPart) -> PackedValues:
         mean = await super().reduce_part(part)
         if self.number == 3 and self.finished_step == 0 and rc.caller() != "node2/worker":
             await anyio.sleep(1)
@@ -174,7 +175,7 @@ def test_a_member_with_other_tensors_is_named_and_excluded():
 class Stuck(Member):
     on_failure = "fail"
 
-    async def reduce_part(self, part: TensorPart) -> rc.Tensors:
+    async def reduce_part(self, part: TensorPart) -> PackedValues:
         await anyio.sleep(10)
         return await super().reduce_part(part)
 

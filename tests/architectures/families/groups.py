@@ -5,7 +5,22 @@ MATRIX = {
     "ring-allreduce": {"rounds": 20, "test_every": 10},
     "butterfly-allreduce": {"rounds": 20, "test_every": 10},
     "tree-allreduce": {"rounds": 20, "test_every": 10},
+    "moshpit": {"rounds": 30, "group_size": 2},
+    "dedloc": {"rounds": 20, "target_batch_size": 32},
+    "rna": {"rounds": 25},
+    "edgegossip": {"rounds": 12, "topology": "ring", "devices": [1, 0.1], "budget_s": 0.2},
 }
-CHANGED = {}
-FIXED = set()
-NEEDS = {}
+CHANGED = {
+    "moshpit": {"group_size": 2, "averages": 2, "codec": "half"},
+    "dedloc": {"target_batch_size": 20, "bandwidths": [1, 9], "helpers": [2], "codec": "half"},
+    "rna": {"probes": 1, "codec": "half"},
+    "edgegossip": {"budget_s": 1e-6, "groups": 2, "sharing": "topk(0.5)"},
+}
+FIXED = {"bandwidths", "helpers"}
+NEEDS = {
+    ("dedloc", "bandwidths"): {"network": "wifi"},
+    ("rna", "probes"): {"devices": [1, 0.5, 0.2, 0.1]},
+    ("edgegossip", "budget_s"): {"batch_size": 4, "devices": 1},
+    ("edgegossip", "groups"): {"batch_size": 4},
+}
+REFUSED = {name: ["local_steps"] for name in ("dedloc", "rna", "edgegossip")}

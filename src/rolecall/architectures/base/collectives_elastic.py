@@ -11,26 +11,30 @@ only if nobody does. That is how survivors agree.
 from __future__ import annotations
 
 import hashlib
-import itertools
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
 import anyio
 import msgspec
-import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.collectives import check_weight
+from rolecall.architectures.base.collectives_parts import (
+    PackedValues,
+    PartReducer,
+    TensorPart,
+    cut_tensors,
+    drop_frozen,
+    join_tensors,
+)
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.ids import natural_key
-from rolecall.core.tensor_buffers import DTYPES, TensorSpec
 from rolecall.core.tensors import Tensors
 
-__all__ = ("ElasticAllReduce", "GroupAverage", "PartReducer", "TensorPart")
+__all__ = ("ElasticAllReduce", "GroupAverage")
 
 ATTEMPTS: Final = 3
 """How often the same group may fail at one step."""
@@ -43,65 +47,12 @@ class GroupAverage(msgspec.Struct, frozen=True):
     weights: dict[rc.RoleId, float]
 
 
-class TensorPart(msgspec.Struct, frozen=True):
-    """One part of a member's tensors, for the reducer of that part. A member of weight zero sends no values."""
-
-    group: str
-    group_size: int
-    rank: int
-    weight: float
-    values: Tensors | None
-
-
-@dataclass
-class _Reduction:
-    """The parts that a reducer has received from one group."""
-
-    parts: dict[int, TensorPart] = field(default_factory=dict[int, TensorPart])
-    complete: anyio.Event = field(default_factory=anyio.Event)
-    averaging: anyio.Lock = field(default_factory=anyio.Lock)
-    mean: Tensors | None = None
-    callers: int = 0
-
-
-class PartReducer(rc.Role):
-    """Averages one part of the tensors of a group. It needs neither a model nor data."""
-
-    senders: rc.Group[rc.Role] = rc.many("members")
-    _reductions: dict[str, _Reduction] | None = None
-
-    @rc.service(concurrent=True, allow="senders")
-    async def reduce_part(self, part: TensorPart) -> Tensors:
-        """Wait for the parts of all members of the group, and return their weighted mean."""
-        if self._reductions is None:
-            self._reductions = {}
-        reduction = self._reductions.setdefault(part.group, _Reduction())
-        reduction.parts[part.rank] = part
-        reduction.callers += 1
-        try:
-            if len(reduction.parts) == part.group_size:
-                reduction.complete.set()
-            await reduction.complete.wait()
-            async with reduction.averaging:
-                if reduction.mean is None:
-                    reduction.mean = await self._average_parts([part for _, part in sorted(reduction.parts.items())])
-                return reduction.mean
-        finally:
-            reduction.callers -= 1
-            if not reduction.callers:
-                del self._reductions[part.group]
-
-    async def _average_parts(self, parts: Sequence[TensorPart]) -> Tensors:
-        values = [part.values for part in parts if part.values is not None]
-        weights = [part.weight for part in parts if part.values is not None]
-        return await merging(self, values[0], Tensors.mean, values, weights)
-
-
 class ElasticAllReduce(PartReducer, Matchmaker):
     """Gives a role `all_reduce`, a mean over its relationship `members` that tolerates lost and late members.
 
     Derive a worker from it, as in `class MyWorker(ElasticAllReduce, Peer)`, and relate `members` to all such workers.
     The role's `deadline_s` limits the wait for the members of a group, and then the exchange of the tensors.
+    The optional element `codec` compresses the tensors in both directions.
     """
 
     reducers: rc.Group[PartReducer] = rc.many("members")
@@ -148,7 +99,8 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         expected = None if among is None else tuple(sorted(set(among), key=natural_key))
         await self._check_arguments(mine, step, expected, weight)
         layout = hashlib.blake2b(msgspec.msgpack.encode(mine.spec), digest_size=8).hexdigest()
-        request = JoinRequest(step, 0, expected, float(weight), layout, step + 1 if round is None else round)
+        round = step + 1 if round is None else round
+        request = JoinRequest(step, 0, expected, float(weight), layout, round, self.bandwidth)
         average = await self._attempt_until_done(mine, request)
         if average is not None:
             self.finished_step = step
@@ -169,13 +121,12 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             raise CallerError(f"{self.id}: its tensors for step {step} are not finite. The step size may be too large.")
 
     async def _attempt_until_done(self, mine: Tensors, request: JoinRequest) -> GroupAverage | None:
-        silent = set[rc.RoleId]()
         failed = Counter[tuple[rc.RoleId, ...]]()
         while True:
-            verdict = await self.ask_leader(request, silent)
+            verdict = await self.ask_to_join(request)
             if isinstance(verdict, Roster):
                 try:
-                    return GroupAverage(await self._exchange_parts(mine, verdict), verdict.weights)
+                    return GroupAverage(await self._exchange_parts(mine, request.step, verdict), verdict.weights)
                 except (rc.errors.QuorumMissed, rc.errors.RoleLost, TimeoutError) as error:
                     self.logger.info("the group of step %d re-forms: %s", request.step, summary_of(error))
                     request = msgspec.structs.replace(request, attempt=request.attempt + 1)
@@ -194,21 +145,30 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             return CallerError(f"{problem}: it takes longer than deadline_s={self.deadline_s}. Raise deadline_s.")
         return CallerError(f"{problem}: {summary_of(error)}")
 
-    async def _exchange_parts(self, mine: Tensors, roster: Roster) -> Tensors:
+    async def _exchange_parts(self, mine: Tensors, step: int, roster: Roster) -> Tensors:
         weight = roster.weights[self.id]
         if len(roster.weights) == 1 or not any(roster.weights.values()) or not mine.size:
             return mine
-        pieces = await merging(self, mine, _cut, mine, roster.fractions)
         rank = list(roster.weights).index(self.id)
-        parts = {
-            who: TensorPart(roster.name, len(roster.weights), rank, weight, piece if weight else None)
-            for who, piece in pieces.items()
-        }
+
+        def make_parts() -> dict[rc.RoleId, TensorPart]:
+            rng = None if self.codec is None else self.rng("part", step)
+            return {
+                who: TensorPart(
+                    roster.name, len(roster.weights), step, rank, weight, self.pack(piece, rng) if weight else None
+                )
+                for who, piece in cut_tensors(mine, roster.fractions).items()
+            }
+
+        def join_means(means: Mapping[rc.RoleId, PackedValues]) -> Tensors:
+            return join_tensors(mine, [self.unpack(means[who]) for who in parts])
+
+        parts = await merging(self, mine, make_parts)
         with anyio.fail_after(self.deadline_s), anyio.CancelScope() as scope:
             self._exchange = (roster, scope)
             if self._find_lost(roster) is None:
                 means = await self.reducers.only(parts).call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
-                return await merging(self, mine, _join, mine, [means[who] for who in parts])
+                return await merging(self, mine, join_means, means)
         raise rc.errors.RoleLost(str(self._find_lost(roster)), "it left during an all-reduce", "unknown")
 
     def _find_lost(self, roster: Roster) -> rc.RoleId | None:
@@ -228,57 +188,11 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         for who in [who for who, finished in steps.items() if finished == step]:
             average = (await others.only([who]).call(ElasticAllReduce.recall_average, step)).get(who)
             if average is not None and self.id in average.weights:
-                values = await merging(self, mine, lambda found: mine.replace(_without_frozen(found)), average.values)
+                values = await merging(self, mine, lambda found: mine.replace(drop_frozen(found)), average.values)
                 return GroupAverage(values, average.weights)
         return None
-
-    @rc.service(concurrent=True, allow="survivors")
-    async def tell_finished_step(self) -> int | None:
-        """Return the last step that this member has completed with a group."""
-        return self.finished_step
 
     @rc.service(concurrent=True, allow="survivors")
     async def recall_average(self, step: int) -> GroupAverage | None:
         """Return the result of a step, if that is the last one that this member has completed."""
         return self._last_average if step == self.finished_step else None
-
-
-def _without_frozen(tensors: Tensors) -> Tensors:
-    return tensors.only("trained", "statistics", "counter")
-
-
-def _cut(tensors: Tensors, fractions: Mapping[rc.RoleId, float]) -> dict[rc.RoleId, Tensors]:
-    """Return a slice of the buffer of each dtype for each role that gets any values. They keep name and part."""
-    sent = _without_frozen(tensors)
-    sums = list(itertools.accumulate(fractions.values(), initial=0.0))
-    bounds = [bound / sums[-1] for bound in sums]
-    pieces = {who: _slice(sent, bounds[at], bounds[at + 1]) for at, who in enumerate(fractions)}
-    return {who: piece for who, piece in pieces.items() if piece.size}
-
-
-def _slice(tensors: Tensors, begin: float, end: float) -> Tensors:
-    spec: list[TensorSpec] = []
-    buffers: list[tuple[str, memoryview]] = []
-    for dtype, raw in tensors.buffers():
-        width = DTYPES[dtype].itemsize
-        start, stop = (int(bound * (raw.nbytes // width)) for bound in (begin, end))
-        offset = 0
-        for entry in (entry for entry in tensors.spec if entry.dtype == dtype):
-            if (size := min(stop, offset + entry.size) - max(start, offset)) > 0:
-                spec.append(TensorSpec(entry.name, dtype, (size,), entry.part))
-            offset += entry.size
-        if start < stop:
-            buffers.append((dtype, raw[start * width : stop * width]))
-    return Tensors.from_buffers(spec, buffers)
-
-
-def _join(like: Tensors, pieces: Sequence[Tensors]) -> Tensors:
-    """Return `like` with the values of the slices that `_cut` made."""
-    sent = _without_frozen(like)
-    found = [dict(piece.buffers()) for piece in pieces]
-    empty = memoryview(b"")
-    buffers = [
-        (dtype, np.concatenate([np.frombuffer(piece.get(dtype, empty), np.uint8) for piece in found]).data)
-        for dtype, _ in sent.buffers()
-    ]
-    return like.replace(Tensors.from_buffers(sent.spec, buffers))

@@ -8,9 +8,10 @@ for long and can migrate, and so that a leader that has stopped answering is not
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from functools import cached_property
+from typing import Final, Literal, TypeVar
 
 import anyio
 import msgspec
@@ -20,6 +21,7 @@ from rolecall.architectures.base.tolerance import Tolerant
 
 __all__ = ("JoinRequest", "Matchmaker", "Roster")
 
+T = TypeVar("T")
 POLL_S: Final = 2.0
 """The longest time for which the leader holds one request."""
 PATIENCE: Final = 10
@@ -33,6 +35,7 @@ class JoinRequest(msgspec.Struct, frozen=True):
         among: the members that it expects, or None for all.
         layout: a fingerprint of what it brings. Only members with the same one are grouped.
         round: the round under which absent members are reported.
+        bandwidth: that of the member, for `divide_work`.
     """
 
     step: int
@@ -41,6 +44,7 @@ class JoinRequest(msgspec.Struct, frozen=True):
     weight: float
     layout: str
     round: int
+    bandwidth: float = 1.0
 
 
 class Roster(msgspec.Struct, frozen=True):
@@ -78,19 +82,48 @@ class Matchmaker(Tolerant):
     members: rc.Group[Matchmaker] = rc.many()
     finished_step: int | None = None
     """The last step that this member has completed with a group."""
-    _leading: _Desk | None = None
+    bandwidth: float = 1.0
+    _silent: tuple[int, set[rc.RoleId]] | None = None  # the leaders that have not answered in a step
 
-    async def ask_leader(self, request: JoinRequest, silent: set[rc.RoleId]) -> Verdict:
-        """Ask once to join a group. A leader that is lost or does not answer is added to `silent`, and skipped."""
-        leader = next(who for who in self._expect(request) if who not in silent)
-        try:
-            with anyio.fail_after(None if leader == self.id else POLL_S + (self.deadline_s or math.inf)):
-                return await self.members[leader].join_group(request)
-        except (rc.errors.RoleLost, TimeoutError):
-            if leader == self.id:
-                raise
-            silent.add(leader)
-            return "wait"
+    async def ask_to_join(self, request: JoinRequest) -> Verdict:
+        """Ask the leader once for a place in a group."""
+        return await self._call_leader(request.step, request.among, lambda leader: leader.join_group(request))
+
+    async def share_progress(self, step: int, amount: float) -> float:
+        """Publish how much this member has done towards a step, and return the total of all members.
+
+        The total is infinite once a member has asked to join the step's group, so that all others follow it.
+        """
+        return await self._call_leader(step, None, lambda leader: leader.tally_progress(step, amount))
+
+    async def _call_leader(
+        self, step: int, among: Sequence[rc.RoleId] | None, call: Callable[[Matchmaker], Awaitable[T]]
+    ) -> T:
+        """Call the first member that answers. One that is lost or silent is skipped for the rest of the step."""
+        if self._silent is None or self._silent[0] != step:
+            self._silent = (step, set())
+        silent = self._silent[1]
+        while (leader := next(who for who in self._expect(among) if who not in silent)) != self.id:
+            try:
+                with anyio.fail_after(POLL_S + (self.deadline_s or math.inf)):
+                    return await call(self.members[leader])
+            except (rc.errors.RoleLost, TimeoutError):
+                silent.add(leader)
+        return await call(self.members[leader])
+
+    @rc.service(concurrent=True, allow="members")
+    async def tally_progress(self, step: int, amount: float) -> float:
+        """Note the caller's progress towards a step, and return the total."""
+        desk = self._desk
+        desk.progress[rc.caller()] = (step, amount)
+        if self._is_late(rc.caller(), step) or any(ticket.request.step >= step for ticket in desk.tickets.values()):
+            return math.inf
+        return sum(done for its_step, done in desk.progress.values() if its_step == step)
+
+    @rc.service(concurrent=True, allow="members")
+    async def tell_finished_step(self) -> int | None:
+        """Return the last step that this member has completed with a group."""
+        return self.finished_step
 
     @rc.service(concurrent=True, allow="members")
     async def join_group(self, request: JoinRequest) -> Verdict:
@@ -98,6 +131,7 @@ class Matchmaker(Tolerant):
         tickets, caller = self._desk.tickets, rc.caller()
         if caller not in tickets or tickets[caller].request != request:
             tickets[caller] = _Ticket(request, anyio.current_time())
+        self._desk.contacted.add(caller)
         ticket = tickets[caller]
         due_s = self._form_group(caller)
         if ticket.verdict == "wait":
@@ -107,28 +141,40 @@ class Matchmaker(Tolerant):
             self._form_group(caller)
             if ticket.verdict != "wait":
                 del tickets[caller]
-        return ticket.verdict
+                return ticket.verdict
+            await self._contact_strangers(request)
+        return "wait"
 
-    def divide_work(self, weights: Mapping[rc.RoleId, float]) -> dict[rc.RoleId, float]:
+    async def _contact_strangers(self, request: JoinRequest) -> None:
+        """Call the members that were never heard from, without waiting: only a node with a link can be found lost."""
+        strangers = [who for who in self._expect(request.among) if who not in self._desk.contacted]
+        self._desk.contacted.update(strangers)
+        if strangers:
+            group = self.members.only(strangers).within(quorum=0, deadline_s=0.001, late="ignore")
+            await group.call(Matchmaker.tell_finished_step)
+
+    def divide_work(self, requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, float]:
         """Return the fraction of a group's work that each role does; the leader decides. By default all do the same."""
-        return dict.fromkeys(weights, 1 / len(weights))
+        return dict.fromkeys(requests, 1 / len(requests))
 
     @members.on_leave
     async def stop_waiting_for(self, who: rc.RoleId) -> None:
         """Form the groups that lacked only this member."""
         self._desk.tickets.pop(who, None)
+        self._desk.progress.pop(who, None)
         for caller in self._desk.tickets:
             self._form_group(caller)
 
-    @property
+    @cached_property
     def _desk(self) -> _Desk:
-        if self._leading is None:
-            self._leading = _Desk()
-        return self._leading
+        return _Desk()
 
-    def _expect(self, request: JoinRequest) -> Sequence[rc.RoleId]:
+    def _expect(self, among: Sequence[rc.RoleId] | None) -> Sequence[rc.RoleId]:
         members = self.members
-        return members.ids if request.among is None else [who for who in request.among if who in members]
+        return members.ids if among is None else [who for who in among if who in members]
+
+    def _is_late(self, who: rc.RoleId, step: int) -> bool:
+        return self._desk.has_missed(who, step) or (self.finished_step is not None and self.finished_step >= step)
 
     def _form_group(self, caller: rc.RoleId) -> float:
         """Form the group that a member waits for, if it is complete or due. Return when it is due."""
@@ -136,10 +182,12 @@ class Matchmaker(Tolerant):
         if desk.tickets[caller].verdict != "wait":
             return math.inf
         request = desk.tickets[caller].request
-        if any(step is not None and step >= request.step for step in (desk.missed.get(caller), self.finished_step)):
+        expected = self._expect(request.among)
+        # A leader that has restarted remembers nothing, and learns from the others' requests that a step is over.
+        is_over = any(desk.tickets[who].request.step > request.step for who in expected if who in desk.tickets)
+        if is_over or self._is_late(caller, request.step):
             desk.tickets[caller].decide("late")
             return math.inf
-        expected = self._expect(request)
         ready = {who: desk.tickets[who] for who in expected if desk.is_waiting(who, request)}
         absent = [who for who in expected if who not in ready and not desk.has_missed(who, request.step)]
         if not ready:
@@ -161,15 +209,15 @@ class Matchmaker(Tolerant):
 
     def _admit(self, ready: Mapping[rc.RoleId, _Ticket], round: int) -> None:
         """Tell the members their group. Those whose tensors differ from the majority's get a group of their own."""
-        by_layout: dict[str, dict[rc.RoleId, float]] = {}
+        by_layout: dict[str, dict[rc.RoleId, JoinRequest]] = {}
         for who, ticket in ready.items():
-            by_layout.setdefault(ticket.request.layout, {})[who] = ticket.request.weight
+            by_layout.setdefault(ticket.request.layout, {})[who] = ticket.request
         majority = max(by_layout.values(), key=len)
-        for weights in by_layout.values():
-            first = next(iter(weights))
-            request = ready[first].request
-            roster = Roster(f"{first} {request.step} {request.attempt}", weights, self.divide_work(weights))
-            for who in weights:
+        for requests in by_layout.values():
+            first, request = next(iter(requests.items()))
+            weights = {who: each.weight for who, each in requests.items()}
+            roster = Roster(f"{first} {request.step} {request.attempt}", weights, self.divide_work(requests))
+            for who in requests:
                 ready[who].decide(roster)
         expected = f"the names, dtypes and shapes that {next(iter(majority))} has"
         odd = [who for who in ready if who not in majority]
@@ -178,10 +226,12 @@ class Matchmaker(Tolerant):
 
 @dataclass
 class _Desk:
-    """What a leader remembers: for each member at most one request, and the last step that it has missed."""
+    """What a leader remembers: for each member at most one request, the last step it missed, and its progress."""
 
     tickets: dict[rc.RoleId, _Ticket] = field(default_factory=dict[rc.RoleId, _Ticket])
     missed: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
+    progress: dict[rc.RoleId, tuple[int, float]] = field(default_factory=dict[rc.RoleId, tuple[int, float]])
+    contacted: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
 
     def is_waiting(self, who: rc.RoleId, like: JoinRequest) -> bool:
         ticket = self.tickets.get(who)

@@ -1,0 +1,176 @@
+"""EdgeGossip (Han, Li, Wang, Liu, Xin and Chen 2021): gossip learning in which slow devices train on less.
+
+A round is one epoch, but a node that cannot finish an epoch within the time budget trains only on its most useful
+samples. So all nodes gossip at about the same pace.
+
+This rests on the paper's abstract, which names the goals but not the mechanism. We assumed that:
+
+- a node predicts its speed from its last round, and measures it on a single batch at first;
+- similar samples are grouped by their label, and then along a random direction of the input space;
+- a group is as useful as the model's loss on one of its samples, drawn anew in each round;
+- the models are exchanged and merged as in `gossip`, and a model's age counts its rounds.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import Unpack
+
+import anyio
+import numpy as np
+import numpy.typing as npt
+
+import rolecall as rc
+from rolecall.architectures.base.changing_graphs import AnyTopology, refer_to_graph
+from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.peers import Common, peers_app
+from rolecall.architectures.base.ranges import check_at_least, check_positive
+from rolecall.architectures.base.sharing import AnySharing, refer_to_sharing
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.gossip import GossipNode, GossipState, PushAggregator
+from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE, ArrayDataset, Dataset, LearningRate, Scorable
+from rolecall.learn.data.dataset import class_labels
+from rolecall.learn.data.views import part_of
+from rolecall.learn.model import computation, resolve_batch_size
+
+__all__ = ("EdgeGossipNode", "EdgeGossipState", "app")
+
+Indices = npt.NDArray[np.int64]
+_ROUNDING = 1e-9  # virtual time is a sum of floats
+
+
+class EdgeGossipState(GossipState):
+    """A gossip node's state, and how long a step and the ranking of its data took last."""
+
+    step_s: float | None = None
+    ranking_s: float = 0.0
+
+
+class EdgeGossipNode(GossipNode):
+    """Trains on as much of an epoch as fits into `budget_s`, and logs the fraction as the metric `data_fraction`."""
+
+    state = rc.State(EdgeGossipState)
+    _groups: list[Indices] | None = None
+
+    def __init__(
+        self,
+        rounds: int = 100,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        lr: LearningRate = 0.1,
+        test_every: int = 10,
+        budget_s: float = 1.0,
+        groups: int = 16,
+    ) -> None:
+        super().__init__(rounds, 1, batch_size, lr, test_every)
+        _check_options(type(self).__name__, budget_s, groups)
+        self.budget_s = budget_s
+        self.groups = groups
+
+    async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
+        batch_size = resolve_batch_size(self.data, self.batch_size)
+        whole_epoch = math.ceil(len(self.data) / batch_size)
+        steps = self._count_steps(whole_epoch)
+        data = self.data
+        if steps < whole_epoch:
+            began_s = anyio.current_time()
+            chosen = await self.select_samples(params, round, steps * batch_size)
+            data = await self.compute(part_of, self.data, chosen, cost=0)
+            self.state.ranking_s = anyio.current_time() - began_s
+        began_s = anyio.current_time()
+        trained = await self.run_steps(params, round, range(round * steps, (round + 1) * steps), data)
+        self.state.step_s = (anyio.current_time() - began_s) / steps
+        self.log(round=round + 1, data_fraction=len(data) / len(self.data))
+        return trained
+
+    def _count_steps(self, whole_epoch: int) -> int:
+        step_s, budget_s = self.state.step_s, self.budget_s * (1 + _ROUNDING)
+        if step_s is None:
+            return 1
+        if whole_epoch * step_s <= budget_s:
+            return whole_epoch
+        return max(1, math.floor((budget_s - self.state.ranking_s) / step_s))
+
+    async def select_samples(self, params: Tensors, round: int, count: int) -> Indices:
+        """Return the indices of the `count` most useful samples: those of the groups with the highest loss."""
+        model: object = self.model
+        if not isinstance(model, Scorable):
+            raise ConfigError("edgegossip", "the model has no `evaluate`, which ranks the samples", hint="Add one")
+        if self._groups is None:
+            self._groups = await self.compute(group_samples, self.data, self.groups, self.rng("groups"), cost=0)
+        rng = self.rng("representatives", round)
+        groups = [rng.permutation(group) for group in self._groups]
+        own = self.personal(params)
+
+        def score_groups() -> list[float]:
+            return [model.evaluate(own, part_of(self.data, group[:1])).loss for group in groups]
+
+        losses = await self.compute(computation(score_groups, model, self.data), cost=len(groups) / 3)
+        ranked = np.argsort(-np.array(losses), kind="stable").tolist()
+        return np.sort(np.concatenate([groups[at] for at in ranked])[:count])
+
+
+def group_samples(data: Dataset, count: int, rng: np.random.Generator) -> list[Indices]:
+    """Return at most `count` groups of equal size, of samples sorted by label and then along a random direction.
+
+    Samples that are read on demand are sorted by their label alone.
+    """
+    keys: list[npt.ArrayLike] = [np.arange(len(data))]
+    if isinstance(data, ArrayDataset) and data.x.dtype.kind in "biuf":
+        rows = data.x.reshape(len(data), -1)
+        keys.append(np.einsum("ij,j->i", rows, rng.standard_normal(rows.shape[1])))  # without a float copy of the rows
+    with suppress(CallerError):  # the labels are not one array, as for language models
+        if (labels := class_labels(data.y)) is not None:
+            keys.append(labels)
+    return np.array_split(np.lexsort(keys), min(count, len(data)))
+
+
+def _check_options(who: str, budget_s: float, groups: int) -> None:
+    check_positive(who, budget_s=budget_s)
+    check_at_least(who, 1, groups=groups)
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    budget_s: float = 1.0,
+    groups: int = 16,
+    topology: AnyTopology = "regular(4)",
+    sharing: AnySharing = None,
+    fanout: int = 1,
+    deadline_s: float | None = 5.0,
+    **common: Unpack[Common],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data.
+
+    Args:
+        model, data: as for `gossip.app`.
+        budget_s: the seconds for which a node trains in a round at most, on its own clock, but at least one batch.
+            Simulated nodes need `devices`, without which training takes no time.
+        groups: into how many groups of similar samples a node divides its data to rank them.
+        topology, sharing, fanout, deadline_s: as for `gossip.app`.
+        common: see `rolecall.architectures.base.peers.Common`. `local_steps` other than 1 is refused.
+    """
+    _check_options("edgegossip", budget_s, groups)
+    if (local_steps := common.get("local_steps", 1)) != 1:
+        problem = f"local_steps is {local_steps}, but the time budget decides the steps of a round"
+        raise ConfigError("edgegossip", problem, hint="Leave it out, or use gossip")
+    parameters = BuilderParameters("edgegossip", rounds=50, lr=0.3)
+    graph = refer_to_graph(topology, "aggregator", parameters, is_open=True, has_labels=False)
+    pushing = rc.RoleSpec(PushAggregator, parameters.refer(fanout=fanout, deadline_s=deadline_s), graph.elements)
+    return peers_app(
+        "edgegossip",
+        EdgeGossipNode,
+        model,
+        data,
+        common,
+        options=parameters.refer(budget_s=budget_s, groups=groups),
+        elements=refer_to_sharing(sharing, parameters),
+        beside={"aggregator": pushing},
+        related={"aggregator": {"neighbours": graph.relationship}},
+        parameters=parameters,
+        unused=["local_steps"],
+    )

@@ -1,0 +1,129 @@
+"""Moshpit SGD (Ryabinin, Gorbunov, Plokhotnyuk and Pekhimenko 2021).
+
+The peers sit in the cells of a grid with side M and d dimensions. After its local steps, a peer averages its model with
+the peers whose cells differ only along one axis, the next axis each time. The group then deals out new positions along
+that axis. On a full grid, d averages give the exact mean of all models; on a grid with holes, the models approach it.
+
+The paper finds groups through a distributed hash table. Here every peer derives the whole grid from the common seed,
+and matchmaking finds out who in a group is alive and ready.
+"""
+
+from __future__ import annotations
+
+from typing import Unpack
+
+import numpy as np
+
+import rolecall as rc
+from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives_parts import refer_to_codec
+from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.peers import Common, Peer, PeerState, peers_app
+from rolecall.architectures.base.ranges import check_at_least
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
+from rolecall.learn.codecs import Codec
+
+__all__ = ("MoshpitState", "MoshpitWorker", "app")
+
+
+class MoshpitState(PeerState):
+    """A peer's state, and the grid: its side, and the peer in each cell in row-major order, or None."""
+
+    side: int = 0
+    cells: list[rc.RoleId | None] = []
+
+
+class MoshpitWorker(ElasticAllReduce, Peer):
+    """Makes `local_steps` steps, then averages `averages` times, each time in a group of at most `group_size`."""
+
+    state = rc.State(MoshpitState)
+
+    def __init__(
+        self,
+        rounds: int = 100,
+        local_steps: int = 1,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        lr: LearningRate = 0.1,
+        test_every: int = 10,
+        deadline_s: float | None = 30.0,
+        group_size: int = 4,
+        averages: int = 1,
+    ) -> None:
+        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
+        _check_options(type(self).__name__, group_size, averages)
+        self.group_size = group_size
+        self.averages = averages
+
+    async def setup(self) -> None:
+        await super().setup()
+        peers = self.members.ids
+        side = max(2, min(self.group_size, len(peers)))
+        if self.state.side != side:
+            self.state.side = side
+            self.state.cells = [*peers, *[None] * (side ** _count_dimensions(side, len(peers)) - len(peers))]
+
+    async def one_round(self, params: Tensors, round: int) -> Tensors:
+        params = await self.run_local_steps(params, round)
+        for step in range(round * self.averages, (round + 1) * self.averages):
+            params = await self.all_reduce(params, step, among=self.enter_group(step), round=round + 1)
+        return params
+
+    def enter_group(self, step: int) -> list[rc.RoleId]:
+        """Return this peer's group in an averaging step, from 0, and deal all groups their new positions."""
+        side, cells = self.state.side, self.state.cells
+        grid = np.arange(len(cells)).reshape([side] * _count_dimensions(side, len(cells)))
+        axis = step % grid.ndim
+        lines = np.moveaxis(grid, axis, -1).reshape(-1, side)
+        [line] = lines[(lines == cells.index(self.id)).any(axis=1)].tolist()
+        dealt = self.common_rng("positions", step).permuted(grid, axis=axis)
+        self.state.cells = [cells[cell] for cell in dealt.ravel().tolist()]
+        return [who for cell in line if (who := cells[cell]) is not None]
+
+
+def _count_dimensions(side: int, peers: int) -> int:
+    dimensions = 1
+    while side**dimensions < peers:
+        dimensions += 1
+    return dimensions
+
+
+def _check_options(who: str, group_size: int, averages: int) -> None:
+    check_at_least(who, 2, group_size=group_size)
+    check_at_least(who, 1, averages=averages)
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    group_size: int = 4,
+    averages: int = 1,
+    codec: Codec | str | None = None,
+    deadline_s: float | None = 30.0,
+    **common: Unpack[Common],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data.
+
+    Args:
+        model, data: as for `dpsgd.app`.
+        group_size: the side M of the grid, which gets as many dimensions d as it needs for all nodes.
+        averages: the number of group averages after the local steps of a round. With d, a full grid is in sync.
+        codec: compresses the models, such as `"half"`. It must keep every value.
+        deadline_s: how long a group waits for late members, None for as long as they take.
+        common: see `rolecall.architectures.base.peers.Common`.
+    """
+    _check_options("moshpit", group_size, averages)
+    parameters = BuilderParameters("moshpit", rounds=100, lr=0.3)
+    return peers_app(
+        "moshpit",
+        MoshpitWorker,
+        model,
+        data,
+        common,
+        options=parameters.refer(group_size=group_size, averages=averages, deadline_s=deadline_s),
+        elements=refer_to_codec(codec, parameters),
+        related={"worker": {"members": "node*/worker"}},
+        parameters=parameters,
+    )

@@ -1,0 +1,173 @@
+"""RNA, randomized non-blocking all-reduce (Yang, Rang and Cheng 2020).
+
+Workers compute gradients while they communicate. In each round a few random workers are probed, and the first of them
+with a gradient starts a partial all-reduce, in which workers without one contribute nothing. With Q the contributors
+among n workers, all make the step `x <- x - lr * (|Q| / n) * mean_{i in Q} g_i`. A gradient that is late for its round
+goes into the worker's next contribution.
+
+This rests on the paper's abstract and on secondary descriptions. We assumed that:
+
+- the probed workers come from the common seed, so that no controller is needed;
+- a worker computes at most one gradient for each version of the model;
+- the gradients that a worker has cached are averaged with the weights `1 / (1 + staleness)`.
+
+The paper's second level, a parameter server between groups of similar speed, is not included.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Unpack
+
+import anyio
+
+import rolecall as rc
+from rolecall.architectures.base.collectives_gradients import SharedStepPeer, SharedStepState, refuse_local_steps
+from rolecall.architectures.base.collectives_parts import refer_to_codec
+from rolecall.architectures.base.matchmaking import POLL_S
+from rolecall.architectures.base.options import BuilderParameters
+from rolecall.architectures.base.peers import Common, peers_app
+from rolecall.architectures.base.ranges import check_at_least
+from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
+from rolecall.learn.codecs import Codec
+
+__all__ = ("RNAState", "RNAWorker", "app")
+
+
+class RNAState(SharedStepState):
+    """A peer's state, and its gradients.
+
+    Attributes:
+        cached: the gradients that it has not contributed yet, by the version of the model, which is its round.
+        last_version: the version of its newest gradient.
+        last_contribution: the last round, from 0, whose all-reduce it has entered.
+    """
+
+    cached: dict[int, Tensors] = {}
+    last_version: int = -1
+    last_contribution: int = -1
+
+
+class RNAWorker(SharedStepPeer):
+    """Computes gradients in the background, and joins an all-reduce when one of `probes` random workers has one."""
+
+    workers: rc.Group[RNAWorker] = rc.many("members")
+    state = rc.State(RNAState)
+
+    def __init__(
+        self,
+        rounds: int = 100,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        lr: LearningRate = 0.1,
+        test_every: int = 10,
+        deadline_s: float | None = 30.0,
+        probes: int = 2,
+    ) -> None:
+        super().__init__(rounds, 1, batch_size, lr, test_every, deadline_s)
+        check_at_least(type(self).__name__, 1, probes=probes)
+        self.probes = probes
+
+    async def main(self) -> None:
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._compute_gradients)
+                await super().main()
+                tasks.cancel_scope.cancel()
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+
+    async def _compute_gradients(self) -> None:
+        state = self.state
+
+        def has_new_model() -> bool:
+            return state.last_version < state.round < self.rounds and state.round >= state.downloaded_round
+
+        while True:
+            await self.wait_until(has_new_model)
+            version = state.round
+            gradient, _ = await self.compute_next_gradient(self.params)
+            state.cached[version] = gradient
+            state.last_version = version
+            self.notify()
+
+    async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
+        await self._wait_for_initiator(round)
+        cached = self.state.cached
+        self.state.cached = {}
+        self.state.last_contribution = round
+        self.notify()
+        if not cached:
+            return params, 0.0  # with weight zero only its layout counts
+        weights = [1 / (1 + round - version) for version in cached]
+        return await merging(self, params, Tensors.mean, list(cached.values()), weights), 1.0
+
+    def scale_lr(self, weights: Mapping[rc.RoleId, float]) -> float:
+        return sum(weights.values()) / len(weights)
+
+    async def _wait_for_initiator(self, round: int) -> None:
+        """Wait until a probed worker has a gradient. If they are lost or pass the deadline, any worker will do."""
+        workers = self.workers
+        ranks = self.common_rng("probes", round).permutation(len(workers))[: self.probes]
+        probed = workers.only(workers.ids[rank] for rank in ranks.tolist())
+        with anyio.move_on_after(self.deadline_s or math.inf):
+            if await self._probe(probed, round):
+                return
+        await self._probe(self.workers, round)
+
+    async def _probe(self, workers: rc.Group[RNAWorker], round: int) -> bool:
+        while replies := await workers.within(quorum=0, enough=1).call(RNAWorker.wait_for_gradient, round):
+            if any(replies.values()):
+                return True
+        return False
+
+    @rc.service(concurrent=True, allow="workers")
+    async def wait_for_gradient(self, round: int) -> bool:
+        """Return whether this worker can start the all-reduce of a round, or has entered it; wait briefly for that."""
+
+        def is_ready() -> bool:
+            entered = max(self.state.last_contribution, self.state.round - 1)
+            return entered >= round or (entered == round - 1 and bool(self.state.cached))
+
+        with anyio.move_on_after(POLL_S):  # a call that waits for long would keep the role from migrating
+            await self.wait_until(is_ready)
+        return is_ready()
+
+
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    probes: int = 2,
+    codec: Codec | str | None = None,
+    deadline_s: float | None = 30.0,
+    **common: Unpack[Common],
+) -> rc.App:
+    """Build an application for `rc.run` from a model and data.
+
+    Args:
+        model, data: as for `dpsgd.app`.
+        probes: how many random workers may start the all-reduce of a round. More make rounds shorter and emptier.
+        codec: compresses the gradients, such as `"half"`. It must keep every value.
+        deadline_s: how long a round waits for the probed workers, and for workers that do not answer.
+        common: see `rolecall.architectures.base.peers.Common`. A round is one step; `local_steps` other than 1 is
+            refused.
+    """
+    check_at_least("rna", 1, probes=probes)
+    refuse_local_steps("rna", common)
+    parameters = BuilderParameters("rna", rounds=100, lr=0.5)
+    return peers_app(
+        "rna",
+        RNAWorker,
+        model,
+        data,
+        common,
+        options=parameters.refer(probes=probes, deadline_s=deadline_s),
+        elements=refer_to_codec(codec, parameters),
+        related={"worker": {"members": "node*/worker"}},
+        parameters=parameters,
+        unused=["local_steps"],
+    )
