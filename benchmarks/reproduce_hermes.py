@@ -151,7 +151,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--containers", action="store_true", help="measure real round times on a Docker Engine")
     parser.add_argument("--cpus", type=float, nargs="+", default=[0.1, 0.3, 0.3, 0.7], help="each container's limit")
-    parser.add_argument("--rounds", type=int, default=20, help="of each run in containers")
+    parser.add_argument("--rounds", type=int, default=40, help="of each run in containers")
     parser.add_argument("--image", help="an image with rolecall; by default one is built")
     parser.add_argument("--mount", action="append", default=[], help="a directory for the containers; repeatable")
     given = parser.parse_args()

@@ -26,11 +26,11 @@ def docker(*arguments: str) -> str:
     return subprocess.run(["docker", *arguments], check=True, capture_output=True, text=True, timeout=60).stdout
 
 
-def limit_containers(cpus: Sequence[float]) -> None:
-    """Give each worker's container of this process its limit; an application has only one limit for all."""
+def limit_containers(cpus: Sequence[float], pid: int) -> None:
+    """Give each worker's container in the run of a process its limit; an application has one limit for all."""
     fields = '{{.Label "rolecall.owner"}} {{.Label "rolecall.nodes"}} {{.ID}}'
     rows = [line.split() for line in docker("ps", "--filter", "label=rolecall.nodes", "--format", fields).splitlines()]
-    containers = {nodes: id for owner, nodes, id in rows if owner.split(":")[1] == str(os.getpid())}
+    containers = {nodes: id for owner, nodes, id in rows if owner.split(":")[1] == str(pid)}
     for number, limit in enumerate(cpus, 1):
         docker("update", f"--cpus={limit}", containers[f"client{number}"])
 
@@ -39,6 +39,7 @@ class LimitingServer(hermes.HermesServer):
     """Applies the limits once each worker has done a round, so that none has to import torch under its limit."""
 
     cpus: list[float] = rc.element()
+    pid: int = rc.element()
     _is_limited = False
 
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
@@ -46,7 +47,7 @@ class LimitingServer(hermes.HermesServer):
 
     async def after_job(self) -> None:
         if not self._is_limited and self.clocks.slowest > 0:
-            await anyio.to_thread.run_sync(limit_containers, self.cpus)
+            await anyio.to_thread.run_sync(limit_containers, self.cpus, self.pid)
             self._is_limited = True
 
 
@@ -55,7 +56,8 @@ def run(cpus: Sequence[float], rounds: int, containers: rc.config.Containers, *,
     model = rc.ElementSpec(MLP, options={"hidden": 32, "dataset": "fashion-mnist"})
     options = {"rounds": rounds, "test_every": rounds, "batch_size": 16, "validation": 0.01, "seed": 0}
     app = hermes.app(model, "fashion-mnist", clients=len(cpus), allocation=allocation, **options)
-    app = rc.replace(app, "server/coordinator", LimitingServer, cpus=rc.ElementSpec(value=list(cpus)))
+    limiting = rc.RoleSpec(LimitingServer, elements={"cpus": list(cpus), "pid": os.getpid()})
+    app = rc.replace(app, "server/coordinator", limiting)
     nodes = {key: node if key == "server" else rc.NodeSpec(engine="containers") for key, node in app.nodes.items()}
     return rc.run_sync(structs.replace(app, nodes=nodes, containers=containers), workers="each")
 

@@ -17,7 +17,7 @@ import rolecall as rc
 from rolecall.architectures import hermes
 from rolecall.comparing.workload import packaged
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ArrayDataset, TorchModel, shard
+from rolecall.learn import ArrayDataset, LogisticRegression, TorchModel, shard
 
 from . import serial, serial_hermes
 from .small import MODEL, SEED, own_loop, start
@@ -146,6 +146,17 @@ def test_the_test_data_do_not_steer_the_training():
     assert run(test=samples(20, 7)).final == run().final
     with pytest.raises(ConfigError, match="validation is the test data"):
         build(validation=TEST)
+    with pytest.raises(ConfigError, match="validation is the test data"):
+        build(data=ArrayDataset(DATA.x, DATA.y, held_out=TEST), test=None, validation=TEST)
+
+
+def test_an_application_file_holds_the_settings_of_the_parts(tmp_path):
+    parts = {"gate": hermes.PushGate(alpha=-0.5), "allocation": hermes.Allocator(batch_sizes=(8,))}
+    app = hermes.app(LogisticRegression, "digits", clients=2, shard_size=40, rounds=3, seed=1, **parts)
+    rc.save(app, tmp_path / "app.yaml")
+    history = rc.run_sync(tmp_path / "app.yaml", engine="sim")
+    assert history.digest == rc.run_sync(app, engine="sim").digest
+    assert history.curve("push_weight")[0] == (2, 1.0)  # the default gate cannot open before the third round
 
 
 def test_validation_data_of_the_user_weight_the_pushes_and_nothing_is_held_out():

@@ -68,8 +68,11 @@ def app(
         common: `upload` and `download` are "half" by default, and None sends models at their own precision.
     """
     common = {"upload": "half", "download": "half", **common}
-    if (codec := make_codec(common.get("upload"))) is not None and not encodes_models(codec):
-        problem = f"upload is {type(codec).__name__}, which encodes changes, but the workers push whole models"
+    codec = make_codec(common.get("upload"))
+    if gate is not False and codec is not None and not encodes_models(codec):
+        problem = (
+            f"upload is {type(codec).__name__}, which encodes changes, but behind a gate workers push whole models"
+        )
         raise ConfigError("hermes", problem, hint="Give half, quantize, lossless or None")
     check_shard_size(shard_size)
     if loss_weights:
@@ -77,7 +80,8 @@ def app(
     is_fraction = isinstance(validation, Real)
     fraction = float(validation) if isinstance(validation, Real) else 0.0
     check_validation(fraction)
-    if not is_fraction and validation is common.get("test"):
+    test = common.get("test")
+    if not is_fraction and validation is (getattr(data, "held_out", None) if test is None else test):
         hint = "Give other samples, or a fraction of the training data"
         raise ConfigError("hermes", "validation is the test data, which would then steer the training", hint=hint)
     built = parameter_server_app(
