@@ -35,10 +35,7 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import allreduce, ps
-from rolecall.architectures.base.parameter_server_app import parameter_server_app
-from rolecall.architectures.base.parameter_server_clocks import Clocks
-from rolecall.architectures.base.parameter_server_gradients import GradientServer
-from rolecall.architectures.base.trainers import Worker
+from rolecall.architectures.base import Clocks, GradientServer, Worker, parameter_server_app
 from rolecall.learn import ArrayDataset
 
 WORKERS, CLASSES, SIDE, LR, WARM_UP = 2, 10, 64, 0.01, 2

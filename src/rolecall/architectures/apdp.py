@@ -27,7 +27,7 @@ def app(
     model: AnyModel,
     data: AnyData,
     *,
-    samples: int = 512,
+    samples: int = 256,
     period_s: float | None = None,
     batch_size: int = DEFAULT_BATCH_SIZE,
     shards: int = 1,

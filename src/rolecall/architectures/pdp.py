@@ -47,7 +47,7 @@ class AccumulatingWorker(PushWorker):
 
     counter = rc.State(BatchCounter)
 
-    def __init__(self, samples: int = 512, batch_size: int = DEFAULT_BATCH_SIZE, lr: LearningRate = 0.1) -> None:
+    def __init__(self, samples: int = 256, batch_size: int = DEFAULT_BATCH_SIZE, lr: LearningRate = 0.1) -> None:
         super().__init__(batch_size=batch_size, lr=lr)
         self.samples = samples
         self._turn = anyio.Lock()
@@ -112,7 +112,7 @@ class ProactiveServer(GradientServer):
     def __init__(
         self,
         rounds: int,
-        samples: int = 512,
+        samples: int = 256,
         period_s: float | None = None,
         lr: LearningRate = 0.1,
         quorum: int | float = 0.5,
@@ -158,7 +158,7 @@ def app(
     model: AnyModel,
     data: AnyData,
     *,
-    samples: int = 512,
+    samples: int = 256,
     period_s: float | None = None,
     batch_size: int = DEFAULT_BATCH_SIZE,
     shards: int = 1,

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 MATRIX = {
     "ps": {"rounds": 20},
-    "asp": {"rounds": 20},
+    "asp": {"rounds": 60, "lr": 0.02},  # a step for each gradient needs a lower rate
     "ssp": {"rounds": 40},
     "ebsp": {"rounds": 20},
     "pdp": {"rounds": 20, "samples": 16},

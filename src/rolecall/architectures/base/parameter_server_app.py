@@ -15,12 +15,14 @@ from rolecall.architectures.base.options import BuilderParameters, require_kept_
 from rolecall.architectures.base.parameter_server import ParameterServer
 from rolecall.architectures.base.parameter_server_gradients import GradientServer
 from rolecall.architectures.base.parameter_server_shards import require_shardable, with_shards
+from rolecall.architectures.base.parameter_server_testers import BackgroundClientTester
 from rolecall.architectures.base.parameter_server_worker import Pushed, PushWorker
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
     Federated,
     check_options,
+    clients_test,
     coordinator,
     federated_data,
     federation,
@@ -104,6 +106,9 @@ def parameter_server_app(
     working = rc.RoleSpec(worker, options, {"model": model_element(model), "data": share})
     rounds = common.get("rounds", parameters.defaults["rounds"])
     app = federation(name, {"coordinator": serving}, working, count, rounds, common, parameters)
+    if clients_test(serving := app.roles["server"]["coordinator"]):
+        serving = structs.replace(serving, extensions=[BackgroundClientTester, *serving.extensions])
+        app = with_fields(app, roles={**app.roles, "server": {"coordinator": serving}})
     return _with_codecs(app if shards == 1 else with_shards(app, shards), upload, download)
 
 

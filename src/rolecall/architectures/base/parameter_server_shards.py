@@ -219,7 +219,7 @@ def _step_part(model: Any, part: Tensors, gradient: learn.Gradient, lr: float, m
 
 def require_shardable(model: object) -> None:
     """Raise `ConfigError` for a model whose steps need the whole gradient."""
-    if getattr(model, "clip_norm", None) is not None:
+    if isinstance(getattr(model, "clip_norm", None), int | float):  # of a class, it is a property
         problem = "the model's clip_norm needs the norm of the whole gradient, and a shard has only a part"
         raise ConfigError("shards", problem, hint="Leave out shards= or clip_norm=")
 
