@@ -180,3 +180,33 @@ CHANGING = [[(0, 1, 2), (3, 4)], [(4, 0), (1, 3), (2,)], [(0, 1, 2, 3, 4)]]
 def test_members_and_weights_may_change_from_step_to_step(kind):
     history = rc.run_sync(with_class(summing(kind, 5, 7), Changing, role="giver"), engine="sim")
     assert [metric.values["is_right"] for metric in history.metrics] == [True] * 15
+
+
+class ThroughTotal(RingAllReduce):
+    """Overrides `total`, so that the chunks are joined before they are divided."""
+
+    async def total(self, vector, step):
+        return 2 * await super().total(vector, step)
+
+
+def with_buffers(member, frozen):
+    x = np.random.default_rng(member).normal(size=10).astype(np.float32)
+    arrays = {"w": x[:5], "count": np.array(member), "variance": x[5:8], "base": x[8:]}
+    return rc.Tensors(arrays, {"count": "counter", "variance": "statistics", "base": "frozen" if frozen else "trained"})
+
+
+class GivesModels(Giver):
+    async def main(self) -> None:
+        for step, frozen in enumerate((False, True)):
+            mean = await self.aggregator.reduce(with_buffers(self.member, frozen), step)
+            self.log(member=self.member, frozen=frozen, digest=mean.digest())
+
+
+@pytest.mark.parametrize(("aggregator", "factor"), [(RingAllReduce, 1), (ThroughTotal, 2)])
+def test_counters_and_frozen_tensors_stay_and_an_own_total_is_used(aggregator, factor):
+    app = with_class(with_class(summing("ring", 2, 0), GivesModels, role="giver"), aggregator, role="aggregator")
+    metrics = rc.run_sync(app, verify_messages=True).metrics
+    assert len(metrics) == 4
+    for member, frozen, digest in (metric.values.values() for metric in metrics):
+        mean = (with_buffers(0, frozen) + with_buffers(1, frozen)) * factor / 2
+        assert digest == with_buffers(member, frozen).replace(mean.only("trained", "statistics")).digest()

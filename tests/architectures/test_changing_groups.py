@@ -375,7 +375,7 @@ def test_a_killed_run_resumes(name, tmp_path):
 async def test_workers_migrate_while_they_train(name, sim_seed):
     trainer = {"moshpit": RecordingMoshpit, "dedloc": RecordingDeDLOC, "rna": RecordingRNA}[name]
     with anyio.fail_after(300):
-        async with rc.simulation(BUILDERS[name](rounds=20, devices=0.2, trainer=trainer)) as sim:
+        async with rc.simulation(BUILDERS[name](rounds=20, devices=0.2, trainer=trainer), seed=SEED) as sim:
             for number, to in ((1, 3), (2, 1)):
                 await anyio.sleep(np.random.default_rng([sim_seed, number]).uniform(0, 0.1))
                 await sim.proxy(f"node{number}/node").move(rc.RoleId(f"node{number}/worker"), f"node{to}")

@@ -16,6 +16,7 @@ import rolecall as rc
 from rolecall.architectures.base.collectives import AllReduceAggregator, Vector
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Replica, peers_app
+from rolecall.architectures.base.tolerance import merging, overrides
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.learn import Gradient, apply_gradient, lr_at
 
@@ -39,6 +40,14 @@ class RingAllReduce(AllReduceAggregator):
     """
 
     async def total(self, vector: Vector, step: int) -> Vector:
+        return await merging(self, vector, np.concatenate, await self._pass_round(vector, step))
+
+    async def _total_in_chunks(self, vector: Vector, step: int) -> list[Vector]:
+        if overrides(self, RingAllReduce, ["total"]):
+            return await super()._total_in_chunks(vector, step)
+        return await self._pass_round(vector, step)
+
+    async def _pass_round(self, vector: Vector, step: int) -> list[Vector]:
         n, rank = len(self.ring), self.rank
         chunks = np.array_split(vector, n)
         for hop in range(2 * (n - 1)):
@@ -46,7 +55,7 @@ class RingAllReduce(AllReduceAggregator):
             got = await self.receive(rank - 1, step, hop, vector)
             at = (rank - hop - 1) % n
             chunks[at] = await self.added(chunks[at], got) if hop < n - 1 else got
-        return np.concatenate(chunks)
+        return chunks
 
 
 _FOLD, _UNFOLD = -1, -2  # hops before and after those of the butterfly
@@ -121,11 +130,12 @@ class AllReduceWorker(Replica):
     @rc.task
     async def step(self, round: int) -> None:
         mine = await self.gradient(self.params, round)
-        mean = await self.aggregator.reduce(mine.values.replace(mine.buffers), round)
+        values = await merging(self, mine.values, mine.values.replace, mine.buffers) if mine.buffers else mine.values
+        mean = await self.aggregator.reduce(values, round)
         buffers = mean.only("statistics", "counter") if mine.buffers else mine.buffers
         gradient = Gradient(mean, mine.samples, mine.loss, buffers)
         step = partial(apply_gradient, lr=lr_at(self.lr, round + 1), memory=self.state.memory)
-        found = await self.compute(step, self.model, self.params, gradient)
+        found = await self.compute(step, self.model, self.params, gradient, cost=0)
         self.state.memory = found.memory
         await self.finish_round(found.update.params)
 

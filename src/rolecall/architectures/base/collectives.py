@@ -1,10 +1,11 @@
-"""All-reduce among members that are known beforehand. `collectives_elastic` has one that tolerates failures."""
+"""All-reduce among members that are known beforehand. `ElasticAllReduce` is one that tolerates failures."""
 
 from __future__ import annotations
 
 import math
 import operator
 from abc import abstractmethod
+from collections.abc import Sequence
 from typing import Any
 
 import anyio
@@ -72,13 +73,21 @@ class AllReduceAggregator(rc.Role):
 
     async def _average(self, mine: Tensors, step: int, weight: float | None) -> Tensors:
         if weight is None:
-            total = await self.total(await merging(self, mine, vector_of, mine), step)
-            return await merging(self, mine, mean_of, mine, total, len(self.ring))
+            chunks = await self._total_in_chunks(await self._flatten(mine), step)
+            return await merging(self, mine, _mean_of_chunks, mine, chunks, len(self.ring))
         check_weight(self.id, step, weight)
         total = await self.total(await merging(self, mine, _append_weight, mine, weight), step)
         if not total[-1]:
             raise CallerError(f"{self.id}: all weights of step {step} are zero. At least one must be positive.")
         return await merging(self, mine, mean_of, mine, total[:-1], float(total[-1]))
+
+    async def _flatten(self, mine: Tensors) -> Vector:
+        vector = _view_averaged(mine)
+        return await merging(self, mine, vector_of, mine) if vector is None else vector
+
+    async def _total_in_chunks(self, vector: Vector, step: int) -> list[Vector]:
+        """Return `total` in consecutive chunks, so that a kind that ends with several need not join them."""
+        return [await self.total(vector, step)]
 
     @abstractmethod
     async def total(self, vector: Vector, step: int) -> Vector:
@@ -141,3 +150,27 @@ def _append_weight(model: Tensors, weight: float) -> Vector:
 def mean_of(model: Tensors, total: Vector, count: float) -> Tensors:
     """Return a model with the mean in it, given the sum of the vectors of so many."""
     return model.replace(model.only("trained", "statistics").like(total / count))
+
+
+def _view_averaged(model: Tensors) -> Vector | None:
+    """Return `vector_of(model)` without a copy where it is one whole buffer, as in most models, and otherwise None."""
+    averaged = {entry.dtype for entry in model.spec if entry.part in ("trained", "statistics")}
+    others = {entry.dtype for entry in model.spec if entry.part not in ("trained", "statistics")}
+    if averaged not in ({"float32"}, {"float64"}) or averaged & others or not model.size:
+        return None
+    [dtype] = averaged
+    return np.frombuffer(dict(model.buffers())[dtype], dtype)
+
+
+def _mean_of_chunks(model: Tensors, chunks: Sequence[Vector], count: int) -> Tensors:
+    """Return `mean_of` the joined chunks, in a single pass over them where `_view_averaged` has a view."""
+    like = _view_averaged(model)
+    fits = like is not None and sum(chunk.size for chunk in chunks) == like.size
+    if like is None or not fits or any(chunk.dtype != like.dtype or chunk.ndim != 1 for chunk in chunks):
+        return mean_of(model, chunks[0] if len(chunks) == 1 else np.concatenate(chunks), count)
+    mean, start = np.empty_like(like), 0
+    for chunk in chunks:
+        np.divide(chunk, count, out=mean[start : start + chunk.size])
+        start += chunk.size
+    buffers = [(dtype, mean.data if dtype == mean.dtype.name else raw) for dtype, raw in model.buffers()]
+    return Tensors.from_buffers(model.spec, buffers)

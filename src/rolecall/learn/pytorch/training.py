@@ -161,7 +161,10 @@ def put_gradients(module: nn.Module, values: Tensors) -> None:
     found = values.torch()
     for name, parameter in module.named_parameters():
         if parameter.requires_grad and name in found:
-            parameter.grad = torch.empty_like(parameter).copy_(found[name])
+            value = found[name]  # already a copy, which needs another only for a different device or layout
+            fits = all(getattr(value, key) == getattr(parameter, key) for key in ("dtype", "device", "shape"))
+            is_usable = fits and value.stride() == parameter.stride()
+            parameter.grad = value if is_usable else torch.empty_like(parameter).copy_(value)
 
 
 def _backward(
