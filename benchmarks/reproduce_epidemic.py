@@ -155,7 +155,7 @@ async def main(settings: argparse.Namespace) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=96)
-    parser.add_argument("--degrees", type=int, nargs="+", default=[4, 7])
+    parser.add_argument("--degrees", type=int, nargs="+", default=[4])
     parser.add_argument("--target", type=float, default=0.65, help="the mean accuracy to reach")
     parser.add_argument("--rounds", type=int, default=80, help="after which a run is given up")
     parser.add_argument("--seeds", type=int, default=3)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import inf
@@ -158,7 +158,8 @@ class RoundExchange(PeerCaller):
         due_s = inf if self.deadline_s is None else anyio.current_time() + self.deadline_s
         found: dict[rc.RoleId, M] | None = None
         while found is None:
-            expected = [who for who in expected if self.is_in_step(who, round)]
+            if skipped := self.peers_out_of_step(round):
+                expected = [who for who in expected if who not in skipped]
             with anyio.CancelScope(deadline=due_s) as self._wait:
                 try:
                     found = await inbox.collect(expected, key=key)
@@ -174,17 +175,17 @@ class RoundExchange(PeerCaller):
                 pass
         return found
 
-    def is_in_step(self, who: rc.RoleId, round: int) -> bool:
-        """Return whether this peer and another exchange messages in a round."""
-        return True
+    def peers_out_of_step(self, round: int) -> Collection[rc.RoleId]:
+        """Return the peers with which no message is exchanged in a round, although they are alive."""
+        return ()
 
     def may_have_late_messages(self) -> bool:
         """Return whether messages of past rounds may arrive, which would fill the inbox."""
         return self.deadline_s is not None
 
     def _in_step(self, group: rc.Group[Any], round: int) -> rc.Group[Any]:
-        some = [who for who in group if self.is_in_step(who, round)]
-        return group if len(some) == len(group) else group.only(some)
+        skipped = self.peers_out_of_step(round)
+        return group.only(who for who in group if who not in skipped) if skipped else group
 
     async def _take_punctual(
         self, sources: list[rc.RoleId], round: int, poll: Callable[[rc.RoleId], Awaitable[M | None]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property
 
@@ -33,7 +34,9 @@ class GraphPeer(Peer):
             self._known = set(self.neighbours)
         graph = self.changing_graph
         if graph is None:
-            group = self.neighbours.others
+            group = self.neighbours
+            if self.id in group:
+                group = group.others
         elif isinstance(graph, LabelOverlay):
             overlay = await self._fetch_overlay(graph)
             group = present_among(self.neighbours, overlay[self.id])
@@ -49,8 +52,9 @@ class GraphPeer(Peer):
 
     # ------------------------------------------------------------------------------------------- neighbours that return
 
-    def is_in_step(self, who: rc.RoleId, round: int) -> bool:
-        return round >= self.state.rejoined.get(who, 0)
+    def peers_out_of_step(self, round: int) -> Collection[rc.RoleId]:
+        rejoined = self.state.rejoined
+        return [who for who, first in rejoined.items() if round < first] if rejoined else ()
 
     def may_have_late_messages(self) -> bool:
         return super().may_have_late_messages() or bool(self.state.rejoined)
