@@ -20,7 +20,7 @@ DEMOS: dict[str, Demo] = {
     "easgd": Demo(
         "EASGD: every few steps, the workers and a center model move toward each other",
         "easgd",
-        {"rounds": 70, "tau": 1, "local_steps": 2, "batch_size": 32, "lr": 0.5},
+        {"rounds": 120, "tau": 1, "local_steps": 2, "batch_size": 32, "lr": 0.4},
         {"clients": 10},
     ),
     "selsync": Demo(
