@@ -1,10 +1,6 @@
 from __future__ import annotations
 
-import inspect
-
 import numpy as np
-
-from rolecall.architectures import fedavg
 
 MATRIX = {
     "prsgd": {"rounds": 6, "local_steps": 5},
@@ -23,9 +19,9 @@ CHANGED = {
     "diloco": {"outer_lr": 0.3, "outer_momentum": 0.5},
 }
 FIXED = {"weights", "auxiliary", "rotate"}
-_DILOCO = (None, "loader", "local_steps", *CHANGED["diloco"], *inspect.signature(fedavg.app).parameters)
 NEEDS = {
-    **{("diloco", option): {"local_steps": 4} for option in _DILOCO},  # the default of 500 is too slow here
+    ("diloco", "all"): {"local_steps": 4},  # the default of 500 is too slow here
+    ("diloco", "loader"): {"local_steps": 4},
     ("prsgd", "budget_s"): {"devices": 1, "local_steps": 8},
     ("selsync", "rotate"): {"delta": 9.0},
     ("selsync", "window"): {"batch_size": 2, "rounds": 8, "delta": 0.9},
