@@ -42,7 +42,7 @@ class SecretSampling(rc.Extension, ClientSelector):
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
         sampling = await self.describe_sampling(clients)
         if sampling is None or self.privacy is None:
-            return await super().select(round, clients)  # type: ignore[safe-super]  # pyright: ignore[reportAbstractUsage]
+            return await super().select(round, clients)  # type: ignore[safe-super]
         draws = KeyStream.from_seed(self.privacy.noise_seed, "select", round).uniform(len(clients))
         if sampling.kind == "poisson":
             return [clients[at] for at in np.flatnonzero(draws * len(clients) < sampling.expected).tolist()]
@@ -82,7 +82,7 @@ class PrivateTraining(rc.Extension, Learner):
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> Update:
-        update = await super().train(params, round)  # type: ignore[safe-super]  # pyright: ignore[reportAbstractUsage]
+        update = await super().train(params, round)  # type: ignore[safe-super]
         if not isinstance(self.privacy, LocalDP):
             return update
         return await merging(self, params, self._privatize, self.privacy, update, params, round)

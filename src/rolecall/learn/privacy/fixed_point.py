@@ -45,4 +45,4 @@ class FixedPoint:
 
     def decode(self, total: Array) -> npt.NDArray[np.float64]:
         """Return the numbers that encoded values, or their sums, stand for."""
-        return np.multiply(total.view(f"int{self.bits}"), self.step, dtype=np.float64)
+        return total.view(f"int{self.bits}").astype(np.float64) * self.step

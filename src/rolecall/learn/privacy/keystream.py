@@ -63,7 +63,7 @@ class KeyStream:
     def uniform(self, size: int) -> npt.NDArray[np.float64]:
         """Return numbers that are uniform in [0, 1), with 53 random bits each."""
         words = np.frombuffer(self._cipher.update(bytes(8 * size)), "<u8")
-        return (words >> np.uint64(11)) * 2.0**-53
+        return (words >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
     def normal(self, size: int) -> npt.NDArray[np.float64]:
         """Return standard normal numbers (Box-Muller)."""

@@ -10,12 +10,12 @@ from rolecall.core.errors import ConfigError
 
 def is_number(value: object) -> bool:
     """Return whether a value is a finite number."""
-    return isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value)
+    return not isinstance(value, bool) and isinstance(value, Real) and math.isfinite(value)
 
 
 def is_integer(value: object) -> bool:
     """Return whether a value is an integer."""
-    return isinstance(value, Integral) and not isinstance(value, bool)
+    return not isinstance(value, bool) and isinstance(value, Integral)
 
 
 def require(settings: object, name: str, is_valid: bool, hint: str) -> None:
