@@ -99,7 +99,7 @@ def test_a_model_beyond_the_range_is_not_clamped():
 
 @pytest.mark.simulation(seeds=1)
 async def test_nodes_that_migrate_learn_the_same(sim_seed):
-    app = build(rounds=8 if SOAK else 3, secure="secagg", devices="edge", network="lte")
+    app = build(rounds=8, secure="secagg", devices="edge", network="lte")
     async with rc.simulation(app) as sim:
         expected = (await sim.finished()).digest
     moved = []
