@@ -31,7 +31,9 @@ from typing import Any
 import numpy as np
 import psutil
 import torch
+from msgspec import structs
 from torch import nn
+from torch.multiprocessing.spawn import start_processes
 
 import rolecall as rc
 from rolecall.architectures import allreduce, ps
@@ -96,7 +98,8 @@ def train_with_ddp(rank: int, steps: int, batch_size: int, directory: str, root:
         if rank == 0:
             clocks.append(read_clocks(root))
         optimizer.zero_grad()
-        nn.functional.cross_entropy(module(torch.tensor(data.x)), torch.tensor(data.y)).backward()
+        loss = nn.functional.cross_entropy(module(torch.tensor(data.x)), torch.tensor(data.y))
+        loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
     if rank == 0:
         Path(directory, "clocks").write_text(json.dumps(clocks))
@@ -108,7 +111,8 @@ def run_ddp(steps: int, batch_size: int) -> list[Any]:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
     with tempfile.TemporaryDirectory() as directory:
         arguments = steps, batch_size, directory, os.getpid()
-        torch.multiprocessing.start_processes(train_with_ddp, arguments, WORKERS, start_method="fork")
+        start: Any = start_processes
+        start(train_with_ddp, arguments, WORKERS, start_method="fork")
         return list(json.loads(Path(directory, "clocks").read_text()))
 
 
@@ -128,11 +132,15 @@ def run_rolecall(side: str, steps: int, batch_size: int) -> list[Any]:
     data = [make_images(batch_size, rank) for rank in range(WORKERS)]
     options: dict[str, Any] = {"rounds": steps, "batch_size": batch_size, "lr": LR, "test": make_images(2, WORKERS)}
     app = (ps.app if side == "ps" else allreduce.app)(make_resnet, data, **options)
-    for specs in app.roles.values():
-        for name, spec in specs.items():
-            spec.extensions[:] = [LogsClocks] if name in ("trainer", "worker") else []
-            spec.elements.pop("test_data", None)
-    history = rc.run_sync(app, engine="processes", seed=1)
+
+    def measured(name: str, spec: rc.RoleSpec) -> rc.RoleSpec:
+        elements = {slot: element for slot, element in spec.elements.items() if not slot.startswith("test_")}
+        return structs.replace(
+            spec, elements=elements, extensions=[LogsClocks] if name in ("trainer", "worker") else []
+        )
+
+    roles = {key: {name: measured(name, spec) for name, spec in specs.items()} for key, specs in app.roles.items()}
+    history = rc.run_sync(structs.replace(app, roles=roles), engine="processes", seed=1)
     return [(one.values["now_s"], one.values["cpu_s"]) for one in history.metrics if "now_s" in one.values]
 
 
@@ -161,7 +169,7 @@ class MeasuredServer(GradientServer):
 
     async def finish_round(self) -> None:
         await super().finish_round()
-        self.log(peak_mb=read_peak_mb())
+        self.log(round=self.state.round + 1, peak_mb=read_peak_mb())
 
 
 def read_peak_mb() -> float:
@@ -174,8 +182,8 @@ def measure_memory(workers: int, working: int) -> dict[str, float]:
     data = make_images(2 * workers, 0, side=8)
     common: Any = {"rounds": 2, "clients": workers, "test": make_images(2, 1, side=8)}
     app = parameter_server_app("ps", MeasuredServer, make_resnet, data, common, server_options={"working": working})
-    app.nodes["server"] = rc.NodeSpec(engine="processes")
-    return {"peak_mb": rc.run_sync(app, seed=1).last("peak_mb") or 0.0}
+    app = structs.replace(app, nodes={**app.nodes, "server": rc.NodeSpec(engine="processes")})
+    return {"peak_mb": float(rc.run_sync(app, seed=1).curve("peak_mb")[-1][1])}
 
 
 # -------------------------------------------------------------------------------------------------------------- tables

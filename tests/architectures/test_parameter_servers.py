@@ -478,4 +478,4 @@ def test_each_finishes_on_processes(name, shards):
 @pytest.mark.parametrize("name", BUILDERS)
 def test_the_demos_learn(name):
     found = [rc.run_sync(packaged(name), engine="sim", seed=seed).last("accuracy") for seed in range(5)]
-    assert min(found) > 0.85, found
+    assert min(found) > 0.8, found

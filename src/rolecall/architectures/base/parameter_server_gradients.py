@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import cast
 
 import msgspec
 
@@ -111,6 +112,6 @@ class GradientServer(ParameterServer):
         gradient = await merging(self, self.params, self._mean.gradient_for, self.params, staleness)
         self._mean = GradientMean()
         step = partial(learn.apply_gradient, lr=lr, memory=self.stepping.memory)
-        found = await self.compute(step, self.model, self.params, gradient)
+        found = await self.compute(step, cast(learn.Differentiable, self.model), self.params, gradient)
         self.stepping.memory = found.memory
         self.set_model(found.update.params)
