@@ -173,7 +173,7 @@ class ComparisonRunner:
     def _save_figures(self, comparison: Comparison) -> list[str]:
         """Draw the figures, and return their paths."""
         report, work = self._report, self._specs[0].work
-        title = f"{work.dataset}, {work.model}, {work.clients} clients on {work.device} and {work.network}"
+        title = f"{work.dataset}, {work.model}, {work.clients} clients, devices {work.device}, network {work.network}"
         title += f", {_budget(self._specs[0])} each"
         plots = [self._store.directory / "comparison.png", *report.plots]
         try:
