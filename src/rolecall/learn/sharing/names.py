@@ -36,7 +36,7 @@ METHODS: Makers = {
     "topk_per_layer": partial(TopK, per_layer=True),
     "topk_plus_random": partial(TopK, random_part=0.5),
     "topk_lower_bound": partial(TopK, lower_bound=0.05),
-    "topk_per_parameter": partial(TopK, averaging="senders"),
+    "topk_per_parameter": lambda fraction=0.7, **options: TopK(fraction, averaging="senders", **options),
     "subsampling": RandomSubset,
     "round_robin": RoundRobin,
     "fixed_sets": FixedSets,
