@@ -13,7 +13,9 @@ from rolecall.architectures.base.aggregators import (
 from rolecall.architectures.base.budget import steps_within
 from rolecall.architectures.base.changing_graphs import ChangingGraph, make_graph
 from rolecall.architectures.base.collectives import AllReduceAggregator, PartialSum
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, GroupAverage, PartReducer, TensorPart
+from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, GroupAverage
+from rolecall.architectures.base.collectives_gradients import SharedStepPeer
+from rolecall.architectures.base.collectives_parts import PackedValues, PartReducer, TensorPart
 from rolecall.architectures.base.compression import (
     CompressingClient,
     CompressingRelay,
@@ -125,6 +127,7 @@ __all__ = (
     "Monitor",
     "OnDemandValidator",
     "Organizer",
+    "PackedValues",
     "ParameterServer",
     "PartReducer",
     "PartialSum",
@@ -144,6 +147,7 @@ __all__ = (
     "RoundExchange",
     "RoundHooks",
     "ServerSettings",
+    "SharedStepPeer",
     "SharingPeer",
     "Stalled",
     "TensorPart",
