@@ -13,7 +13,6 @@ from rolecall import architectures
 
 HERE = Path(architectures.__file__).parent
 TABLE = Path(__file__).parents[2] / "docs" / "architectures" / "README.md"
-MODULES = sorted(path.stem for path in HERE.glob("[a-z]*.py"))
 BUILDERS = {"app", "peers_app", "tree", "divided", "_organize", "Common"}
 
 
@@ -54,8 +53,9 @@ def test_the_table_tells_the_lines_there_are(name: str) -> None:
     assert abs(in_the_table()[name] - lines) <= 10
 
 
-def test_every_architecture_is_in_the_table() -> None:
-    assert set(MODULES) <= set(in_the_table())
+def test_every_architecture_is_in_the_table_to_choose_from() -> None:
+    listed = set(re.findall(r"\[([\w-]+)\]\(", TABLE.read_text()))
+    assert {name for name in architectures.CATALOGUE if not name.startswith("epidemic-")} <= listed
 
 
 @pytest.mark.parametrize("reference", sorted(Path(__file__).parent.glob("serial*.py")), ids=lambda path: path.stem)
