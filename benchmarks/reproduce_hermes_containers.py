@@ -9,6 +9,7 @@ import subprocess
 from collections import defaultdict
 from collections.abc import Sequence
 from statistics import median
+from typing import Any
 
 import anyio
 import anyio.to_thread
@@ -54,7 +55,7 @@ class LimitingServer(hermes.HermesServer):
 def run(cpus: Sequence[float], rounds: int, containers: rc.config.Containers, *, allocation: bool) -> rc.History:
     """Run the workers in containers, and the server and the data server outside."""
     model = rc.ElementSpec(MLP, options={"hidden": 32, "dataset": "fashion-mnist"})
-    options = {"rounds": rounds, "test_every": rounds, "batch_size": 16, "validation": 0.01, "seed": 0}
+    options: dict[str, Any] = {"rounds": rounds, "test_every": rounds, "batch_size": 16, "validation": 0.01, "seed": 0}
     app = hermes.app(model, "fashion-mnist", clients=len(cpus), allocation=allocation, **options)
     limiting = rc.RoleSpec(LimitingServer, elements={"cpus": list(cpus), "pid": os.getpid()})
     app = rc.replace(app, "server/coordinator", limiting)
@@ -64,7 +65,7 @@ def run(cpus: Sequence[float], rounds: int, containers: rc.config.Containers, *,
 
 def report(history: rc.History, cpus: Sequence[float]) -> None:
     """Print each worker's first time under its limit and the median of its last times, and the spread of each."""
-    rounds = defaultdict(list)
+    rounds: dict[str, list[Any]] = defaultdict(list)
     for metric in history.metrics:
         if "compute_s" in metric.values and metric.values["clock"]:
             rounds[metric.role.home].append(metric.values)

@@ -10,6 +10,7 @@ from statistics import median
 import msgspec
 import numpy as np
 
+from rolecall.architectures.base.parameter_server_app import check_count
 from rolecall.core.errors import ConfigError
 
 
@@ -70,10 +71,10 @@ class Allocator:
     def __post_init__(self) -> None:
         if not 0 < self.tolerance < 1:
             raise ConfigError("Allocator", f"tolerance is {self.tolerance}", hint="Give a fraction between 0 and 1")
-        if not all(isinstance(size, int) and size >= 1 for size in self.batch_sizes):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ConfigError("Allocator", f"batch_sizes is {self.batch_sizes}", hint="Give whole numbers of 1 or more")
-        if self.max_shard_size is not None and not self.max_shard_size >= 2:
-            raise ConfigError("Allocator", f"max_shard_size is {self.max_shard_size}", hint="Give 2 or more, or None")
+        for size in self.batch_sizes:
+            check_count("Allocator", "one of batch_sizes", size, 1)
+        if self.max_shard_size is not None:
+            check_count("Allocator", "max_shard_size", self.max_shard_size, 2)
 
     def record(self, state: AllocationState, worker: str, timing: RoundTiming, workers: Collection[str]) -> bool:
         """Add a round to `state`; return whether its worker needs another workload. `workers` are those not lost."""

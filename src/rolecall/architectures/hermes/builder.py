@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from numbers import Real
-from typing import Any, Unpack
+from typing import Any, SupportsFloat, Unpack
 
 from msgspec import structs
 
@@ -77,8 +76,8 @@ def app(
     check_shard_size(shard_size)
     if loss_weights:
         require_shared_layers(model)
-    is_fraction = isinstance(validation, Real)
-    fraction = float(validation) if isinstance(validation, Real) else 0.0
+    is_fraction = isinstance(validation, SupportsFloat)
+    fraction = float(validation) if isinstance(validation, SupportsFloat) else 0.0
     check_validation(fraction)
     test = common.get("test")
     if not is_fraction and validation is (getattr(data, "held_out", None) if test is None else test):

@@ -98,7 +98,7 @@ def partition_seed(role: rc.Role) -> int:
 def _read(dataset: Any, clients: int, partition: Partition, holds_out: bool, seed: int) -> Iterator[Dataset]:
     for index in range(clients):
         if is_one_dataset(dataset):
-            part = cast(Dataset, shard(dataset, partition, index, clients, seed))
+            part = shard(cast(Dataset, dataset), partition, index, clients, seed)
         elif callable(dataset):
             part = own_data(dataset, index, seed)
         else:

@@ -9,6 +9,7 @@ from statistics import mean, pstdev
 
 import msgspec
 
+from rolecall.architectures.base.parameter_server_app import check_count
 from rolecall.core.errors import ConfigError
 
 
@@ -52,10 +53,8 @@ class PushGate:
             raise ConfigError("PushGate", f"alpha is {self.alpha}", hint="Give a finite z-score of 0 or less")
         if not 0 <= self.beta <= 1:
             raise ConfigError("PushGate", f"beta is {self.beta}", hint="Give a fraction from 0 to 1")
-        if not self.patience >= 1:
-            raise ConfigError("PushGate", f"patience is {self.patience}", hint="Give 1 or more")
-        if not (isinstance(self.window, int) and self.window >= 2):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ConfigError("PushGate", f"window is {self.window}", hint="Give a whole number of 2 or more")
+        check_count("PushGate", "patience", self.patience, 1)
+        check_count("PushGate", "window", self.window, 2)
         if self.beta == 0 and -self.alpha > math.sqrt(self.window - 1):
             problem = f"no z-score among {self.window} losses reaches alpha={self.alpha}, so the gate would never open"
             raise ConfigError("PushGate", problem, hint="Give a larger window, an alpha nearer to 0, or a beta above 0")

@@ -84,8 +84,8 @@ def _pack_column(values: list[Any]) -> Column:
 
 
 def _is_plain(value: Any) -> bool:
-    if type(value) is list:
-        return all(map(_is_plain, cast("list[Any]", value)))
+    if isinstance(value, list):
+        return all(map(_is_plain, cast("Sequence[object]", value)))
     return value is None or (isinstance(value, int | float | str | bytes) and not isinstance(value, np.number))
 
 

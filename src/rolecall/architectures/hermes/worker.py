@@ -10,6 +10,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.parameter_server_app import check_count
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
@@ -185,5 +186,5 @@ class HermesWorker(PushWorker):
 
 def check_shard_size(shard_size: int | None) -> None:
     """Raise `ConfigError` for a shard that is too small to hold a sample out of."""
-    if shard_size is not None and not shard_size >= 2:
-        raise ConfigError("hermes", f"shard_size is {shard_size}", hint="Give 2 or more, or None for the default")
+    if shard_size is not None:
+        check_count("hermes", "shard_size", shard_size, 2)
