@@ -15,7 +15,7 @@ fully synchronous SGD    1     the mean of all             0
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Unpack
 
 import numpy as np
@@ -203,7 +203,7 @@ def add_auxiliary(
     return structs.replace(hardware, roles={**built.roles, nodes: {"worker": role}}, relationships=relationships)
 
 
-def connect(built: rc.App, neighbours: Mapping[str, Sequence[str] | str]) -> rc.App:
+def connect(built: rc.App, neighbours: Mapping[str, list[str] | str]) -> rc.App:
     """Return the application with the neighbours of each role, or pattern of roles."""
     relationships = dict(built.relationships)
     for role, others in neighbours.items():

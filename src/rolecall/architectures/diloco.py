@@ -6,7 +6,6 @@ takes `D = mean(w - w_i)` as the gradient of SGD with Nesterov momentum: `m = 0.
 
 from __future__ import annotations
 
-import operator
 from functools import cached_property
 from typing import Any
 
@@ -83,7 +82,9 @@ class InnerTrainer(Trainer):
             seed=self.seed("batches"),
             round=round,
             keep_optimizer=True,
-            memory=await merging(self, params, operator.or_, self.inner.optimizer, self.training.memory or NO_TENSORS),
+            memory=await merging(
+                self, params, Tensors.__or__, self.inner.optimizer, self.training.memory or NO_TENSORS
+            ),
         )
         with self.busy():
             found = await self.compute(train, cost=self.local_steps * min(batch_size, len(self.data)))

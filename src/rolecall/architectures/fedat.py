@@ -93,7 +93,7 @@ class FedATServer(ParameterServer):
             if number not in self._open and (active := [client for client in tier.members if client in self.clocks]):
                 count = max(1, round_half_up(self.fraction * len(active)))
                 drawn = self.rng(f"tier {number + 1}", tier.updates).choice(len(active), count, replace=False)
-                selected = [active[index] for index in sorted(drawn)]
+                selected = [active[int(index)] for index in sorted(drawn)]
                 self._open[number] = _TierRound(set(selected))
                 yield from selected
 
@@ -136,8 +136,8 @@ class FedATServer(ParameterServer):
         ranked = sorted(latencies_s, key=lambda client: (latencies_s[client], natural_key(client)))
         for number, ranks in enumerate(np.array_split(np.arange(len(ranked)), min(self.tiers, len(ranked)))):
             self.tiering.tiers.append(Tier([], self.params))
-            for rank in ranks.tolist():
-                self._place(ranked[rank], number)
+            for rank in ranks:
+                self._place(ranked[int(rank)], number)
 
     def _record_latency(self, client: rc.RoleId, latency_s: float) -> None:
         latencies_s = self.tiering.latencies_s
