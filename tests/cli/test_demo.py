@@ -19,6 +19,8 @@ SOAK = "ROLECALL_SOAK" in os.environ
 CPU_S = 60
 MANY_MODELS = {"gossip", "dpsgd", "adpsgd"}
 """Architectures after which the nodes hold unlike models."""
+ONE_MODEL = {"fedavg", "fedprox", "scaffold", "fednova", "fedsgd", "hfl", "etree", "wagma", "ps"}
+ONE_MODEL |= {"ring-allreduce", "butterfly-allreduce", "tree-allreduce"}
 
 
 def test_the_list(rolecall: Rolecall) -> None:
@@ -63,7 +65,8 @@ def test_an_architecture_is_worth_more_than_its_nodes_alone(rolecall: Rolecall, 
     last = rolecall("demo", name, "--engine", "sim", "--runs-dir", tmp_path, "--format", "jsonl").last
     is_iid = CATALOGUE[name].fixed.get("partition") == "iid"  # then a node learns well alone
     assert last["accuracy"] >= max(0.75, 0.0 if is_iid else last["local_only"] + 0.25)
-    assert last["consensus"] == 0.0 if name not in MANY_MODELS else last["consensus"] > 0.0
+    if name in ONE_MODEL | MANY_MODELS:  # with the others, it depends on the round in which they end
+        assert (last["consensus"] > 0.0) == (name in MANY_MODELS)
     assert last["architecture"] == last["name"] == name
     assert time.process_time() - began_s < CPU_S
 
