@@ -262,6 +262,7 @@ def test_it_finishes_on_processes():
     assert history.status == "ok" and len(logged(history, "pushed")) == 40 and logged(history, "merged")
 
 
-@pytest.mark.parametrize("seed", range(5 if SOAK else 1))
+@pytest.mark.skipif(not SOAK, reason="set ROLECALL_SOAK")
+@pytest.mark.parametrize("seed", range(5))
 def test_the_demo_learns(seed):
     assert rc.run_sync(packaged("hermes"), engine="sim", seed=seed).last("accuracy") > 0.85
