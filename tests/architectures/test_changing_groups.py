@@ -191,6 +191,17 @@ def test_a_dedloc_worker_that_is_behind_downloads_the_model_and_the_optimizers_s
     assert_all_hold(history, serial_groups.dedloc(start(), reference, used, LR, momentum=0.9), list(reference))
 
 
+@pytest.mark.simulation
+@pytest.mark.parametrize("node", ["node1", "node3"])
+async def test_a_dedloc_node_that_restarts_without_its_state_catches_up(node):
+    with anyio.fail_after(300):
+        async with rc.simulation(BUILDERS["dedloc"](rounds=16, devices=0.02), heartbeat_timeout_s=2) as sim:
+            sim.at(1.5).crash(node, for_s=3.0)
+            history = await sim.finished()
+    assert [who for who, _ in logged(history, "caught_up")] == [node]
+    assert len(models(history)) == 4 and len({vector.tobytes() for vector in models(history).values()}) == 1
+
+
 class TiringHelper(dedloc.DeDLOCHelper):
     async def reduce_part(self, part: TensorPart) -> PackedValues:
         self.log(values=part.values.plain.size)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Unpack
+from typing import Unpack, cast
 
 import msgspec
 
@@ -111,13 +111,16 @@ def balance_load(workers: Sequence[float], helpers: Sequence[float] = ()) -> lis
     return [fraction / total for fraction in fractions]
 
 
+def _are_bandwidths(values: object) -> bool:
+    if not isinstance(values, list | tuple):
+        return False
+    return all(isinstance(value, int | float) and 0 < value < math.inf for value in cast("Sequence[object]", values))
+
+
 def _check_options(who: str, target_batch_size: int, bandwidths: Sequence[float], helpers: Sequence[float]) -> None:
     check_at_least(who, 1, target_batch_size=target_batch_size)
     for name, values in (("bandwidths", bandwidths), ("helpers", helpers)):
-        given: object = values
-        if not isinstance(given, list | tuple) or not all(
-            isinstance(value, int | float) and 0 < value < math.inf for value in values
-        ):
+        if not _are_bandwidths(values):
             raise rc.errors.ConfigError(who, f"{name} is {values!r}", hint="Give a list of bandwidths above 0")
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from typing import Unpack
+from typing import Any, Unpack
 
 import anyio
 import numpy as np
@@ -117,7 +117,7 @@ def group_samples(data: Dataset, count: int, rng: np.random.Generator) -> list[I
 
     Samples that are read on demand are sorted by their label alone.
     """
-    keys: list[npt.ArrayLike] = [np.arange(len(data))]
+    keys: list[npt.NDArray[Any]] = [np.arange(len(data))]
     if isinstance(data, ArrayDataset) and data.x.dtype.kind in "biuf":
         rows = data.x.reshape(len(data), -1)
         keys.append(np.einsum("ij,j->i", rows, rng.standard_normal(rows.shape[1])))  # without a float copy of the rows

@@ -8,7 +8,7 @@ MATRIX = {
     "moshpit": {"rounds": 30, "group_size": 2},
     "dedloc": {"rounds": 20, "target_batch_size": 32},
     "rna": {"rounds": 25},
-    "edgegossip": {"rounds": 12, "topology": "ring", "devices": [1, 0.1], "budget_s": 0.2},
+    "edgegossip": {"rounds": 16, "topology": "ring", "fanout": 2, "devices": [1, 0.1], "budget_s": 0.2},
 }
 CHANGED = {
     "moshpit": {"group_size": 2, "averages": 2, "codec": "half"},

@@ -32,25 +32,25 @@ DEMOS: dict[str, Demo] = {
     "moshpit": Demo(
         "Moshpit SGD: nodes average in groups along the axes of a grid, which re-form without those that fail",
         "moshpit",
-        {"rounds": 80, "group_size": 4, "batch_size": 32, "lr": 0.3},
+        {"rounds": 30, "local_steps": 4, "group_size": 4, "averages": 3, "batch_size": 32, "lr": 0.3},
         {"clients": 10},
     ),
     "dedloc": Demo(
         "DeDLOC: peers accumulate one large batch at their own pace, and make the same step with it",
         "dedloc",
-        {"rounds": 50, "target_batch_size": 128, "batch_size": 16, "lr": 0.5},
+        {"rounds": 70, "target_batch_size": 128, "batch_size": 32, "lr": 0.3},
         {"clients": 10},
     ),
     "rna": Demo(
         "RNA: a randomly probed worker starts a partial all-reduce, without waiting for the slow",
         "rna",
-        {"rounds": 60, "probes": 2, "batch_size": 32, "lr": 0.5},
+        {"rounds": 70, "probes": 2, "batch_size": 32, "lr": 0.4},
         {"clients": 10, "devices": [1, 1, 1, 1, 0.5]},
     ),
     "edgegossip": Demo(
         "EdgeGossip: gossip in which slow devices train only on their most useful samples",
         "edgegossip",
-        {"rounds": 80, "budget_s": 0.4, "fanout": 2, "batch_size": 32, "lr": 0.2},
-        {"clients": 10, "devices": [1, 0.5, 0.25]},
+        {"rounds": 80, "budget_s": 0.3, "groups": 6, "fanout": 4, "batch_size": 32, "lr": 0.3},
+        {"clients": 10, "devices": [1, 0.5]},
     ),
 }
