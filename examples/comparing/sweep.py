@@ -12,7 +12,7 @@ from rolecall.architectures import dpsgd, fedavg
 
 def ring(model: Any, data: Any, **options: Any) -> rc.App:
     """Build D-PSGD on a ring, with five local steps between two exchanges."""
-    return dpsgd.app(model, data, topology="ring", local_steps=5, **options)
+    return dpsgd.app(model, data, topology="ring", local_steps=5, adapt_first=True, **options)
 
 
 if __name__ == "__main__":
