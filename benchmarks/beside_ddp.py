@@ -9,8 +9,9 @@ gloo on the loopback interface; `ps` has a third process for its server. The sid
 processes. A turn's figure is its median step after two steps of warm-up, and the table has the median of the turns. CPU
 seconds are those of all processes together, so they also count work that an idle core hides.
 
-`memory`: the server has a process of its own, and its peak resident size is read there. In `idle`, two workers train
-while the others are never started. In `waiting`, all workers push and wait at a barrier.
+`memory`: the server has a process of its own, whose resident memory is read after each push; the table has the largest.
+In `idle`, two workers train while the others are never started. In `waiting`, all push and wait at a barrier. Shared
+memory is the links' buffers between processes of one machine, most of them the senders'; it is limited to 1 GiB each.
 """
 
 from __future__ import annotations
@@ -155,7 +156,7 @@ def measure_step(side: str, steps: int, batch_size: int) -> dict[str, float]:
 
 
 class MeasuredServer(GradientServer):
-    """Starts only the first `working` workers, steps when all have pushed, and logs its peak memory."""
+    """Starts only the first `working` workers, steps when all have pushed, and logs its memory."""
 
     def __init__(self, rounds: int, working: int, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
         super().__init__(rounds, LR, quorum, deadline_s)
@@ -167,23 +168,23 @@ class MeasuredServer(GradientServer):
     def is_round_over(self) -> bool:
         return self.jobs_done == self.working
 
-    async def finish_round(self) -> None:
-        await super().finish_round()
-        self.log(round=self.state.round + 1, peak_mb=read_peak_mb())
+    async def after_job(self) -> None:
+        self.log(own_mb=read_mb("RssAnon"), shared_mb=read_mb("RssShmem"))
 
 
-def read_peak_mb() -> float:
-    """Return the peak resident size of this process, on Linux."""
-    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
+def read_mb(field: str) -> float:
+    """Return a part of the resident memory of this process, on Linux."""
+    return int(Path("/proc/self/status").read_text().partition(f"{field}:")[2].split()[0]) * 1024 / 1e6
 
 
 def measure_memory(workers: int, working: int) -> dict[str, float]:
-    """Return the peak megabytes of a server whose workers are all in this process."""
+    """Return the largest megabytes of a server whose workers are all in this process."""
     data = make_images(2 * workers, 0, side=8)
     common: Any = {"rounds": 2, "clients": workers, "test": make_images(2, 1, side=8)}
     app = parameter_server_app("ps", MeasuredServer, make_resnet, data, common, server_options={"working": working})
     app = structs.replace(app, nodes={**app.nodes, "server": rc.NodeSpec(engine="processes")})
-    return {"peak_mb": float(rc.run_sync(app, seed=1).curve("peak_mb")[-1][1])}
+    logged = [metric.values for metric in rc.run_sync(app, seed=1).metrics if "own_mb" in metric.values]
+    return {name: max(float(values[name]) for values in logged) for name in ("own_mb", "shared_mb")}
 
 
 # -------------------------------------------------------------------------------------------------------------- tables
@@ -218,9 +219,10 @@ def print_steps(sides: list[str], turns: int, steps: int, batch_size: int) -> No
 
 def print_memory() -> None:
     """Print the table of the server's memory."""
-    say("| case | workers | of which train | server's peak (MB) |\n|---|---|---|---|")
-    for case, workers, working in (("idle", 4, 2), ("idle", 1000, 2), ("waiting", 4, 4), ("waiting", 16, 16)):
-        say(f"| {case} | {workers:,} | {working} | {take_turn('memory', workers, working)['peak_mb']:.0f} |")
+    say("| case | workers | of which train | server's own (MB) | shared (MB) |\n|---|---|---|---|---|")
+    for case, workers, working in (("idle", 4, 2), ("idle", 100, 2), ("waiting", 4, 4), ("waiting", 16, 16)):
+        found = take_turn("memory", workers, working)
+        say(f"| {case} | {workers} | {working} | {found['own_mb']:.0f} | {found['shared_mb']:.0f} |")
 
 
 def main() -> None:
