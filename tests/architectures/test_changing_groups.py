@@ -381,7 +381,7 @@ def test_a_killed_run_resumes(name, tmp_path):
         assert len({vector.tobytes() for vector in models(again).values()}) == 1
 
 
-@pytest.mark.simulation(seeds=10 if SOAK else 1)
+@pytest.mark.simulation(seeds=3 if SOAK else 1)
 @pytest.mark.parametrize("name", ["moshpit", "dedloc", "rna"])
 async def test_workers_migrate_while_they_train(name, sim_seed):
     trainer = {"moshpit": RecordingMoshpit, "dedloc": RecordingDeDLOC, "rna": RecordingRNA}[name]

@@ -108,7 +108,7 @@ class EdgeGossipNode(GossipNode):
             return [model.evaluate(own, part_of(self.data, group[:1])).loss for group in groups]
 
         losses = await self.compute(computation(score_groups, model, self.data), cost=len(groups) / 3)
-        ranked = np.argsort(-np.array(losses), kind="stable").tolist()
+        ranked: list[int] = np.argsort(-np.array(losses), kind="stable").tolist()
         return np.sort(np.concatenate([groups[at] for at in ranked])[:count])
 
 

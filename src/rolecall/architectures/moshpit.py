@@ -76,7 +76,7 @@ class MoshpitWorker(ElasticAllReduce, Peer):
         grid = np.arange(len(cells)).reshape([side] * _count_dimensions(side, len(cells)))
         axis = step % grid.ndim
         lines = np.moveaxis(grid, axis, -1).reshape(-1, side)
-        [line] = lines[(lines == cells.index(self.id)).any(axis=1)].tolist()
+        line: list[int] = lines[(lines == cells.index(self.id)).any(axis=1)].ravel().tolist()
         dealt = self.common_rng("positions", step).permuted(grid, axis=axis)
         self.state.cells = [cells[cell] for cell in dealt.ravel().tolist()]
         return [who for cell in line if (who := cells[cell]) is not None]

@@ -112,7 +112,7 @@ class RNAWorker(SharedStepPeer):
         """Wait until a probed worker has a gradient. If they are lost or pass the deadline, any worker will do."""
         workers = self.workers
         ranks = self.common_rng("probes", round).permutation(len(workers))[: self.probes]
-        probed = workers.only(workers.ids[rank] for rank in ranks.tolist())
+        probed = workers.only(workers.ids[int(rank)] for rank in ranks)
         with anyio.move_on_after(self.deadline_s or math.inf):
             if await self._probe(probed, round):
                 return

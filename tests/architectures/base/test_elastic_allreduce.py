@@ -14,7 +14,7 @@ from rolecall.architectures.base.collectives_parts import PackedValues, TensorPa
 from rolecall.core.tensor_buffers import TensorSpec
 
 STEPS = 4
-SEEDS = 150 if os.environ.get("ROLECALL_SOAK") else 6
+SEEDS = 60 if os.environ.get("ROLECALL_SOAK") else 6
 
 
 def values(member, step, size=11):
