@@ -294,7 +294,9 @@ def test_every_packaged_role_has_a_case():
     }
     covered = {each for _, roles, *_ in ROLES for each in classes_of(roles)}
     bases = {base.ClientSelector, base.UpdateAggregator, base.LayeredCollectiveAggregator}
-    assert packaged - covered == {*bases, base.EarlyStopper, base.PeerEarlyStopper}  # `early_stopping` adds these
+    of_options = {base.EarlyStopper, base.PeerEarlyStopper}  # `early_stopping` adds these, and privacy the next
+    of_options |= {base.PrivateRounds, base.PrivateTraining, base.SecretSampling, base.SecureTraining}
+    assert packaged - covered == bases | of_options
 
 
 def with_configurator(app, **options):

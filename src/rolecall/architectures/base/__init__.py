@@ -33,7 +33,10 @@ from rolecall.architectures.base.parameter_server_clocks import Clocks
 from rolecall.architectures.base.parameter_server_gradients import GradientServer
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
 from rolecall.architectures.base.peers import peers_app
+from rolecall.architectures.base.private import PrivateRounds, PrivateTraining, SecretSampling
+from rolecall.architectures.base.private_apps import with_privacy
 from rolecall.architectures.base.replicas import LocalTraining, Peer, PeerState, Replica
+from rolecall.architectures.base.secure import SecureTraining
 from rolecall.architectures.base.selectors import (
     ClientConfigurator,
     ClientSelector,
@@ -138,6 +141,8 @@ __all__ = (
     "PerClientSettings",
     "PeriodicTests",
     "PlannedTrainer",
+    "PrivateRounds",
+    "PrivateTraining",
     "Push",
     "PushWorker",
     "RandomSelector",
@@ -146,6 +151,8 @@ __all__ = (
     "RoundCoordinator",
     "RoundExchange",
     "RoundHooks",
+    "SecretSampling",
+    "SecureTraining",
     "ServerSettings",
     "SharedStepPeer",
     "SharingPeer",
@@ -175,4 +182,5 @@ __all__ = (
     "validated_shard",
     "with_codecs",
     "with_hardware",
+    "with_privacy",
 )
