@@ -63,8 +63,9 @@ class EdgeGossipNode(GossipNode):
         test_every: int = 10,
         budget_s: float = 1.0,
         groups: int = 16,
+        period_s: float = 0.0,
     ) -> None:
-        super().__init__(rounds, 1, batch_size, lr, test_every)
+        super().__init__(rounds, 1, batch_size, lr, test_every, period_s)
         _check_options(type(self).__name__, budget_s, groups)
         self.budget_s = budget_s
         self.groups = groups
@@ -141,6 +142,7 @@ def app(
     topology: AnyTopology = "regular(4)",
     sharing: AnySharing = None,
     fanout: int = 1,
+    period_s: float = 0.0,
     deadline_s: float | None = 5.0,
     **common: Unpack[Common],
 ) -> rc.App:
@@ -151,6 +153,8 @@ def app(
         budget_s: the seconds for which a node trains in a round at most, on its own clock, but at least one batch.
             Simulated nodes need `devices`, without which training takes no time.
         groups: into how many groups of similar samples a node divides its data to rank them.
+        period_s: the least time of a round. Set it to about `budget_s` where some nodes finish an epoch much sooner:
+            otherwise they end early, and the others drift toward their own data.
         topology, sharing, fanout, deadline_s: as for `gossip.app`.
         common: see `rolecall.architectures.base.peers.Common`. `local_steps` other than 1 is refused.
     """
@@ -167,7 +171,7 @@ def app(
         model,
         data,
         common,
-        options=parameters.refer(budget_s=budget_s, groups=groups),
+        options=parameters.refer(budget_s=budget_s, groups=groups, period_s=period_s),
         elements=refer_to_sharing(sharing, parameters),
         beside={"aggregator": pushing},
         related={"aggregator": {"neighbours": graph.relationship}},

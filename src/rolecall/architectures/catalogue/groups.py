@@ -44,13 +44,13 @@ DEMOS: dict[str, Demo] = {
     "rna": Demo(
         "RNA: a randomly probed worker starts a partial all-reduce, without waiting for the slow",
         "rna",
-        {"rounds": 70, "probes": 2, "batch_size": 32, "lr": 0.4},
+        {"rounds": 130, "probes": 2, "batch_size": 32, "lr": 0.3},
         {"clients": 10, "devices": [1, 1, 1, 1, 0.5]},
     ),
     "edgegossip": Demo(
         "EdgeGossip: gossip in which slow devices train only on their most useful samples",
         "edgegossip",
-        {"rounds": 80, "budget_s": 0.3, "groups": 6, "fanout": 4, "batch_size": 32, "lr": 0.3},
+        {"rounds": 80, "budget_s": 0.3, "period_s": 0.35, "groups": 6, "fanout": 4, "batch_size": 32, "lr": 0.3},
         {"clients": 10, "devices": [1, 0.5]},
     ),
 }
