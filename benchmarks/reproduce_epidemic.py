@@ -33,6 +33,7 @@ from rolecall.core.records import Metric, Record
 from rolecall.learn import ArrayDataset, Dataset, LogisticRegression, shard, test_set
 
 LEARNING_RATES = (0.1, 0.03, 0.3)
+BEYOND_EDGE = {0.03: 0.01, 0.3: 1.0}  # also tried where the best rate is at an edge of the grid
 TUNING_SEED = 100
 TEST_SAMPLES = 2_000
 TEST_EVERY = 2
@@ -128,10 +129,13 @@ async def run(name: str, degree: int, lr: float, seed: int, rounds: int, setting
 async def tune(name: str, degree: int, settings: argparse.Namespace) -> float:
     """Return the learning rate that needs the fewest rounds; a run ends once it can no longer be the best."""
     best, fewest = LEARNING_RATES[0], math.inf
-    for lr in LEARNING_RATES:
+    rates = list(LEARNING_RATES)
+    for lr in rates:
         limit = int(min(settings.rounds, fewest - TEST_EVERY))
         if (needed := (await run(name, degree, lr, TUNING_SEED, limit, settings)).rounds) < fewest:
             best, fewest = lr, needed
+        if lr == LEARNING_RATES[-1] and best in BEYOND_EDGE:
+            rates.append(BEYOND_EDGE[best])
     return best
 
 

@@ -29,6 +29,7 @@ SPEEDS = [0.35, 0.35, 1.0, 1.0, 1.0, 0.9, 0.9, 0.9, 1.2, 1.2, 1.9, 1.9]
 BATCH_SIZE = 64
 SHARD_SIZE = 500
 LEARNING_RATES = (0.03, 0.1, 0.3, 1.0)
+BEYOND_EDGE = {0.03: 0.01, 1.0: 3.0}  # also tried where the best rate is at an edge of the grid
 TUNING_SEED = 100
 MOST_SAMPLES = 200_000
 
@@ -116,6 +117,8 @@ def tune(name: str, build: Builder, target: float) -> float:
         print(f"{name}, lr {lr}: {cost}; {time.process_time():.0f} CPU s", flush=True)
         if cost is not None and cost.time_s < best_s:
             best, best_s = lr, cost.time_s
+        if lr == rates[-1] and best in BEYOND_EDGE and BEYOND_EDGE[best] not in rates:
+            rates.append(BEYOND_EDGE[best])
     return best
 
 

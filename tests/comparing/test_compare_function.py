@@ -160,3 +160,19 @@ def test_what_is_invalid_is_refused_before_the_first_run(contenders, settings, m
 def test_an_option_that_packaged_builders_each_define_needs_a_name():
     with pytest.raises(ConfigError, match=r"hfl, etree each have an option 'steps'.*hfl:steps"):
         compare(["hfl", "etree"], clients=4, steps=(2,))
+
+
+def test_epsilon_stands_beside_the_accuracy():
+    privacy = "central(1, noise_seed=0)"
+    contenders = {"plain": fedavg.app, "private": partial(fedavg.app, privacy=privacy)}
+    comparison = compare(contenders, rounds=2)
+    expected = rc.run_sync(fedavg.app(MLP, "digits", clients=2, rounds=2, privacy=privacy)).last("epsilon")
+    assert [row["epsilon"] for row in comparison.summary()] == [None, expected]
+    assert "epsilon" in str(comparison)
+
+
+def test_joining_comparisons_drops_no_run():
+    first, second = (compare({"fedavg": fedavg.app}, rounds=rounds) for rounds in (1, 2))
+    assert len((first + first).runs) == 1
+    with pytest.raises(ConfigError, match="different names"):
+        first + second

@@ -361,7 +361,7 @@ def test_choco_is_refused_where_it_is_wrong():
         ("choco(gamma=0)", "gamma is 0"),
         ("choco(0.1, codec=sign)", "both"),
         ("stc", "twice"),
-        ("full(topk)", "would drop most of a model"),
+        ("full(topk)", "is for updates"),
         ("manual({5: 0.1})", "beginning with round 1"),
         ("random_fraction([])", "Give a list"),
         (TopK, "Give an instance"),
@@ -379,3 +379,9 @@ def test_a_wrong_schedule_is_named(rng):
         TopK(lambda round: 0.1)
     with pytest.raises(ConfigError, match="the fraction of round 2 is 2"):
         sent_masks(TopK(lambda round, rng: round), 2, rng)
+
+
+@pytest.mark.parametrize("text", ["topk(0.3, values=sign)", "jwins(values=qsgd(1))", "round_robin(values=sign)"])
+def test_weights_are_not_sent_through_a_codec_of_differences(text):
+    with pytest.raises(ConfigError, match="sends weights, not differences"):
+        make_sharing(text)

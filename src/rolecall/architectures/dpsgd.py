@@ -102,7 +102,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
         """Return the models of a round that can be averaged with `like`; wait for those of all neighbours there are."""
         found = await self.collected(round)
-        if self.encodes_models:
+        if self.has_sharing_method:
             decoded = await self.decode_models(found, like, round)
             return {who: _DecodedModel(round, NO_TENSORS, found[who].degree, decoded[who]) for who in decoded}
         good = await self.averageable({who: shared.params for who, shared in found.items()}, like, round + 1)
@@ -116,7 +116,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
         """Return the weighted mean of what `share` and `received` returned."""
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
-        if not self.encodes_models:
+        if not self.has_sharing_method:
             return await merging(self, mine.params, _weighted_mean, mine, received, weights)
         decoded = {who: cast(_DecodedModel, other).decoded for who, other in received.items()}
         return await self.merge_decoded(mine.params, decoded, weights[1:])

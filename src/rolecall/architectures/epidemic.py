@@ -101,7 +101,7 @@ class ListeningNode(GossipNode):
 
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
         round = self.state.round
-        if self.encodes_models:
+        if self.has_sharing_method:
             decoded = await self.decode_models(received, params, round)
             return await self.merge_decoded(params, decoded, [1 / (1 + len(decoded))] * len(decoded))
         good = await self.averageable({who: model.params for who, model in received.items()}, params, round + 1)

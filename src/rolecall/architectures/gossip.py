@@ -126,7 +126,7 @@ class GossipNode(SharingPeer):
 
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
         """Return the node's model merged with those it received, and take over the greatest of their ages."""
-        if self.encodes_models:
+        if self.has_sharing_method:
             aged = {who: model for who, model in received.items() if model.age > 0}
             decoded = await self.decode_models(aged, params, self.state.round)
             ages = [aged[who].age for who in decoded]

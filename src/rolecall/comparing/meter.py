@@ -46,6 +46,7 @@ class Point(msgspec.Struct, frozen=True):
         accuracy: on the test data; without a server, the mean over the nodes' models.
         loss: on the test data, likewise.
         round: the round counter of the roles that hold the models, if they have one; of several, the mean.
+        epsilon: the privacy spent, where the run reports a finite one.
     """
 
     samples: int
@@ -55,6 +56,7 @@ class Point(msgspec.Struct, frozen=True):
     accuracy: float | None
     loss: float | None = None
     round: float | None = None
+    epsilon: float | None = None
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
@@ -170,6 +172,7 @@ class _Meter:
         self._every = every
         self._due = min(every, budget)
         self._samples = 0
+        self._epsilon: float | None = None
         self._cost = Point(0, 0.0, 0, 0, None)  # of `models`
         self._rounds: dict[RoleId, int] = {}
         self._idle_steps = 0
@@ -231,6 +234,8 @@ class _Meter:
         trained, node = record.values.get("trained"), record.role.home
         if not isinstance(trained, int):
             self._poll(node)
+            if isinstance(epsilon := record.values.get("epsilon"), float):
+                self._epsilon = _finite(epsilon)
             return
         if not self._holders:  # several kinds of roles declare a model: it is with the first that has one
             self._follow(next((kind for kind in self._kinds if any(map(_held_model, kind))), []))
@@ -271,7 +276,9 @@ class _Meter:
         mean_round = sum(self._rounds.values()) / len(self.models) if self._rounds else None
         before = self._cost
         sent = self._sim.world.sent_bytes, self._sim.world.sent_messages
-        self._cost = Point(self._samples, self._sim.time_s, *sent, accuracy=None, round=mean_round)
+        self._cost = Point(
+            self._samples, self._sim.time_s, *sent, accuracy=None, round=mean_round, epsilon=self._epsilon
+        )
         spent = getattr(self._cost, self._unit) or 0
         if spent > (getattr(before, self._unit) or 0):
             self._idle_steps = 0

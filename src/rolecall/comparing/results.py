@@ -15,7 +15,7 @@ from msgspec import json, structs
 from rolecall.comparing.meter import Point
 from rolecall.comparing.plots import Spread, plot_curves, plot_summary
 from rolecall.comparing.runs import ComparedRun, align_seeds, read_runs
-from rolecall.core.errors import CallerError, DataError, nearest
+from rolecall.core.errors import CallerError, ConfigError, DataError, nearest
 from rolecall.core.files import write_whole
 from rolecall.observe.events import aligned
 
@@ -39,7 +39,11 @@ class Comparison:
         self.target = target
 
     def __add__(self, other: Comparison) -> Comparison:
-        runs = {(run.name, run.seed): run for run in (*self.runs, *other.runs)}
+        runs: dict[tuple[str, int], ComparedRun] = {}
+        for run in (*self.runs, *other.runs):
+            if runs.setdefault((run.name, run.seed), run).points != run.points:
+                problem = f"both have a run {run.name!r} with seed {run.seed}, and the results differ"
+                raise ConfigError("Comparison + Comparison", problem, hint="Give the contenders different names")
         return Comparison(runs.values(), other.target if self.target is None else self.target)
 
     def by_name(self) -> dict[str, list[ComparedRun]]:
@@ -67,9 +71,11 @@ class Comparison:
         sample standard deviation of that accuracy, and `best` the mean of each run's highest accuracy. With a target,
         `reached` counts the runs that have reached it, and `time_s_to_target`, `bytes_to_target`, `messages_to_target`
         and `samples_to_target` are the means at their first such point; they are None unless all seeds reached it.
+        If any run has differential privacy, all rows have `epsilon`, which is None for those without.
         """
         target = self.target if target is None else target
-        return [_summarize(runs, target) for runs in self.by_name().values()]
+        is_private = any(point.epsilon is not None for run in self.runs for point in run.points)
+        return [_summarize(runs, target, is_private) for runs in self.by_name().values()]
 
     def best(self, by: str = "accuracy", target: float | None = None) -> Comparison:
         """Return the best combination of varied options of each contender.
@@ -203,7 +209,7 @@ def _mean(values: Sequence[float | None]) -> float | None:
     return fmean(known) if known and len(known) == len(values) else None
 
 
-def _summarize(all_runs: Sequence[ComparedRun], target: float | None) -> dict[str, Any]:
+def _summarize(all_runs: Sequence[ComparedRun], target: float | None, is_private: bool = False) -> dict[str, Any]:
     runs = [run for run in all_runs if run.points]
     finals = [run.points[-1] for run in runs]
     accuracies = [final.accuracy for final in finals if final.accuracy is not None]
@@ -218,6 +224,8 @@ def _summarize(all_runs: Sequence[ComparedRun], target: float | None) -> dict[st
         **{key: _mean([getattr(final, key) for final in finals]) for key in ("loss", *COSTS)},
         "wall_s": _mean([run.wall_s for run in runs]),
     }
+    if is_private:
+        row["epsilon"] = _mean([final.epsilon for final in finals])
     if target is not None:
         reached = [run.reach(target) for run in all_runs]
         row["reached"] = sum(point is not None for point in reached)
@@ -243,6 +251,8 @@ def format_row(row: dict[str, Any]) -> dict[str, str]:
         "messages": cell("messages", ",.0f"),
         "wall s": cell("wall_s", ",.0f"),
     }
+    if "epsilon" in row:
+        cells["epsilon"] = cell("epsilon", ".3g")
     if "reached" in row:
         cells["reached"] = f"{row['reached']} of {row['runs'] + row['failed']}"
         cells["s to target"] = cell("time_s_to_target", ",.1f")

@@ -19,6 +19,7 @@ from rolecall.comparing.contenders import Contender, OptionText, call_builder, f
 from rolecall.comparing.planning import SharedWork, Variant, build_application
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.learn import load, partition
+from rolecall.learn.data.loading import about
 
 MODELS = {
     "mlp": "rolecall.learn.models:MLP",
@@ -129,6 +130,7 @@ def model_of(work: Workload) -> ElementSpec:
 
 def shared_work(work: Workload) -> SharedWork:
     """Return a workload as builders take it."""
+    about(work.dataset)  # refuses an unknown name before any run starts
     options: dict[str, Any] = {"clients": work.clients, "partition": work.partition, "test": work.dataset}
     options |= {"lr": work.lr, "batch_size": work.batch_size}
     for key, text in (("devices", work.device), ("network", work.network)):

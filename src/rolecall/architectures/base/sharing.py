@@ -32,12 +32,12 @@ class SharingPeer(Peer):
         self.check_sharing_method()
 
     async def main(self) -> None:
-        if self.encodes_models:
+        if self.has_sharing_method:
             await self._start_sharing()
         await super().main()
 
     @property
-    def encodes_models(self) -> bool:
+    def has_sharing_method(self) -> bool:
         """Whether the peer sends something other than its model as it is."""
         return self.sharing_method is not None
 
@@ -52,7 +52,7 @@ class SharingPeer(Peer):
 
     async def encode_model(self, params: Tensors, round: int) -> Encoded | None:
         """Return the message for a model in a round, from 0; None if the model itself is sent."""
-        if not self.encodes_models:
+        if not self.has_sharing_method:
             return None
         state = await self._start_sharing() if self.state.sharing_state is None else self.state.sharing_state
         rng = self.rng("sharing", round)

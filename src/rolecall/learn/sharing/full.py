@@ -29,8 +29,8 @@ class Full:
     def __init__(self, codec: Codec | None = None) -> None:
         if codec is not None and (isinstance(codec, type) or not isinstance(codec, Codec)):
             raise ConfigError("Full", f"codec is {codec!r}", hint="Give a codec, such as Half()")
-        if not getattr(codec, "encodes_models", True):
-            problem = f"{type(codec).__name__} is for updates, and would drop most of a model"
+        if codec is not None and not getattr(codec, "encodes_models", False):
+            problem = f"{type(codec).__name__} is for updates: it does not have encodes_models = True"
             raise ConfigError("Full", problem, hint="Use TopK, or Choco(codec=...), which compresses differences")
         self.codec = codec
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec, pack_exactly, unpack_exactly
@@ -54,6 +55,10 @@ class PartialSharing(ABC):
     ) -> None:
         self.fraction = check_schedule(self, fraction)
         self.values = check_values(self, values)
+        if not getattr(self.values, "encodes_models", False):
+            problem = f"it sends weights, not differences, and {type(values).__name__} does not keep their values"
+            hint = "Use Half(), Quantize(8), Lossless(), or a codec of your own with encodes_models = True"
+            raise ConfigError(type(self).__name__, problem, hint=hint)
         self.averaging = check_choice(self, "averaging", averaging, "weighted", "senders")
 
     @abstractmethod

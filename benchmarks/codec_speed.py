@@ -1,7 +1,7 @@
 """Measure the codecs on a model of 11 million parameters, beside `torch.topk`.
 
-    python benchmarks/codecs.py                  every codec
-    python benchmarks/codecs.py "topk(0.1)"      only these
+    python benchmarks/codec_speed.py                  every codec
+    python benchmarks/codec_speed.py "topk(0.1)"      only these
 
 Prints the size of each message on the wire, its error, and the processor time on one thread to encode and to decode it
 (the least of `--repeats`). Exits with 1 if top-k at 10 %, indices included, takes more than twice the time of
