@@ -16,10 +16,11 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.parameter_server_app import ServerSettings, check_count, parameter_server_app
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
 from rolecall.architectures.base.parameter_server_clocks import Clocks
 from rolecall.architectures.base.parameter_server_gradients import GradientServer
 from rolecall.architectures.base.parameter_server_worker import Job, Push
+from rolecall.architectures.base.ranges import check_count
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
@@ -72,7 +73,7 @@ class ElasticServer(GradientServer):
         deadline_s: float | None = None,
     ) -> None:
         super().__init__(rounds, lr, quorum, deadline_s)
-        check_count(type(self).__name__, "lookahead", lookahead, 1)
+        check_count(type(self).__name__, 1, lookahead=lookahead)
         self.lookahead = lookahead
         self._started_s: dict[rc.RoleId, float] = {}
 
@@ -116,7 +117,7 @@ def app(
 
     `lookahead` is the most jobs that a worker does from one barrier to the next; 1 gives `ps`.
     """
-    check_count("ebsp", "lookahead", lookahead, 1)
+    check_count("ebsp", 1, lookahead=lookahead)
     return parameter_server_app(
         "ebsp",
         ElasticServer,

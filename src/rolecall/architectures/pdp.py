@@ -18,10 +18,11 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.options import check_ranges
-from rolecall.architectures.base.parameter_server_app import ServerSettings, check_count, parameter_server_app
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
 from rolecall.architectures.base.parameter_server_clocks import Clocks
 from rolecall.architectures.base.parameter_server_gradients import GradientMean, GradientServer
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
+from rolecall.architectures.base.ranges import check_count
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.trainers import TrainingReport, Worker
 from rolecall.architectures.base.workloads import AnyData, AnyModel
@@ -186,7 +187,7 @@ def build(
     common: ServerSettings,
 ) -> rc.App:
     """Build the application of PDP or APDP."""
-    check_count(name, "samples", samples, 1)
+    check_count(name, 1, samples=samples)
     return parameter_server_app(
         name,
         server,

@@ -9,9 +9,10 @@ from __future__ import annotations
 from typing import Unpack
 
 import rolecall as rc
-from rolecall.architectures.base.parameter_server_app import ServerSettings, check_count, parameter_server_app
+from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
 from rolecall.architectures.base.parameter_server_clocks import Clocks
 from rolecall.architectures.base.parameter_server_gradients import GradientServer
+from rolecall.architectures.base.ranges import check_count
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
@@ -30,7 +31,7 @@ class StaleSynchronousServer(GradientServer):
         deadline_s: float | None = None,
     ) -> None:
         super().__init__(rounds, lr, quorum, deadline_s)
-        check_count(type(self).__name__, "staleness", staleness, 0)
+        check_count(type(self).__name__, 0, staleness=staleness)
         self.staleness = staleness
 
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
@@ -50,7 +51,7 @@ def app(
 
     `staleness` is how many steps a worker may be ahead of the slowest when it starts the next; 0 gives `ps`.
     """
-    check_count("ssp", "staleness", staleness, 0)
+    check_count("ssp", 0, staleness=staleness)
     return parameter_server_app(
         "ssp",
         StaleSynchronousServer,

@@ -26,7 +26,7 @@ from rolecall.architectures.base.collectives_parts import (
     TensorPart,
     cut_tensors,
     drop_frozen,
-    join_tensors,
+    join_slices,
 )
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.tolerance import merging
@@ -161,7 +161,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             }
 
         def join_means(means: Mapping[rc.RoleId, PackedValues]) -> Tensors:
-            return join_tensors(mine, [self.unpack(means[who]) for who in parts])
+            return join_slices(mine, [self.unpack(means[who]) for who in parts])
 
         parts = await merging(self, mine, make_parts)
         with anyio.fail_after(self.deadline_s), anyio.CancelScope() as scope:

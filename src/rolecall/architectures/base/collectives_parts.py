@@ -158,7 +158,7 @@ def _slice(tensors: Tensors, begin: float, end: float) -> Tensors:
     return Tensors.from_buffers(spec, buffers)
 
 
-def join_tensors(like: Tensors, pieces: Sequence[Tensors]) -> Tensors:
+def join_slices(like: Tensors, pieces: Sequence[Tensors]) -> Tensors:
     """Return `like` with the values of the slices that `cut_tensors` made."""
     if not pieces:
         return like

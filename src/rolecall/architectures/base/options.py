@@ -1,58 +1,13 @@
-"""Options of builders and roles: their valid ranges, and how they become parameters of an application."""
+"""Options of builders and roles: how they become parameters of an application."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping
-from numbers import Integral, Real
+from collections.abc import Mapping
 from typing import Any
 
 from rolecall.app.values import ReferenceWithDefault, plain
+from rolecall.architectures.base.ranges import check_ranges as check_ranges
 from rolecall.core.errors import ConfigError
-
-_Range = tuple[Callable[[Any], bool], str]
-_POSITIVE: _Range = (lambda value: value >= 1, "Give 1 or more")
-_COUNT: _Range = (lambda value: value >= 0, "Give 0 or more")
-_FINITE: _Range = (lambda value: 0 <= value < math.inf, "It must be finite, and must not be negative")
-_FRACTION: _Range = (lambda value: 0 < value <= 1, "It is above 0 and at most 1")
-_RANGES: dict[str, _Range] = {
-    "batch_size": _POSITIVE,
-    "clients": _POSITIVE,
-    "deadline_s": (lambda value: value > 0, "Give a number of seconds above 0, or None to wait without a limit"),
-    "epochs": _POSITIVE,
-    "fanout": _POSITIVE,
-    "fraction": _FRACTION,
-    "local_steps": _POSITIVE,
-    "lr": _FINITE,
-    "mixing": _FRACTION,
-    "most": _POSITIVE,
-    "mu": _FINITE,
-    "organize_every": _POSITIVE,
-    "period_s": _FINITE,
-    "q": _FINITE,
-    "quorum": (
-        lambda value: 0 < value <= 1 or (value >= 0 and isinstance(value, Integral)),
-        "Give a fraction above 0 and at most 1, or an int for a number of answers",
-    ),
-    "rounds": _COUNT,
-    "samples": _POSITIVE,
-    "steps": _POSITIVE,
-    "tau": _POSITIVE,
-    "test_every": _POSITIVE,
-    "tries": _COUNT,
-}
-
-
-def check_ranges(who: object, **options: Any) -> None:
-    """Raise `ConfigError` for a number that is outside the range of its option; `who` is a name or a role.
-
-    Other values, such as None or a schedule, pass: `rc.validate` checks the types.
-    """
-    for name, value in options.items():
-        if name in _RANGES and isinstance(value, Real):
-            is_valid, hint = _RANGES[name]
-            if not is_valid(value):
-                raise ConfigError(who if isinstance(who, str) else type(who).__name__, f"{name} is {value}", hint=hint)
 
 
 class BuilderParameters:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from numbers import Integral
 from typing import Any, cast
 
 from msgspec import structs
@@ -17,6 +16,7 @@ from rolecall.architectures.base.parameter_server_gradients import GradientServe
 from rolecall.architectures.base.parameter_server_shards import require_shardable, with_shards
 from rolecall.architectures.base.parameter_server_testers import BackgroundClientTester
 from rolecall.architectures.base.parameter_server_worker import Pushed, PushWorker
+from rolecall.architectures.base.ranges import check_count
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
@@ -131,14 +131,8 @@ def _with_codecs(app: rc.App, upload: AnyCodec | None, download: AnyCodec | None
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
 
 
-def check_count(who: str, name: str, value: object, least: int) -> None:
-    """Raise `ConfigError` unless an option is a whole number from `least` on."""
-    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < least:
-        raise ConfigError(who, f"{name} is {value!r}", hint=f"Give a whole number, {least} or more")
-
-
 def _check_shards(name: str, shards: int, server: type[ParameterServer], model: AnyModel) -> None:
-    check_count(name, "shards", shards, 1)
+    check_count(name, 1, shards=shards)
     if shards == 1:
         return
     if not issubclass(server, GradientServer):

@@ -10,7 +10,7 @@ from statistics import median
 import msgspec
 import numpy as np
 
-from rolecall.architectures.base.parameter_server_app import check_count
+from rolecall.architectures.base.ranges import check_count
 from rolecall.core.errors import ConfigError
 
 
@@ -72,9 +72,9 @@ class Allocator:
         if not 0 < self.tolerance < 1:
             raise ConfigError("Allocator", f"tolerance is {self.tolerance}", hint="Give a fraction between 0 and 1")
         for size in self.batch_sizes:
-            check_count("Allocator", "one of batch_sizes", size, 1)
+            check_count("Allocator", 1, batch_sizes=size)
         if self.max_shard_size is not None:
-            check_count("Allocator", "max_shard_size", self.max_shard_size, 2)
+            check_count("Allocator", 2, max_shard_size=self.max_shard_size)
 
     def record(self, state: AllocationState, worker: str, timing: RoundTiming, workers: Collection[str]) -> bool:
         """Add a round to `state`; return whether its worker needs another workload. `workers` are those not lost."""

@@ -9,7 +9,7 @@ from statistics import mean, pstdev
 
 import msgspec
 
-from rolecall.architectures.base.parameter_server_app import check_count
+from rolecall.architectures.base.ranges import check_count
 from rolecall.core.errors import ConfigError
 
 
@@ -53,8 +53,8 @@ class PushGate:
             raise ConfigError("PushGate", f"alpha is {self.alpha}", hint="Give a finite z-score of 0 or less")
         if not 0 <= self.beta <= 1:
             raise ConfigError("PushGate", f"beta is {self.beta}", hint="Give a fraction from 0 to 1")
-        check_count("PushGate", "patience", self.patience, 1)
-        check_count("PushGate", "window", self.window, 2)
+        check_count("PushGate", 1, patience=self.patience)
+        check_count("PushGate", 2, window=self.window)
         if self.beta == 0 and -self.alpha > math.sqrt(self.window - 1):
             problem = f"no z-score among {self.window} losses reaches alpha={self.alpha}, so the gate would never open"
             raise ConfigError("PushGate", problem, hint="Give a larger window, an alpha nearer to 0, or a beta above 0")

@@ -10,8 +10,8 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.parameter_server_app import check_count
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
+from rolecall.architectures.base.ranges import check_count
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
 from rolecall.architectures.hermes.data import DataServer, SamplePool, ShardReply, check_validation, split_validation
@@ -187,4 +187,4 @@ class HermesWorker(PushWorker):
 def check_shard_size(shard_size: int | None) -> None:
     """Raise `ConfigError` for a shard that is too small to hold a sample out of."""
     if shard_size is not None:
-        check_count("hermes", "shard_size", shard_size, 2)
+        check_count("hermes", 2, shard_size=shard_size)
