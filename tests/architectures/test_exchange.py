@@ -10,6 +10,9 @@ import rolecall as rc
 from rolecall.architectures import dpsgd
 from rolecall.architectures.base import Peer
 from rolecall.architectures.base.peers import peers_app
+from rolecall.learn import LogisticRegression
+from rolecall.learn.codecs import Encoded
+from rolecall.learn.sharing import Full
 
 from .small import MODEL, SEED, shares, with_class
 
@@ -104,3 +107,18 @@ def test_a_neighbour_that_returns_takes_part_again(state, deadline_s, away_s):
     assert {state.round for state in history.states.values()} == {24}
     assert min(logged(history, "node1", "heard")) < 2
     assert logged(history, "node1", "heard")[-1] == logged(history, "node2", "heard")[-1] == 2
+
+
+class SendsText(Full):
+    """Its messages have a wrong type, which the receiver's node refuses."""
+
+    def share(self, *arguments, **options):
+        _, *rest = super().share(*arguments, **options)
+        return Encoded({"values": "text"}), *rest
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_lost_receiver_does_not_hide_that_another_refused_the_message(seed):
+    app = dpsgd.app(LogisticRegression, "digits", clients=3, rounds=2, topology="ring", sharing=SendsText())
+    with pytest.raises(rc.errors.ApplicationFailed, match="expected ndarray"):
+        rc.run_sync(app, engine="sim", seed=seed)

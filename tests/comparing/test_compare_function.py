@@ -13,6 +13,7 @@ import rolecall as rc
 from rolecall.architectures import adpsgd, dpsgd, fedavg, fedprox, fedsgd, hfl
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import MLP, ArrayDataset, load, test_set
+from rolecall.learn.codecs import Sparsify
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
@@ -176,3 +177,13 @@ def test_joining_comparisons_drops_no_run():
     assert len((first + first).runs) == 1
     with pytest.raises(ConfigError, match="different names"):
         first + second
+
+
+def test_objects_of_a_sweep_are_named_by_their_settings():
+    comparison = compare(["fedavg"], rounds=1, vary={"upload": [Sparsify(0.1), Sparsify(0.5)]})
+    assert ["fraction=0.1" in run.name for run in comparison.runs] == [True, False]
+
+
+def test_a_budget_below_one_round_is_reported(caplog):
+    compare(["fedavg"], bytes=100)
+    assert "no model was trained within the budget" in caplog.text

@@ -316,3 +316,8 @@ def test_the_import_policy_of_a_node_covers_classes_named_in_text():
     assert "other.codecs" in modules(tree)
     with pytest.raises(ConfigError, match=r"does not import 'other\.codecs:Mine'"):
         ImportPolicy(("rolecall", __name__)).check(tree, "n")
+
+
+def test_a_number_in_a_message_is_sent_as_an_array():
+    encoded = Encoded({"scale": np.float32(2.5), "count": 3})
+    assert encoded.array("scale", np.float32, 1).tolist() == [2.5] and encoded.array("count", np.int64, 1) == 3

@@ -108,7 +108,11 @@ def compare(
     seeds = _list_seeds(seeds)
     check_plan(variants, seeds)
     for variant in variants:
-        validate(remove_testers(build_application(variant, work, seeds[0])))
+        try:
+            validate(remove_testers(build_application(variant, work, seeds[0])))
+        except ConfigError as error:
+            error.add_note(f"In the run {variant.label!r}. options= gives an option to one contender alone.")
+            raise
     runs = []
     for seed in seeds:
         for variant, name in zip(variants, _unique_labels(variants), strict=True):

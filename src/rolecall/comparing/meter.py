@@ -35,6 +35,9 @@ _IDLE_STEPS: Final = 1_000
 """Reports and new models for each node, after which a run that has spent none of its budget is given up."""
 
 
+logger = logging.getLogger(__name__)
+
+
 class Point(msgspec.Struct, frozen=True):
     """A test of a run's model, and what the run had spent at the moment when that model came to be.
 
@@ -107,6 +110,9 @@ def measure(
     tests = _Tests(model, test, test_samples, stop_at, on_point)
     meter = _Meter(app, tests, unit, budget, every)
     simulate(meter.run, seed=app.seed or 0, threads="inline")
+    if tests.points and not tests.points[-1].samples:
+        text = "%s: no model was trained within the budget of %g %s, so the result is that of the initial model."
+        logger.warning(text, app.name, budget, UNIT_NAMES[unit])
     return Measured(points=tests.points, models=len(meter.models), wall_s=time.perf_counter() - began)
 
 

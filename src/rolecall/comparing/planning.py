@@ -62,13 +62,21 @@ class Variant:
         return " ".join((self.contender.name, *(f"{key}={describe(value)}" for key, value in self.varied.items())))
 
 
-def describe(value: Any) -> str:
+def describe(value: Any, depth: int = 2) -> str:
     """Return the value of an option as short text that is the same in every process."""
     if isinstance(value, str):
         return str(value)
     if hasattr(value, "__name__"):
         return str(value.__name__)
-    return type(value).__name__ if " at 0x" in repr(value) else str(value)
+    if " at 0x" not in repr(value):
+        return str(value)
+    known = [item for item in getattr(value, "__dict__", {}).items() if not item[0].startswith("_")] if depth else []
+    shown = ", ".join(f"{name}={describe(each, depth - 1)}" for name, each in known if _is_setting(each))
+    return f"{type(value).__name__}({shown})" if 0 < len(shown) <= 80 else type(value).__name__
+
+
+def _is_setting(value: Any) -> bool:
+    return isinstance(value, bool | int | float | str) or hasattr(value, "encode")  # the latter: an inner codec
 
 
 # ------------------------------------------------------------------------------------------------------------- options

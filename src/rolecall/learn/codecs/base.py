@@ -33,6 +33,13 @@ class Encoded(msgspec.Struct, frozen=True, array_like=True):
     arrays: dict[str, npt.NDArray[Any]] = {}
     blobs: dict[str, bytes] = {}
 
+    def __post_init__(self) -> None:
+        """Turn numbers, such as a scale, into arrays of one value: only arrays can be sent to another process."""
+        entries: Any = self.arrays
+        for name, value in entries.items() if isinstance(entries, dict) else ():
+            if isinstance(value, np.generic | int | float):
+                entries[name] = np.array([value])
+
     @property
     def nbytes(self) -> int:
         """The size of the contents. Names and headers add about 20 bytes for each entry on the wire."""

@@ -81,7 +81,9 @@ def check_sharing(sharing: Sharing, where: str, *, static_graph: bool, lockstep:
     }
     if missing := [condition for condition, is_missing in conditions.items() if is_missing]:
         problem = f"{type(sharing).__name__} needs {' and '.join(missing)}"
-        hint = "Use dpsgd with a fixed topology and no deadline, or another method, such as topk or jwins"
+        hint = f"Use dpsgd with a fixed topology{' and no deadline' * needs.reliable}, or topk or jwins"
+        if type(sharing).__name__ == "Choco":
+            hint += ". A codec of differences that is given as sharing= runs inside Choco"
         raise ConfigError(where, f"{problem}: {needs.reason}" if needs.reason else problem, hint=hint)
 
 

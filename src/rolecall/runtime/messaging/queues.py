@@ -29,7 +29,8 @@ class QueueAdmission:
 async def admitted(waiting: Sequence[QueueAdmission]) -> None:
     """Wait until all messages have been admitted; leaving the wait takes back those that have not.
 
-    Raises the error of the first message that was refused, after the others are in.
+    Raises the error of the first message that was refused, after the others are in. A lost receiver comes last: callers
+    continue after `RoleLost`, and assume that all other receivers have the message.
     """
     errors: list[Exception] = []
     try:
@@ -44,7 +45,7 @@ async def admitted(waiting: Sequence[QueueAdmission]) -> None:
             admission.future.add_done_callback(_heard)
         raise
     if errors:
-        raise errors[0]
+        raise min(errors, key=lambda error: isinstance(error, RoleLost))
 
 
 def _heard(future: asyncio.Future[None]) -> None:
