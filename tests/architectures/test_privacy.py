@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 from collections.abc import AsyncIterator
+from functools import partial
 from itertools import cycle, product
 
 import anyio
 import numpy as np
 import pytest
+import torch
 from torch import nn
 
 import rolecall as rc
@@ -17,7 +20,7 @@ from rolecall.architectures import fedavg, fedprox
 from rolecall.architectures.base import CyclicSelector, LossSelector, Trainer
 from rolecall.architectures.base.secure import SecureReply, SecureTraining
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ArrayDataset, FedAdam, Median, TorchModel, Update, WeightedMean
+from rolecall.learn import ArrayDataset, FedAdam, LogisticRegression, Median, TorchModel, Update, WeightedMean
 from rolecall.learn.privacy import CentralDP, LocalDP, MaskingClient, SecureSum
 from rolecall.learn.privacy.summands import SummandFormat
 from tests.conftest import SOAK
@@ -146,13 +149,18 @@ async def test_a_client_that_drops_out_at_any_stage_does_not_spoil_the_sum(way, 
     np.testing.assert_allclose(history.final.flat - start(), expected, atol=STEP, rtol=0)
 
 
-def test_a_value_beyond_the_range_excludes_its_client_and_is_not_clamped():
+def test_a_value_beyond_the_range_fails_the_run_and_names_its_client():
     largest = max(np.abs(shift_of(n, start().size)).max() * len(data) for n, data in enumerate(shares(5), 1))
     secure = SecureSum(bits=32, step=0.99 * 5 * largest / 2**31)
-    history = run(build(rounds=1, trainer=Shifting, secure=secure))
-    assert values(history, "left_out") == ["client3/trainer"]
-    assert "Raise `bits` or `step`" in history.last("why")
-    np.testing.assert_allclose(history.final.flat - start(), mean_shift([1, 2, 4, 5]), atol=secure.step, rtol=0)
+    with pytest.raises(ApplicationFailed, match=r"client3/trainer in round 1.*Raise `bits`.*number of samples"):
+        run(build(rounds=1, trainer=Shifting, secure=secure))
+
+
+def test_a_comparison_gives_a_secure_run_the_points_of_the_plain_one():
+    builders = {"plain": fedavg.app, "secure": partial(fedavg.app, secure="secagg")}
+    found = rc.compare(builders, LogisticRegression, "digits", clients=3, seeds=1, points=3, samples=3 * 1442)
+    plain, secure = ([(point.samples, point.round, point.accuracy) for point in each.points] for each in found.runs)
+    assert secure == plain and [point[1] for point in plain] == [1, 2, 3]
 
 
 @pytest.mark.parametrize(
@@ -242,6 +250,38 @@ def test_counters_do_not_leak_and_variances_stay_positive():
         assert (final["1.running_var"] > 0).all()
 
 
+class Buffered(nn.Module):
+    """Has a constant mask, a buffer that remembers private data, and statistics that only look like a layer's."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = with_batch_norm()
+        self.register_buffer("mask", torch.ones(3, 3).tril())
+        self.register_buffer("seen", torch.zeros(1))
+        self.register_buffer("running_mean", torch.zeros(1))
+
+    def forward(self, x):
+        self.seen += 100 * x.abs().sum()
+        return self.layers(x)
+
+
+@pytest.mark.parametrize(("kind", "secure"), list(product(("central", "local"), (None, "secagg"))))
+def test_other_buffers_get_no_noise_and_reveal_nothing(kind, secure, caplog):
+    model = TorchModel(Buffered, seed=0)
+    before = model.parameters()
+    final = run(build(3, model, batch_size=32, privacy=f"{kind}(0.1, noise_seed=1)", secure=secure)).final
+    unchanged = {name for name in before if np.array_equal(final[name], before[name])}
+    assert unchanged == {"mask", "seen", "running_mean", "layers.1.num_batches_tracked"}
+    assert caplog.text.count("whatever training does: mask, seen, running_mean") == 1
+
+
+@pytest.mark.parametrize("bits", [32, 64])
+def test_a_secure_sum_keeps_clipped_changes_however_small(bits):
+    options = {"rounds": 1, "trainer": Shifting, "privacy": CentralDP(0, clip=1e-6)}
+    plain, secure = (run(build(secure=each, **options)).final.flat for each in (None, SecureSum(bits=bits)))
+    assert np.linalg.norm(secure - plain) < 1e-6 * np.linalg.norm(plain - start())
+
+
 def epsilon_of(event, relation):
     accountant = accounting.rdp.RdpAccountant(neighboring_relation=getattr(accounting.NeighboringRelation, relation))
     return accountant.compose(event).get_epsilon(1e-5)
@@ -309,6 +349,50 @@ def test_the_account_keeps_the_noise_that_earlier_rounds_had(tmp_path):
     assert run(build(rounds=3, privacy="central(3)"), resume=tmp_path / "plain").last("epsilon") == math.inf
 
 
+KINDS = [("central", 1, "ADD_OR_REMOVE_ONE"), ("local", 0.5, "REPLACE_ONE")]
+
+
+def epsilon_after(multipliers, scale, relation):
+    return pytest.approx(epsilon_of(accounting.ComposedDpEvent([GAUSSIAN(z * scale) for z in multipliers]), relation))
+
+
+@pytest.mark.parametrize(("kind", "scale", "relation"), KINDS)
+def test_lost_rounds_keep_their_noise_and_stay_in_the_account(kind, scale, relation, tmp_path):
+    def resume(rounds, settings):
+        app = build(2, rounds=rounds, privacy=f"{kind}({settings})")
+        return run(app, checkpoints=tmp_path, resume="last").last("epsilon")
+
+    resume(1, "1")
+    assert resume(3, "3, lost_rounds=2") == epsilon_after([1, 1, 1, 3, 3], scale, relation)
+    assert resume(4, "3, lost_rounds=1") == epsilon_after([1, 1, 1, 3, 3, 3, 3], scale, relation)
+    logged = ({"role": "server/coordinator", "time_s": 0.0, "round": n, "epsilon": 9.0} for n in (4, 5, 6))
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in logged))
+    assert resume(5, "3") == epsilon_after([1, 1, 1, *[3] * 7], scale, relation)
+
+
+@pytest.mark.parametrize(("kind", "scale", "relation"), KINDS)
+def test_resuming_from_the_best_round_does_not_rewind_the_account(kind, scale, relation, tmp_path, caplog):
+    def go(rounds, resume, privacy=f"{kind}(2, clip=1e-12)"):  # the accuracy never improves
+        app = build(2, rounds=rounds, trainer=Still, privacy=privacy)
+        return run(app, checkpoints=tmp_path, checkpoint_every=1, resume=resume)
+
+    go(4, None)
+    for released in 5, 6:
+        history = go(2, "best")
+        assert history.resumed_round == 1
+        assert history.last("epsilon") == epsilon_after([2] * released, scale, relation)
+    go(3, "last", "none")
+    assert go(2, "best").last("epsilon") == math.inf
+    (tmp_path / "last-checkpoint.safetensors").write_bytes(b"damaged")
+    assert go(2, "best").resumed_round == 1 and "add them with `lost_rounds=`" in caplog.text
+
+
+def test_a_limit_on_rounds_that_is_never_reached_does_not_refuse_a_poisson_sample():
+    options = {"clients": 10, "fraction": 0.97, "secure": "secagg", "privacy": "central(1, noise_seed=1)"}
+    found = rc.compare([fedavg.app], LogisticRegression, "digits", seeds=1, points=1, samples=100, **options)
+    assert found.runs[0].points[-1].round == 1
+
+
 @pytest.mark.simulation(seeds=10 if SOAK else 1)
 @pytest.mark.parametrize("options", SEEDED)
 async def test_roles_that_migrate_learn_the_same(options, sim_seed):
@@ -360,6 +444,8 @@ class Asking(fedavg.Coordinator):
     ("app", "override", "problem"),
     [
         (lambda: build(secure="none", rule=Median()), "secure=secagg", "needs each client's update"),
+        (lambda: build(secure="none", selector=LossSelector), "secure=secagg", "loss, which is private"),
+        (lambda: rc.replace(build(secure="none"), "server/selector", LossSelector), "privacy=central", "is private"),
         (lambda: build(secure="none", upload="half"), "secure=secagg", "dense vectors"),
         (lambda: build(secure="secagg", fraction=0.5), "privacy=central", "sampling='fixed'"),
         (lambda: rc.replace(build(secure="none"), "server/coordinator", Asking), "privacy=local", "overrides `ask`"),

@@ -83,11 +83,12 @@ async def test_the_neighbours_of_a_node_that_drops_out_keep_their_models_or_mix_
         np.testing.assert_allclose(models(history)[f"node{number}"], np.full(start().size, value), atol=1e-6)
 
 
-def test_a_node_with_one_neighbour_left_gets_nothing_from_it():
+def test_a_node_with_one_neighbour_left_gets_nothing_from_it(caplog):
     app = build(rounds=1, trainer=Numbered, secure="secagg")
     history = rc.run_sync(app, engine="sim", overrides=["topology=line"])
     assert [metric.role for metric in history.metrics if "unmixed" in metric.values].count("node1/worker") == 1
     assert [vector[0] for vector in models(history).values()] == pytest.approx([1, 2, 3, 4, 5])
+    assert caplog.text.count("trains alone until it has two") == 2
 
 
 def test_a_model_beyond_the_range_is_not_clamped():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import secrets
 
 import numpy as np
 import pytest
@@ -104,3 +105,33 @@ def test_settings_are_made_again_from_their_text(privacy):
 def test_invalid_settings_are_refused(given, problem):
     with pytest.raises(ConfigError, match=problem):
         make_privacy(given)
+
+
+@pytest.mark.filterwarnings("ignore:Full backward hook")
+@pytest.mark.parametrize("by_function", [False, True])
+@pytest.mark.parametrize("has_generator", [False, True])
+def test_opacus_noise_from_the_seed_of_the_run_gets_a_warning(by_function, has_generator, caplog):
+    opacus = pytest.importorskip("opacus")
+    import torch
+
+    from rolecall.learn import TorchModel
+    from rolecall.learn.pytorch.notices import warn_once
+
+    def make_optimizer(parameters, lr):
+        generator = torch.Generator().manual_seed(secrets.randbits(63)) if has_generator else None
+        options = {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "expected_batch_size": 4, "generator": generator}
+        return opacus.optimizers.DPOptimizer(torch.optim.SGD(parameters, lr), **options)
+
+    def train(module, loader, context):
+        optimizer = make_optimizer(module.parameters(), context.lr)
+        for x, y in loader:
+            torch.nn.functional.cross_entropy(module(x), y).backward()
+            optimizer.step()
+
+    warn_once.cache_clear()
+    options = {"train": train} if by_function else {"optimizer": make_optimizer}
+    model = TorchModel(opacus.GradSampleModule(torch.nn.Linear(2, 2)), **options)
+    data = torch.utils.data.TensorDataset(torch.ones(4, 2), torch.arange(4) % 2)
+    first, second = (model.fit(model.parameters(), data, seed=1).params for _ in range(2))
+    assert (first != second) == has_generator
+    assert caplog.text.count("Opacus takes its noise from the run's seed") == (not has_generator)

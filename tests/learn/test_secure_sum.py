@@ -101,6 +101,12 @@ def test_a_graph_that_drop_outs_have_split_is_not_unmasked():
     assert not attempt.revealed
 
 
+def test_a_threshold_that_the_corrupt_clients_reach_alone_is_refused():
+    with pytest.raises(ConfigError, match="10 of 100 clients may collude"):
+        SecureSum(threshold=10).plan_graph(100)
+    assert SecureSum(threshold=11).plan_graph(100)[1] == 11
+
+
 def test_uploads_look_random_and_differ_from_run_to_run():
     uploads = []
     for _ in range(2):

@@ -181,6 +181,7 @@ class _Meter:
         self._epsilon: float | None = None
         self._cost = Point(0, 0.0, 0, 0, None)  # of `models`
         self._rounds: dict[RoleId, int] = {}
+        self._awaits_report = False  # a single holder has a new model, and has not yet reported its samples
         self._idle_steps = 0
         self._kinds: list[list[RoleInstance]] = []
         self._holders: dict[str, list[RoleInstance]] = {}  # by node
@@ -252,7 +253,8 @@ class _Meter:
         for holder in own:
             if isinstance(round := record.values.get("round"), int):  # unless its state counts rounds
                 self._rounds[holder.id] = round
-            self._read(holder, has_reported=True)
+            # A server may report before it stores the model; that is then read when it is polled.
+            self._read(holder, has_reported=len(self.models) > 1 or self._awaits_report)
 
     def _count_samples(self, samples: int) -> None:
         self._samples += samples
@@ -276,6 +278,9 @@ class _Meter:
         self._test_before_limit()
         if self._over.is_set():
             return
+        if len(self.models) == 1:
+            is_free = self._samples == self._cost.samples
+            self._awaits_report = is_free and held.params != self.models[instance.id].params
         self.models[instance.id] = held
         if (round := round_of(state)) is not None:
             self._rounds[instance.id] = round

@@ -12,7 +12,8 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base.coordinators import Coordinator
 from rolecall.architectures.base.secure import SecureSummation
-from rolecall.architectures.base.selectors import ClientSelector, RandomSelector
+from rolecall.architectures.base.selectors import ClientSelector, LossSelector, RandomSelector
+from rolecall.architectures.base.testers import ClientTester
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, merging, overrides
 from rolecall.architectures.base.trainers import Learner
 from rolecall.core.errors import ConfigError
@@ -22,12 +23,20 @@ from rolecall.learn.merging import Weighting, validate_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, clip_change
 from rolecall.learn.privacy.accounting import PrivacyLedger
-from rolecall.learn.privacy.changes import AVERAGED, apply_noisy_change, compute_change
+from rolecall.learn.privacy.changes import (
+    AVERAGED,
+    apply_noisy_change,
+    compute_change,
+    freeze_buffers,
+    list_fixed_buffers,
+)
 from rolecall.learn.privacy.keystream import KeyStream
 from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
 
 UNCLIPPED: Final = "unclipped"
 """The metric in which a client with `LocalDP` says, with noise, whether its change was within the bound."""
+_PLANNED_ROUNDS: Final = 100
+"""The most rounds among which the risk of a small sample is divided; `rounds` may only stand for "until stopped"."""
 
 
 class SecretSampling(rc.Extension, ClientSelector):
@@ -36,10 +45,12 @@ class SecretSampling(rc.Extension, ClientSelector):
     Sampling amplifies privacy only if it is secret, which the run's seed is not. Other selectors stay as they are.
     """
 
+    secure: SecureSum | None = rc.element(optional=True)
     privacy: CentralDP | LocalDP | None = rc.element(optional=True)
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
+        check_selector(type(self), self.secure, self.privacy)
         sampling = await self.describe_sampling(clients)
         if sampling is None or self.privacy is None:
             return await super().select(round, clients)  # type: ignore[safe-super]
@@ -89,7 +100,7 @@ class PrivateTraining(rc.Extension, Learner):
 
     def _privatize(self, privacy: LocalDP, update: Update, params: Tensors, round: int) -> Update:
         bound = self.clipping.get_bound(privacy)
-        change = compute_change(validate_updates({self.id: update}, params)[self.id].params, params)
+        change = compute_change(validate_updates({self.id: update}, params)[self.id].params, freeze_buffers(params))
         vote = privacy.add_noise(change, clip_change(change, bound), bound, 1, str(self.id), round)
         metrics = {} if privacy.quantile is None else {UNCLIPPED: 0.5 + vote}
         return Update(apply_noisy_change(params, change), 1, None, metrics)
@@ -114,11 +125,22 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     ledger = rc.State(PrivacyLedger)
     _mean_vote = 0.0
     _population: list[rc.RoleId] = []
+    _has_warned = False
 
     async def round(self, round: int, params: Tensors) -> Tensors:
+        if not self._has_warned:
+            self._has_warned = True
+            self._warn_of_limits(params)
         if isinstance(self.privacy, CentralDP):
             self._population = list(self.clients)  # as the selector gets them; some may have left when it answers
         return await super().round(round, params)
+
+    def _warn_of_limits(self, params: Tensors) -> None:
+        if (self.secure or isinstance(self.privacy, LocalDP)) and issubclass(type(self), ClientTester):
+            self.logger.warning("clients report scores on held-out data without masks or noise; see docs/privacy.md")
+        if self.privacy and (fixed := list_fixed_buffers(params.spec)):
+            names = ", ".join(fixed[:3]) + (f" and {len(fixed) - 3} more" if len(fixed) > 3 else "")
+            self.logger.warning("with privacy=, these buffers keep their values, whatever training does: %s", names)
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         privacy = self.privacy
@@ -186,11 +208,12 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         self, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
     ) -> tuple[np.ndarray[Any, Any], float]:
         """Return the sums of the clipped changes and of their votes; the server clips, so no client can skip it."""
-        total = np.zeros(sum(entry.size for entry in params.spec if entry.part in AVERAGED))
+        origin = freeze_buffers(params)
+        total = np.zeros(sum(entry.size for entry in origin.spec if entry.part in AVERAGED))
         votes: list[float] = []
 
         def add(update: Update) -> Update:
-            change = compute_change(update.params, params)
+            change = compute_change(update.params, origin)
             votes.append(clip_change(change, bound))
             np.add(total, change, out=total)
             return Update(NO_TENSORS, update.samples, update.loss, update.metrics)
@@ -220,7 +243,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     ) -> UpdateSum:
         self._require_own_methods("secure", "ask", "usable", "fault")
         refuse_codecs(getattr(self, "upload_codec", None), getattr(self, "download_codec", None))
-        format = SummandFormat(secure.fixed_point, max(1, len(chosen)), weighting, bound)
+        count = max(1, len(chosen))
+        format = SummandFormat(secure.fit_fixed_point(bound, count), count, weighting, bound)
         total = await self.sum_securely(chosen, round, params, secure, format)
         means = {f"train_{name}": mean for name, mean in total.metrics.items()}
         self.log(**means, clients=total.clients, trained=total.trained, round=round)
@@ -231,7 +255,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         if sampling is None:
             return ClientSampling("known", len(self._population), len(chosen))
         if self.secure is not None and sampling.kind == "poisson":
-            _require_large_samples(sampling, self.secure.min_clients, privacy.delta / self.rounds / 1000)
+            accepted = privacy.delta / min(self.rounds, _PLANNED_ROUNDS) / 1000
+            _require_large_samples(sampling, self.secure.min_clients, accepted)
         return sampling
 
     async def _get_weighting(self, option: str) -> Weighting:
@@ -248,11 +273,18 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
                 raise ConfigError(option, problem, hint=f"Use the packaged coordinator, or leave {option}= out")
 
 
+def check_selector(selector: type[rc.Role], secure: SecureSum | None, privacy: CentralDP | LocalDP | None) -> None:
+    """Raise `ConfigError` for a selector that reads what secure aggregation or differential privacy hides."""
+    if (secure or privacy) and issubclass(selector, LossSelector):
+        problem = "LossSelector selects by each client's loss, which is private"
+        raise ConfigError("secure" if secure else "privacy", problem, hint="Choose another selector")
+
+
 def refuse_codecs(upload: object, download: object) -> None:
     """Raise `ConfigError` if there is a codec beside a secure sum."""
     if upload is not None:
         problem = "masks cancel only in dense vectors of integers, which an upload codec would not keep"
-        raise ConfigError("secure", problem, hint="Leave upload= out; SecureSum(bits=32) halves the uploads")
+        raise ConfigError("secure", problem, hint="Leave upload= out; bits=32 halves uploads, in a smaller range")
     if download is not None:
         raise ConfigError("secure", "a secure round sends the model whole", hint="Leave download= out")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
@@ -12,11 +11,16 @@ import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.app.structure import graph_of
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.private import PrivateRounds, PrivateTraining, SecretSampling, refuse_codecs
+from rolecall.architectures.base.private import (
+    PrivateRounds,
+    PrivateTraining,
+    SecretSampling,
+    check_selector,
+    refuse_codecs,
+)
 from rolecall.architectures.base.secure import SecureTraining
 from rolecall.architectures.base.secure_peers import check_mixing
-from rolecall.architectures.base.selectors import LossSelector
-from rolecall.architectures.base.workloads import clients_test, role_class
+from rolecall.architectures.base.workloads import role_class
 from rolecall.core.errors import ConfigError
 from rolecall.learn import WeightedMean
 from rolecall.learn.codecs import make_codec
@@ -26,8 +30,6 @@ from rolecall.learn.sharing import make_sharing
 
 AnySecure: TypeAlias = SecureSum | str | None
 AnyPrivacy: TypeAlias = CentralDP | LocalDP | str | None
-
-logger = logging.getLogger(__name__)
 
 
 def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy = None) -> rc.App:
@@ -49,7 +51,7 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
         "privacy": rc.ElementSpec(factory=make_privacy, options=_refer(parameters, "privacy", privacy)),
     }
     server["coordinator"] = _extend(server["coordinator"], elements, PrivateRounds)
-    server["selector"] = _extend(server["selector"], {"privacy": elements["privacy"]}, SecretSampling)
+    server["selector"] = _extend(server["selector"], elements, SecretSampling)
     roles = {**app.roles, "server": server}
     for node, specs in app.roles.items():
         if "trainer" in specs:
@@ -99,11 +101,7 @@ def _check_server(
     if privacy and isinstance(rule, WeightedMean) and rule.weighting != "equal":
         problem = f"weights by {rule.weighting} would let one client's data exceed the clipping bound"
         raise ConfigError("privacy", problem, hint="Leave rule= out: all clients then have the same weight")
-    if (secure or privacy) and issubclass(role_class(server["selector"]), LossSelector):
-        problem = "LossSelector selects by each client's loss, which is private"
-        raise ConfigError("secure" if secure else "privacy", problem, hint="Choose another selector")
-    if (secure or isinstance(privacy, LocalDP)) and clients_test(server["coordinator"]):
-        logger.warning("clients report their scores on held-out data without masks or noise; see docs/privacy.md")
+    check_selector(role_class(server["selector"]), secure, privacy)
 
 
 def _get_given(app: rc.App, role: rc.RoleSpec, element: str, option: str) -> Any:

@@ -25,6 +25,7 @@ from rolecall.learn import Update
 from rolecall.learn.merging import InvalidUpdate, validate_updates
 from rolecall.learn.metrics import MOST_METRICS, metrics_fault
 from rolecall.learn.privacy import MaskingClient, Neighbourhood, PublicKeys, SecureSum, SecureSumFailed, UnmaskingServer
+from rolecall.learn.privacy.fixed_point import FixedPointOverflow
 from rolecall.learn.privacy.summands import Summand, SummandFormat, UpdateSum
 
 _TOKEN_BYTES: Final = 16
@@ -47,6 +48,7 @@ class SecureReply(msgspec.Struct, frozen=True, omit_defaults=True):
     metrics: list[str] = []
     shares: dict[str, bytes] = {}
     vectors: list[npt.NDArray[Any]] = []
+    overflow: str | None = None
 
 
 class SecureTraining(rc.Extension, Learner):
@@ -62,7 +64,11 @@ class SecureTraining(rc.Extension, Learner):
     ) -> AsyncIterator[SecureReply]:
         """Train, then take part in the stages of a secure sum. Training comes first, as most failures happen there."""
         self.secure_orders.drain()  # of sums that this client dropped out of
-        summand = await self._train_summand(params, round, format)
+        try:
+            summand = await self._train_summand(params, round, format)
+        except FixedPointOverflow as error:
+            yield SecureReply(overflow=str(error))
+            return
         client = MaskingClient(str(self.id))
         yield SecureReply(keys=client.public_keys, metrics=list(summand.metrics))
 
@@ -114,6 +120,7 @@ class SecureSummation(Tolerant):
         Raises:
             QuorumMissed: fewer clients than the quorum have uploaded.
             SecureSumFailed: so many have dropped out that the masks cannot be removed.
+            FixedPointOverflow: a client's weighted change is beyond the range of the sum.
         """
         token, clients = os.urandom(_TOKEN_BYTES), self.secure_trainers
         async with AsyncExitStack() as stack:
@@ -139,8 +146,12 @@ class SecureSummation(Tolerant):
     ) -> tuple[UnmaskingServer, list[str]]:
         """Run the stages up to the upload; return the server's side of the sum, and the names of the metrics in it."""
         keys, names = dict[str, PublicKeys](), set[str]()
+        overflows: dict[rc.RoleId, str] = {}
 
         def add_keys(who: rc.RoleId, reply: SecureReply) -> None:
+            if reply.overflow is not None:
+                overflows[who] = reply.overflow
+                return
             if reply.keys is None or not reply.keys.is_valid():
                 raise InvalidUpdate(who, "its public keys are invalid")
             if (problem := metrics_fault(dict.fromkeys(reply.metrics, 0.0))) is not None:
@@ -149,6 +160,10 @@ class SecureSummation(Tolerant):
             names.update(reply.metrics)
 
         await stages.run({}, add_keys)
+        if overflows:  # excluding them would bias the model against the clients with the most data
+            who = min(overflows)
+            cause = "Each change is multiplied by its client's weight, by default the number of samples."
+            raise FixedPointOverflow(f"{who} in round {round}: {overflows[who][:500]} {cause}")
         if len(keys) < max(1, Within(quorum=self.quorum).least(len(keys) + len(stages.failures))):
             self._close_round(dict.fromkeys(stages.clients, Update(stages.params, 1)), stages.failures, round)
         metrics = sorted(names)[:MOST_METRICS]

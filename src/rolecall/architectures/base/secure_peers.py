@@ -100,14 +100,18 @@ class NeighbourSummation(SharingPeer, GraphPeer):
         received = await self.receive_values(MaskedModel, round, sources=members, phase="masked")
         try:
             if len(members) < 2:
-                raise SecureSumFailed(f"a secure sum needs two neighbours, and it has {len(members)}")
+                raise SecureSumFailed(
+                    f"a secure sum needs two neighbours, and it has {len(members)}. It trains alone until it has two; "
+                    "choose a denser topology, such as regular(4)"
+                )
             messages = {who: received.get(who, MaskedModel()) for who in members}
             return await merging(self, like, _unmask, messages, like, weight, secure.fixed_point), self._degrees
         except SecureSumFailed as error:
             self.log(round=round + 1, unmixed=True)
-            if (self.id, "unmixed") not in self._warned:
+            kind = "isolated" if len(members) < 2 else "unmixed"
+            if (self.id, kind) not in self._warned:
                 self.logger.warning("does not mix in round %d: %s", round + 1, error)
-                self._warned |= {(self.id, "unmixed")}
+                self._warned |= {(self.id, kind)}
             return like, {}
 
 

@@ -39,6 +39,7 @@ from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
+from rolecall.engines.recovery.accounts import carry_accounts
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.runtime.hosting.elements import built
@@ -251,6 +252,8 @@ def checkpoints_for(
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, parameters)
+    newer = [file.with_name(_CHECKPOINT.format(name)) for name in ("failed", "last")]
+    resumed = carry_accounts(resumed, file, newer, deployed)
     return Checkpoints(place, every, resumed, file, data, parameters)
 
 

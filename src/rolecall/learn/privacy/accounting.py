@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import msgspec
 import numpy as np
@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.imports import require_package
+from rolecall.core.records import Metric
 from rolecall.learn.privacy.mechanisms import CentralDP, LocalDP
 
 
@@ -42,37 +43,65 @@ class PrivacyLedger(msgspec.Struct):
 
     For `LocalDP`, `local_costs` has each client's sum of `noise_multiplier**-2` over the rounds it was selected for:
     Gaussian mechanisms compose to one with that sum.
+
+    Attributes:
+        lost, local_lost_cost: of the rounds that a crashed run made after its last checkpoint.
+        unsaved_rounds: how many of those its directory shows; None once they and `lost_rounds` are in the account.
+        rewound_rounds: counted rounds that a resume from an earlier checkpoint has discarded.
     """
 
+    is_account: ClassVar[bool] = True
     central: list[NoisyRounds] = []
+    lost: list[NoisyRounds] = []
     local_rounds: int = 0
     local_costs: dict[str, float] = {}
+    local_lost_cost: float = 0.0
+    local_last_cost: float = 0.0
+    unsaved_rounds: int | None = 0
+    rewound_rounds: int = 0
+
+    def resume(self, rewound_rounds: int, later_metrics: Iterable[Metric]) -> None:
+        """Continue the account from a checkpoint so many rounds before its own, after which the metrics were logged."""
+        self.rewound_rounds += rewound_rounds
+        self.unsaved_rounds = (self.unsaved_rounds or 0) + sum("epsilon" in metric.values for metric in later_metrics)
 
     def add_central_round(self, privacy: CentralDP, sampling: ClientSampling) -> None:
         """Count a round, however many clients were selected or failed."""
-        count = 1
-        last = self.central[-1] if self.central else None
-        if last is not None and (last.sampling, last.noise_multiplier) == (sampling, privacy.noise_multiplier):
-            count += self.central.pop().count
-        self.central.append(NoisyRounds(sampling, privacy.noise_multiplier, count))
+        new = NoisyRounds(sampling, privacy.noise_multiplier)
+        last = self.central[-1] if self.central else new
+        if lost := self._take_lost_rounds(privacy):  # they had the settings of the checkpoint, or the present ones
+            densest = max(last.sampling, sampling, key=lambda each: each.expected / max(1, each.population))
+            self.lost.append(NoisyRounds(densest, min(last.noise_multiplier, new.noise_multiplier), lost))
+        if self.central and (last.sampling, last.noise_multiplier) == (sampling, new.noise_multiplier):
+            new = msgspec.structs.replace(new, count=self.central.pop().count + 1)
+        self.central.append(new)
 
     def add_local_round(self, privacy: LocalDP, clients: Iterable[str]) -> None:
         """Count a round for each selected client: one that seems to have failed may have sent its update."""
         if privacy.noise_multiplier:
+            cost = privacy.noise_multiplier**-2
+            self.local_lost_cost += self._take_lost_rounds(privacy) * max(cost, self.local_last_cost)
+            self.local_last_cost = cost
             self.local_rounds += 1
             for client in map(str, clients):
-                self.local_costs[client] = self.local_costs.get(client, 0.0) + privacy.noise_multiplier**-2
+                self.local_costs[client] = self.local_costs.get(client, 0.0) + cost
+
+    def _take_lost_rounds(self, privacy: CentralDP | LocalDP) -> int:
+        """Return the lost rounds in the first round after a start or resume, and 0 in later ones."""
+        count = 0 if self.unsaved_rounds is None else max(self.unsaved_rounds, privacy.lost_rounds)
+        self.unsaved_rounds = None
+        return count
 
     def compute_epsilon(self, privacy: CentralDP | LocalDP, rounds: int) -> float:
         """Return the epsilon of the most exposed client; infinity if some of the rounds lacked this kind of privacy."""
+        rounds += self.rewound_rounds
         if isinstance(privacy, CentralDP):
             if sum(item.count for item in self.central) < rounds:
                 return math.inf
-            lost = msgspec.structs.replace(self.central[-1], count=privacy.lost_rounds)
-            return compute_epsilon([*self.central, lost], privacy.delta)
+            return compute_epsilon([*self.central, *self.lost], privacy.delta)
         if self.local_rounds < rounds or not privacy.noise_multiplier:
             return math.inf
-        cost = max(self.local_costs.values(), default=0.0) + privacy.lost_rounds * privacy.noise_multiplier**-2
+        cost = max(self.local_costs.values(), default=0.0) + self.local_lost_cost
         return compute_epsilon([NoisyRounds(ClientSampling("known", 1, 1), cost**-0.5)], privacy.delta) if cost else 0.0
 
 

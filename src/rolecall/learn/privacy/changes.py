@@ -4,13 +4,33 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rolecall.core.tensor_buffers import Part
+from rolecall.core.tensor_buffers import Part, Spec
 from rolecall.core.tensors import Tensors
 
 AVERAGED: Final[tuple[Part, ...]] = ("trained", "statistics")
+
+
+def list_fixed_buffers(spec: Spec) -> list[str]:
+    """Return the float buffers that differential privacy neither updates nor adds noise to.
+
+    These are all but the running statistics of normalization layers: most are constants, such as masks, which noise
+    would break. Only the names decide, because whether a buffer has changed depends on private data.
+    """
+    suffix = "num_batches_tracked"
+    layers = [entry.name.removesuffix(suffix) for entry in spec if entry.name.endswith(suffix)]
+    running = {layer + name for layer in layers for name in ("running_mean", "running_var")}
+    return [entry.name for entry in spec if entry.part == "statistics" and entry.name not in running]
+
+
+def freeze_buffers(params: Tensors) -> Tensors:
+    """Return the model with its fixed buffers marked as frozen, so that no change from it includes them."""
+    fixed = set(list_fixed_buffers(params.spec))
+    spec = (msgspec.structs.replace(entry, part="frozen") if entry.name in fixed else entry for entry in params.spec)
+    return params.of_spec(tuple(spec), "the model") if fixed else params
 
 
 def compute_change(after: Tensors, before: Tensors, parts: tuple[Part, ...] = AVERAGED) -> npt.NDArray[np.float64]:
@@ -26,8 +46,8 @@ def apply_change(params: Tensors, change: npt.NDArray[np.float64], parts: tuple[
 
 
 def apply_noisy_change(params: Tensors, change: npt.NDArray[np.float64]) -> Tensors:
-    """Like `apply_change`, but a running variance that would not be positive keeps its value."""
-    moved = apply_change(params, change)
+    """Like `apply_change` from `freeze_buffers(params)`; a variance that would not be positive keeps its value."""
+    moved = apply_change(freeze_buffers(params), change).of_spec(params.spec, "the model")
     names = {entry.name: entry.name for entry in params.spec if entry.name.endswith("running_var")}
     before, after = params.select(names), moved.select(names)
     return moved.replace(after.like(np.where(after.flat > 0, after.flat, before.flat)))

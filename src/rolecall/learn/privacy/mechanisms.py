@@ -29,7 +29,8 @@ class GaussianPrivacy:
         clip_lr: the step size of that adaptation.
         count_noise: the standard deviation of the noise on the count of unclipped changes. By default a twentieth of
             the expected clients of a round, and at least `noise_multiplier`.
-        lost_rounds: rounds to add to the account, which a crashed run made after its last checkpoint.
+        lost_rounds: how many rounds a crashed run made after its last checkpoint. Each resume that is given them adds
+            them to the account for good.
         noise_seed: makes noise and sampling reproducible, for experiments. Whoever knows it can remove the noise.
     """
 

@@ -32,7 +32,8 @@ class SecureSum:
             `corrupt` and `dropouts`; in small rounds, all others.
         threshold: how many of a client's neighbours, itself included, must remain to the end of a round.
         bits: the size of a masked value, 64 or 32.
-        step: the resolution of the sum; by default 2**-24 with 64 bits, and 2**-16 with 32.
+        step: the resolution of the sum; by default 2**-24 with 64 bits, and 2**-16 with 32. With `CentralDP`,
+            it is by default as fine as the clipping bound allows.
     """
 
     corrupt: float = 0.1
@@ -64,19 +65,34 @@ class SecureSum:
         """The encoding of the summed values."""
         return FixedPoint(self.bits, self.step or _DEFAULT_STEPS[self.bits])
 
+    def fit_fixed_point(self, bound: float | None, clients: int) -> FixedPoint:
+        """Return the encoding for a sum of so many vectors, whose norms are at most `bound` if there is one."""
+        if bound is None or self.step is not None:
+            return self.fixed_point
+        return FixedPoint(self.bits, bound * clients / 2 ** (self.bits - 2))  # half of the range is a margin
+
     @property
     def min_clients(self) -> int:
         """The smallest round whose sum can be computed."""
         return self.threshold or 2
 
     def plan_graph(self, clients: int) -> tuple[int, int]:
-        """Return the number of neighbours and the threshold for a round of so many clients."""
+        """Return the number of neighbours and the threshold for a round of so many clients.
+
+        Raises:
+            ConfigError: the corrupt clients alone would reach `threshold`.
+        """
         if self.neighbours is not None and self.neighbours < clients - 1:
             return self.neighbours, self.threshold or self.neighbours // 2 + 1
         if self.neighbours is None and (sparse := _search_graph(self, clients)):
             return sparse
+        corrupt = _count(self.corrupt, clients)
+        if self.threshold is not None and self.threshold <= corrupt:
+            problem = f"with corrupt={self.corrupt}, {corrupt} of {clients} clients may collude"
+            hint = f"Give a threshold above {corrupt}, leave it out, or lower `corrupt`"
+            raise ConfigError("SecureSum", f"{problem}, and threshold={self.threshold} can unmask any other", hint=hint)
         majority = min(clients // 2 + 1, clients - _count(self.dropouts, clients))
-        return clients - 1, self.threshold or max(2, _count(self.corrupt, clients) + 1, majority)
+        return clients - 1, self.threshold or max(2, corrupt + 1, majority)
 
 
 def _count(fraction: float, clients: int) -> int:

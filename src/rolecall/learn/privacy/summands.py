@@ -14,7 +14,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import WeightedMean, Weighting
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import Update
-from rolecall.learn.privacy.changes import AVERAGED, apply_change, compute_change
+from rolecall.learn.privacy.changes import AVERAGED, apply_change, compute_change, freeze_buffers
 from rolecall.learn.privacy.fixed_point import FixedPoint, FixedPointOverflow
 from rolecall.learn.privacy.mechanisms import clip_change
 
@@ -61,6 +61,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
 
     def encode(self, update: Update, params: Tensors, trained: int) -> Summand:
         """Encode a valid update of `params`, for which `trained` samples were read; raise `FixedPointOverflow`."""
+        params = self._get_origin(params)
         change = compute_change(update.params, params)
         counters = compute_change(update.params, params, ("counter",))
         if self.bound is None:
@@ -84,6 +85,9 @@ class SummandFormat(msgspec.Struct, frozen=True):
             omitted,
         )
 
+    def _get_origin(self, params: Tensors) -> Tensors:
+        return params if self.bound is None else freeze_buffers(params)
+
     def to_vectors(self, summand: Summand, metrics: Sequence[str]) -> list[Array]:
         """Return the vectors to mask, given the names of the metrics of all clients."""
         missing = np.zeros(2, _WIDE.dtype)
@@ -92,7 +96,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
 
     def describe_vectors(self, params: Tensors, metrics: Sequence[str]) -> list[Array]:
         """Return arrays with the types and sizes of those of `to_vectors`."""
-        change = sum(entry.size for entry in params.spec if entry.part in AVERAGED)
+        change = sum(entry.size for entry in self._get_origin(params).spec if entry.part in AVERAGED)
         counters = sum(entry.size for entry in params.spec if entry.part == "counter")
         scalars = _TOTALS + 2 * len(metrics)
         return [np.empty(change, self.fixed_point.dtype), *(np.empty(n, _WIDE.dtype) for n in (counters, scalars))]

@@ -21,6 +21,7 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, warn_of_seeded_noise
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
 _MEMORY, _GROUP = "optimizer.", "group "
@@ -142,6 +143,7 @@ class Stepper:
         self._parameters = [*(module.parameters() if parameters is None else parameters)]
         self._module = None if type(module).zero_grad is nn.Module.zero_grad else module
         self.is_custom = not type(optimizer).__module__.startswith(("torch.", "rolecall."))
+        warn_of_seeded_noise(optimizer)
 
     def zero_grad(self) -> None:
         if self._module is not None:
@@ -229,6 +231,8 @@ class Steering:
         self._within.append(optimizer)
         if is_part:
             return None
+        if not self.steps:
+            check_calling_optimizer(optimizer)
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
