@@ -30,6 +30,7 @@ class Worker:
     samples: tuple
     shard_size: int
     gradient: np.ndarray
+    pulled: np.ndarray
     prefetched_size: int | None = None
     rounds: int = 0
     losses: list = field(default_factory=list)
@@ -52,7 +53,7 @@ def replay(start, parts, arrivals, *, seed, lr, epochs, batch_size, validation, 
     splits = {name: split(x, y, validation, 0) for name, (x, y) in parts.items()}
     pool, held_out = (join([halves[half] for halves in splits.values()]) for half in (0, 1))
     first = (start - send(start)) / lr
-    workers = {name: Worker(pool if shared else own, len(own[1]), first) for name, (own, _) in splits.items()}
+    workers = {name: Worker(pool if shared else own, len(own[1]), first, start) for name, (own, _) in splits.items()}
     total, pushers, times, target = None, [], {}, None
     for name, seconds in arrivals:
         worker = workers[name]
@@ -81,12 +82,14 @@ def replay(start, parts, arrivals, *, seed, lr, epochs, batch_size, validation, 
                     worker.shard_size = min(max(wanted, batch_size), len(worker.samples[1]))
 
         if not on["gate"] or worker.is_major(loss(start - lr * worker.gradient, *test)):
-            pushed = (start - send(start - lr * worker.gradient)) / lr
+            change = send(start - lr * worker.gradient - send(worker.pulled))
+            pushed = (start - worker.pulled - change) / lr
             if total is None:
                 total = pushed
             else:
                 w1, w2 = (1 / loss(start - lr * g, *held_out) if on["loss_weights"] else 1 for g in (total, pushed))
                 total = (w1 * total + w2 * pushed) / (w1 + w2)
-            worker.gradient = (start - send(start - lr * total)) / lr
+            worker.pulled = start - lr * total
+            worker.gradient = (start - send(worker.pulled)) / lr
             pushers.append(name)
     return start - lr * total, pushers

@@ -115,11 +115,19 @@ def test_fedbuff_with_a_buffer_of_all_clients_is_federated_averaging():
 
 
 def test_fedbuff_steps_when_no_further_client_can_fill_the_buffer():
-    history = run(BUILDERS["fedbuff"](buffer_size=10, distinct=True, server_lr=2.0))
+    history = run(BUILDERS["fedbuff"](buffer_size=10, distinct=True))
     assert_close(history, run(BUILDERS["fedbuff"](buffer_size=5, distinct=True)).final.flat)
 
 
 # --------------------------------------------------------------------------------------------------------------- FedAT
+
+
+def test_fedat_warns_if_a_tier_has_never_reported(caplog):
+    run(BUILDERS["fedat"](rounds=8))
+    assert "finished no round" not in caplog.text
+    history = run(BUILDERS["fedat"](rounds=2, tiers=2, devices=[1, 1, 1, 1, 0.001]))
+    assert_close(history, start())
+    assert "tier 2 finished no round" in caplog.text
 
 
 def test_fedat_forms_tiers_by_latency_and_equals_its_replay():

@@ -77,7 +77,7 @@ def test_each_part_can_be_switched_off(switch):
 
 
 def to_half(values):
-    return values.astype(np.float16).astype(np.float64)
+    return (values * 1024).astype(np.float16).astype(np.float64) / 1024  # scaled, so that no value is subnormal
 
 
 def test_models_are_sent_in_half_precision_by_default():
@@ -86,6 +86,14 @@ def test_models_are_sent_in_half_precision_by_default():
         "download": "half",
     }
     assert_equals_reference(run(upload="half", download="half"), send=to_half)
+
+
+@pytest.mark.parametrize("upload", ["half", "bf16", "topk(1.0)"])
+def test_updates_below_the_precision_of_the_weights_are_not_rounded_away(upload):
+    options = {"lr": 1e-6, "gate": hermes.PushGate(alpha=-0.1), "rounds": 6}
+    exact, rounded = run(**options), run(upload=upload, download="half", **options)
+    assert logged(rounded, "merged") == logged(exact, "merged") != []
+    assert np.linalg.norm(rounded.final.flat - exact.final.flat) < 0.02 * np.linalg.norm(exact.final.flat - start())
 
 
 def test_the_training_function_of_a_user_gives_the_same_cumulative_gradient():
@@ -198,7 +206,7 @@ def test_a_run_that_ends_before_any_push_says_so(caplog):
         {"validation": math.nan},
         {"gate": -1.3},
         {"allocation": "no"},
-        {"upload": "topk(0.1)"},
+        {"validation": "digits"},
     ],
 )
 def test_invalid_options_are_refused_by_the_builder(options):
@@ -233,8 +241,8 @@ def test_a_worker_that_diverges_starts_again_from_the_global_model():
 
 
 def test_a_resumed_run_keeps_its_gates_allocation_and_local_models(tmp_path):
-    first = rc.run_sync(build(rounds=6), engine="sim", checkpoints=tmp_path)
-    again = rc.run_sync(build(), engine="sim", checkpoints=tmp_path, resume="last")
+    first = rc.run_sync(build(rounds=6, upload="half"), engine="sim", checkpoints=tmp_path)
+    again = rc.run_sync(build(upload="half"), engine="sim", checkpoints=tmp_path, resume="last")
     assert again.resumed_round == 6 and logged(again, "target_s") == logged(first, "target_s") != []
     assert logged(again, "shard_size", "client4/trainer")[-1] < 20 and again.last("accuracy") > 0.8
     for worker in WORKERS:
@@ -242,13 +250,14 @@ def test_a_resumed_run_keeps_its_gates_allocation_and_local_models(tmp_path):
         for loss in losses:
             _, gate = hermes.PushGate().decide(gate, loss)
         assert again.states[worker].hermes.gate == gate
-    unchanged = rc.run_sync(build(), engine="sim", checkpoints=tmp_path, resume="last")
+    unchanged = rc.run_sync(build(upload="half"), engine="sim", checkpoints=tmp_path, resume="last")
     assert [unchanged.states[worker].training for worker in WORKERS] == [again.states[w].training for w in WORKERS]
 
 
 @pytest.mark.simulation
 async def test_its_roles_can_migrate():
-    async with rc.simulation(build(gate=hermes.PushGate(), devices=[0.01, 0.0101, 0.0099, 0.004])) as sim:
+    app = build(gate=hermes.PushGate(), devices=[0.01, 0.0101, 0.0099, 0.004], upload="half")
+    async with rc.simulation(app) as sim:
         for role, to in ("server/data", "client1"), ("client2/trainer", "client3"), ("server/coordinator", "client2"):
             await anyio.sleep(0.3)
             await sim.proxy(f"{role.partition('/')[0]}/node").move(rc.RoleId(role), to)

@@ -109,6 +109,20 @@ def test_proactive_servers_step_along_all_samples_read(name, shards):
     assert all(each["client1/trainer"][1] > each["client4/trainer"][1] for each in rounds.values())
 
 
+class BadBatch(pdp.AccumulatingWorker):
+    async def compute_gradient(self, params, job, batch):
+        if batch in (2, 9):
+            raise ValueError("corrupt sample")
+        return await super().compute_gradient(params, job, batch)
+
+
+@pytest.mark.parametrize("name", ["pdp", "apdp"])
+def test_proactive_workers_report_a_bad_batch_once_and_continue(name):
+    history = rc.run_sync(rc.replace(build(name, rounds=10, batch_s=[0.1]), "client2/trainer", BadBatch), engine="sim")
+    assert logged(history, "left_out") == [("client2/trainer",)] * 2
+    assert history.last("first_batch", "client2/trainer") > 9
+
+
 def test_pdp_asks_after_its_samples_or_its_period():
     def samples(**options):
         return sum(count for (count,) in logged(run("pdp", rounds=1, batch_s=[0.1], **options), "trained"))

@@ -84,6 +84,7 @@ class FedATServer(ParameterServer):
         self._timed_since_s: dict[rc.RoleId, float] = {}
         self._open: dict[int, _TierRound] = {}
         await super().run()
+        self._warn_of_silent_tiers()
 
     def candidates(self) -> Iterator[rc.RoleId]:
         for client in [client for client in self.clocks.idle if client not in self.tiering.latencies_s]:
@@ -124,12 +125,19 @@ class FedATServer(ParameterServer):
         tier = self.tiering.tiers[number]
         tier.model = await merging(self, self.params, mean.result)
         tier.updates += 1
-        active = [
-            each for each in self.tiering.tiers if each is tier or any(who in self.clocks for who in each.members)
-        ]
+        active = [each for each in self.tiering.tiers if each is tier or self._is_active(each)]
         weights = [each.updates for each in reversed(active)]
         self.set_model(await merging(self, self.params, Tensors.mean, [each.model for each in active], weights))
         self.log(round=self.state.round + 1, merged_tier=number + 1)
+
+    def _is_active(self, tier: Tier) -> bool:
+        return any(who in self.clocks for who in tier.members)
+
+    def _warn_of_silent_tiers(self) -> None:
+        tiers = enumerate(self.tiering.tiers, 1)
+        if silent := [f"tier {number}" for number, tier in tiers if not tier.updates and self._is_active(tier)]:
+            text = "%s finished no round, so the model is still mostly or wholly the initial one. %s."
+            self.logger.warning(text, ", ".join(silent), "Give more rounds or fewer tiers, or a deadline_s")
 
     def _form_tiers(self) -> None:
         latencies_s = self.tiering.latencies_s

@@ -93,7 +93,8 @@ class FedBuffServer(DiscountingServer):
 
     def _step(self, params: Tensors, buffer: UpdateBuffer) -> tuple[Tensors, OptimizerState]:
         trained, state = params.only("trained"), buffer.optimizer
-        moved = trained.like(trained.flat + buffer.total.flat * (self.server_lr / self.buffer_size))
+        capacity = len({*self.clocks, *buffer.senders}) if self.distinct else self.buffer_size
+        moved = trained.like(trained.flat + buffer.total.flat * (self.server_lr / min(self.buffer_size, capacity)))
         if self.optimizer is not None:
             moved, state = self.optimizer.step(trained, moved, state)
         return params.replace(moved).replace(buffer.statistics), state
@@ -135,7 +136,7 @@ def app(
         server_lr: the factor of that step.
         optimizer: takes that step as its gradient, such as `FedAdam()`; by default the step is added to the model.
         distinct: a client whose update is in the buffer waits for the step, so that a step has K different clients.
-            If fewer than K are left, the server steps when all of them have sent an update.
+            With fewer than K clients, their number takes the place of K.
         discount, discount_a, discount_b, max_staleness, concurrency: see `fedasync.DiscountingServer`.
     """
     check_staleness("fedbuff", discount, discount_a, discount_b, max_staleness, concurrency)

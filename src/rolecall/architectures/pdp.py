@@ -63,9 +63,14 @@ class AccumulatingWorker(PushWorker):
             if self._sum_round != job.round:
                 self._reset(job.round)
             stale = len(self._batches)
-            await self._add_batch(params, job)
-            while self._requested != job.round and self._summed < self.samples:
+            try:
                 await self._add_batch(params, job)
+                while self._requested != job.round and self._summed < self.samples:
+                    await self._add_batch(params, job)
+            except BaseException:  # also the cancellation at a deadline
+                self.counter.batches += 1  # so that a bad batch is not tried again
+                self._reset(0)
+                raise
             values, buffers = await merging(self, params, self._mean.result)
             push = Push(
                 values=values, buffers=buffers, samples=self._summed, loss=mean_metrics(self._batches).get("loss")

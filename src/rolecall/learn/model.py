@@ -60,7 +60,8 @@ class Gradient(msgspec.Struct, frozen=True):
     `samples` is the size of the batch, `loss` its mean loss, None where nothing has measured it. `buffers` is what the
     batch has made of those of the parameters that training updates by itself, such as the running statistics of batch
     normalisation. A step of SGD is `(params - gradient.values * lr).replace(gradient.buffers)`; `apply_gradient` makes
-    that of the model's optimizer.
+    that of the model's optimizer. A torch parameter that the loss does not depend on has the gradient -0.0 in every
+    element, and the optimizer skips it, as it does for None.
     """
 
     values: Tensors

@@ -222,8 +222,12 @@ class ParameterServer(RoundCoordinator, ServerLink):
         pulled = await self._offer_model(jobs)
         for worker, job in jobs.items():
             job = structs.replace(job, round=self.state.round + 1, clock=self.clocks[worker], version=self.version)
-            exact = self.params if job.pull and self.upload_codec is not None else None
+            exact = None if self.upload_codec is None else self._choose_reference(worker, job)
             self.run_in_background(self._call_worker, worker, job, pulled if job.pull else None, exact)
+
+    def _choose_reference(self, worker: rc.RoleId, job: Job) -> Tensors | None:
+        """Return the exact model that an encoded difference from this job is added to; None if the push is whole."""
+        return self.params if job.pull else None
 
     async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> PulledModel | None:
         """Return the model as it is sent with these jobs."""

@@ -34,7 +34,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One piece of work for a worker. A subclass with more fields arrives as that subclass.
 
     Attributes:
-        pull: whether the server's model is sent with the job; if not, the worker starts from `training.local`.
+        pull: whether the server's model is sent with the job; if not, the worker starts from `training.local`,
+            and an upload codec rounds the whole model instead of its change, which can lose small updates.
         epochs, local_steps, batch_size: replace the worker's own settings for this job.
         round: the server's round, from 1. The server fills in this and the next two.
         clock: how many jobs the worker has had before; it selects the batches.
@@ -178,10 +179,15 @@ class PushWorker(Worker, LocalTester, ServerLink):
         """Return the push of a job that began at `start` as it is sent to the server."""
         if self.upload_codec is None or not push.values:
             return push
-        if self.pushes == "model" and not job.pull:
+        reference = self._choose_reference(job, start) if self.pushes == "model" else None
+        if self.pushes == "model" and reference is None:
             require_model_codec(self.upload_codec)
         push = structs.replace(push, values=push.values.of_spec(start.spec, "the pushed tensors"))
-        return await self._encode_push(push, job, "server", start if self.pushes == "model" and job.pull else None)
+        return await self._encode_push(push, job, "server", reference)
+
+    def _choose_reference(self, job: Job, start: Tensors) -> Tensors | None:
+        """Return the model whose difference from the pushed one is encoded; the server must know it too."""
+        return start if job.pull else None
 
     async def _encode_push(self, push: Push, job: Job, to: str, pulled: Tensors | None = None) -> Push:
         if self.upload_codec is None or not push.values:

@@ -8,7 +8,6 @@ from typing import Any, SupportsFloat, Unpack
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.encoding import encodes_models
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
 from rolecall.architectures.base.workloads import AnyData, AnyDataset, AnyModel, clients_test, validated_shard
@@ -27,7 +26,6 @@ from rolecall.architectures.hermes.worker import HermesWorker, check_shard_size
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range
 from rolecall.learn import DEFAULT_BATCH_SIZE, ArrayDataset, dataset_of, hold_out
-from rolecall.learn.codecs import make_codec
 from rolecall.learn.data.classes import align_data
 
 
@@ -67,12 +65,9 @@ def app(
         common: `upload` and `download` are "half" by default, and None sends models at their own precision.
     """
     common = {"upload": "half", "download": "half", **common}
-    codec = make_codec(common.get("upload"))
-    if gate is not False and codec is not None and not encodes_models(codec):
-        problem = (
-            f"upload is {type(codec).__name__}, which encodes changes, but behind a gate workers push whole models"
-        )
-        raise ConfigError("hermes", problem, hint="Give half, quantize, lossless or None")
+    if isinstance(validation, str):
+        hint = "Give a fraction of the training data, or the samples themselves, such as an ArrayDataset"
+        raise ConfigError("hermes", f"validation is the text {validation!r}", hint=hint)
     check_shard_size(shard_size)
     if loss_weights:
         require_shared_layers(model)

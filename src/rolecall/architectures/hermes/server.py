@@ -20,11 +20,15 @@ from rolecall.core.tensors import Tensors
 
 
 class HermesState(msgspec.Struct):
-    """The allocator's measurements and choices, and the workers that continue from a model of their own."""
+    """The allocator's measurements and choices, and the workers that continue from a model of their own.
+
+    With an upload codec, `pulled` has the exact model that each worker pulled last, since it pushes the difference.
+    """
 
     timings: AllocationState = msgspec.field(default_factory=AllocationState)
     workloads: dict[str, WorkerLoad] = {}
     independent: dict[str, bool] = {}
+    pulled: dict[str, Tensors] = {}
 
 
 def weigh_push(global_loss: float, pushed_loss: float) -> float:
@@ -78,7 +82,8 @@ class HermesServer(ParameterServer):
                 raise ConfigError(self.id, "there are no validation samples to measure losses on", hint=hint)
 
     def assign(self, worker: rc.RoleId) -> Job:
-        pull = worker not in self.hermes.independent
+        lacks_reference = self.upload_codec is not None and worker not in self.hermes.pulled  # resumed with a codec
+        pull = worker not in self.hermes.independent or lacks_reference
         workload = self.hermes.workloads.get(worker) if self.allocation else None
         if workload is None:
             return HermesJob(pull=pull)
@@ -90,16 +95,25 @@ class HermesServer(ParameterServer):
         if update.values:
             await self._merge(worker, update.values)
             self.hermes.independent.pop(worker, None)
+            self.hermes.pulled.pop(worker, None)
         else:
             self.hermes.independent[worker] = True
 
     def on_exclude(self, worker: rc.RoleId) -> None:
         self.hermes.independent.pop(worker, None)
+        self.hermes.pulled.pop(worker, None)
 
-    async def finish_round(self) -> None:
-        if self.state.round + 1 == self.rounds and not self.version:
+    def _choose_reference(self, worker: rc.RoleId, job: Job) -> Tensors | None:
+        if job.pull:
+            self.hermes.pulled[worker] = self.params
+        return self.hermes.pulled.get(worker)
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        await super().run()
+        if self.state.round and not self.version:
             text = "no gate has opened in %d rounds, so the model is untrained. Give more rounds, or gate=False."
-            self.logger.warning(text, self.rounds)
+            self.logger.warning(text, self.state.round)
 
     async def _merge(self, worker: rc.RoleId, pushed: Tensors) -> None:
         """Average the two cumulative gradients `(w0 - w) / lr`, which is to average the two models."""

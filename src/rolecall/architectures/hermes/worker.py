@@ -53,10 +53,11 @@ class ShardRequest(msgspec.Struct, frozen=True):
 
 
 class HermesWorkerState(msgspec.Struct):
-    """The state of the gate, and the shard that is being prefetched."""
+    """The state of the gate, the shard that is being prefetched and, with an upload codec, the model pulled last."""
 
     gate: GateState = GateState()
     prefetched: ShardRequest | None = None
+    pulled: Tensors | None = None
 
 
 class HermesWorker(PushWorker):
@@ -105,6 +106,8 @@ class HermesWorker(PushWorker):
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Do one local round."""
+        if job.pull:
+            self.hermes.pulled = None if self.upload_codec is None else params
         asked_s = anyio.current_time()
         shard, batch_size, available = await self._next_shard(job)
         began_s = anyio.current_time()
@@ -132,6 +135,9 @@ class HermesWorker(PushWorker):
         )
         self._is_warm = True
         return push
+
+    def _choose_reference(self, job: Job, start: Tensors) -> Tensors | None:
+        return self.hermes.pulled
 
     async def _measure_loss(self, params: Tensors, data: learn.Dataset) -> float:
         held_out: learn.Dataset = getattr(data, "held_out", None) or data  # a single sample cannot be split

@@ -14,6 +14,7 @@ from rolecall.core.tensor_buffers import DTYPES, Array, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import Gradient, Trained, Update
 from rolecall.learn.pytorch.optimizers import SGD, Resumed, Stepper
+from rolecall.learn.pytorch.training import is_unused
 
 
 def step_tensors(
@@ -56,7 +57,8 @@ def _set_gradients(parameters: Mapping[str, nn.Parameter], values: Tensors, *, c
     """Give the parameters their gradients; without `copy`, the optimizer must not write to those."""
     for name, parameter in parameters.items():
         if parameter.requires_grad and name in values:
-            parameter.grad = _as_torch(values[name].copy() if copy else _unlock(values[name]), parameter)
+            gradient = _as_torch(values[name].copy() if copy else _unlock(values[name]), parameter)
+            parameter.grad = None if is_unused(gradient) else gradient
 
 
 def _as_torch(array: Array, like: torch.Tensor) -> torch.Tensor:

@@ -151,16 +151,29 @@ def gradients(
 
 def read_gradients(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
     """Return a copy of the module's gradients by the names of `parts`, with zeros for what has none."""
-    found = {name: parameter.grad for name, parameter in module.named_parameters(remove_duplicate=False)}
-    values = {name: _or_zeros(found.get(name), like) for name, like in module.state_dict().items() if name in parts}
+    found = dict(module.named_parameters(remove_duplicate=False))
+    values = {name: _gradient_of(found.get(name), like) for name, like in module.state_dict().items() if name in parts}
     return Tensors(values, parts)
+
+
+def is_unused(gradient: torch.Tensor) -> bool:
+    """Return whether a gradient stands for None: all its values are -0.0.
+
+    `x + -0.0` is `x` for every `x`, also for 0.0. So a sum or mean stays -0.0 only if no worker has used the parameter,
+    and no further message is needed. A gradient that is just zero, as in LoRA's first step, still gets its step.
+    """
+    if not gradient.is_floating_point() or not gradient.numel():
+        return False
+    first = gradient[(0,) * gradient.ndim].item()  # settles nearly all cases without a pass over the tensor
+    return first == 0 and math.copysign(1, first) < 0 and bool(gradient.signbit().all()) and not gradient.any()
 
 
 def put_gradients(module: nn.Module, values: Tensors) -> None:
     """Make `values` the gradients of what is trained, as if the module had been run backwards."""
     found = values.torch()
     for name, parameter in module.named_parameters():
-        if parameter.requires_grad and name in found:
+        parameter.grad = None
+        if parameter.requires_grad and name in found and not is_unused(found[name]):
             value = found[name]  # already a copy, which needs another only for a different device or layout
             fits = all(getattr(value, key) == getattr(parameter, key) for key in ("dtype", "device", "shape"))
             is_usable = fits and value.stride() == parameter.stride()
@@ -354,5 +367,10 @@ def in_order(samples: int, batch_size: int) -> list[Indices]:
     return [np.arange(at, min(at + batch_size, samples)) for at in range(0, samples, batch_size)]
 
 
-def _or_zeros(gradient: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor:
-    return torch.zeros_like(like) if gradient is None else gradient.to_dense()  # nn.Embedding(sparse=True)
+def _gradient_of(parameter: nn.Parameter | None, like: torch.Tensor) -> torch.Tensor:
+    if parameter is None:
+        return torch.zeros_like(like)
+    if parameter.grad is None:
+        return torch.full_like(like, -0.0 if parameter.requires_grad else 0.0)  # see `is_unused`
+    gradient = parameter.grad.to_dense()  # nn.Embedding(sparse=True)
+    return torch.zeros_like(like) if is_unused(gradient) else gradient
