@@ -80,7 +80,8 @@ def _read_profiles(kind: str, given: Any) -> list[str]:
         raise ConfigError(where, "the list is empty", hint="Give a profile for each client, or one for all")
     profiles = []
     for item in items:
-        if kind == "device" and isinstance(item, Real) and type(item) is not bool:
+        is_flag = isinstance(item, bool)
+        if kind == "device" and isinstance(item, Real) and not is_flag:
             if not 0 < float(item) < math.inf:
                 raise ConfigError(where, f"a speed is {item}", hint="Give a finite number above 0, such as 0.5")
             profile = UNIT_DEVICE if item == 1 else f"{UNIT_DEVICE}*{float(item)!r}"

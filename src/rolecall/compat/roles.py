@@ -130,7 +130,7 @@ class LegacyReplica(base.Replica):
         if hasattr(vars(cls).get("gradient"), "bridges_to"):  # that bridge would return a `Gradient`
             del cls.gradient
 
-    async def gradient(self, params: Tensors, step: int) -> Any:
+    async def gradient(self, params: Tensors, step: int) -> Any:  # type: ignore[override]
         """Return the mean gradient at `params` of batch number `step`."""
         compute = batch_gradient if is_overridden(self, "batch") else base.Replica.gradient
         return (await compute(self, params, step)).values

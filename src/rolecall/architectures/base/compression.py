@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from typing import Any, Literal, TypeAlias, TypeVar, cast
 
 import msgspec
@@ -115,12 +115,14 @@ class CompressingClient(Worker, _Codecs):
             trained = trained + decode_update(codec, change, trained)
         return self.uplink.copy.replace(trained).replace(download.params)
 
-    def busy(self) -> AbstractContextManager[None]:  # type: ignore[override]
+    @contextmanager
+    def busy(self) -> Generator[None]:
         """Refuse work that bypasses the codecs, which would otherwise have no effect."""
         if self._is_compressing() and not self._decoded_calls and not isinstance(self, CompressingRelay):
             problem = "its coordinator calls it directly, so upload= and download= would have no effect"
             raise ConfigError(str(self.id), problem, hint="Call the clients with `call_round`, or leave the codecs out")
-        return super().busy()
+        with super().busy():
+            yield
 
 
 class CompressingServer(Tolerant, _Codecs):
@@ -173,6 +175,8 @@ class CompressingServer(Tolerant, _Codecs):
             raise ConfigError(str(self.id), problem, hint="Pass the model through `prepare_download` first")
         work, buffers = cast(_Work, channel.name), params.only("statistics", "counter")
 
+        version = self.downlink.version
+
         def bind(who: rc.RoleId) -> Any:
             download = self._plan_download(who, params, buffers)
             return CompressingClient.work_compressed.bind(work, download, round, [] if extra is None else [extra[who]])
@@ -184,7 +188,6 @@ class CompressingServer(Tolerant, _Codecs):
                 Sent, await merging(self, params, decode_result, self.upload_codec or Uncompressed(), sent, params)
             )
 
-        version = self.downlink.version
         return _DecodedCall(self.patient(self.compressing_clients.only(members)).call_each(bind), decode)
 
     def _plan_download(self, who: rc.RoleId, params: Tensors, buffers: Tensors) -> Download:
@@ -212,7 +215,8 @@ class _DecodedCall(GroupCall[Sent]):
     def __init__(
         self, call: GroupCall[EncodedResult], decode: Callable[[rc.RoleId, EncodedResult], Awaitable[Sent]]
     ) -> None:
-        self._call, self._decode = call, decode
+        self._call = call
+        self._decode: Callable[[rc.RoleId, EncodedResult], Awaitable[Sent]] = decode
 
     def __await__(self) -> Generator[Any, Any, rc.Replies[Sent]]:
         async def keep(who: rc.RoleId, sent: Sent) -> Sent:

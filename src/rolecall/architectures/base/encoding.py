@@ -5,6 +5,8 @@ A codec sees only the trained parameters. Running statistics and counters are se
 
 from __future__ import annotations
 
+from typing import cast
+
 import msgspec
 import numpy as np
 from msgspec import structs
@@ -43,7 +45,7 @@ def encode_result(
 
 def decode_result(codec: Codec, sent: EncodedResult, params: Tensors) -> Update | Gradient:
     """Return the gradient, or the update with its change added to `params`; raise `MalformedUpdate`."""
-    message: object = sent  # between roles of one process nothing else checks the types
+    message = cast(object, sent)  # between roles of one process nothing else checks the types
     if not isinstance(message, EncodedResult):
         raise MalformedUpdate(f"it is of type {type(message).__name__}, expected EncodedResult")
     trained = params.only("trained")
