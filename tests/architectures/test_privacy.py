@@ -20,7 +20,7 @@ from rolecall.architectures import fedavg, fedprox
 from rolecall.architectures.base import CyclicSelector, LossSelector, Trainer
 from rolecall.architectures.base.secure import SecureReply, SecureTraining
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ArrayDataset, FedAdam, LogisticRegression, Median, TorchModel, Update, WeightedMean
+from rolecall.learn import ArrayDataset, FedAdam, LogisticRegression, Median, TorchModel, Update, WeightedMean, hold_out
 from rolecall.learn.privacy import CentralDP, LocalDP, MaskingClient, SecureSum
 from rolecall.learn.privacy.summands import SummandFormat
 from tests.conftest import SOAK
@@ -170,6 +170,22 @@ def test_a_comparison_gives_a_secure_run_the_points_of_the_plain_one():
 def test_too_few_clients_fail_the_run(options, problem):
     with pytest.raises(ApplicationFailed, match=problem):
         run(rc.replace(build(**options), "client2/trainer", Failing))
+
+
+def read_part(index):
+    part = shares(2)[index]
+    return ArrayDataset(part.x, part.y, part.classes)
+
+
+def read_with_held_out(index):
+    return hold_out(read_part(index))
+
+
+@pytest.mark.parametrize(("read", "warnings"), [(read_part, 0), (read_with_held_out, 1)])
+def test_scores_without_masks_get_a_warning_only_if_clients_report_some(read, warnings, caplog):
+    app = fedavg.app(MODEL, read, clients=2, rounds=2, test=read_part(0), secure="none")
+    history = run(app, overrides=["secure=secagg"])
+    assert caplog.text.count("without masks or noise") == warnings == bool(values(history, "client_accuracy"))
 
 
 def test_no_secret_is_in_a_checkpoint_or_a_log(tmp_path, monkeypatch, caplog):
@@ -447,7 +463,7 @@ class Asking(fedavg.Coordinator):
         (lambda: build(secure="none", selector=LossSelector), "secure=secagg", "loss, which is private"),
         (lambda: rc.replace(build(secure="none"), "server/selector", LossSelector), "privacy=central", "is private"),
         (lambda: build(secure="none", upload="half"), "secure=secagg", "dense vectors"),
-        (lambda: build(secure="secagg", fraction=0.5), "privacy=central", "sampling='fixed'"),
+        (lambda: build(secure="secagg", fraction=0.5), "privacy=central", "`fraction` to 1, .*'fixed'"),
         (lambda: rc.replace(build(secure="none"), "server/coordinator", Asking), "privacy=local", "overrides `ask`"),
     ],
 )

@@ -13,9 +13,8 @@ import rolecall as rc
 from rolecall.architectures.base.coordinators import Coordinator
 from rolecall.architectures.base.secure import SecureSummation
 from rolecall.architectures.base.selectors import ClientSelector, LossSelector, RandomSelector
-from rolecall.architectures.base.testers import ClientTester
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, merging, overrides
-from rolecall.architectures.base.trainers import Learner
+from rolecall.architectures.base.trainers import Learner, LocalTester
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update, mean_metrics
@@ -125,20 +124,27 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     ledger = rc.State(PrivacyLedger)
     _mean_vote = 0.0
     _population: list[rc.RoleId] = []
-    _has_warned = False
+    _has_named_buffers = False
+    _has_warned_of_scores = False
 
     async def round(self, round: int, params: Tensors) -> Tensors:
-        if not self._has_warned:
-            self._has_warned = True
-            self._warn_of_limits(params)
+        if self.privacy and not self._has_named_buffers:
+            self._has_named_buffers = True
+            self._name_fixed_buffers(params)
         if isinstance(self.privacy, CentralDP):
             self._population = list(self.clients)  # as the selector gets them; some may have left when it answers
         return await super().round(round, params)
 
-    def _warn_of_limits(self, params: Tensors) -> None:
-        if (self.secure or isinstance(self.privacy, LocalDP)) and issubclass(type(self), ClientTester):
+    async def select_testers(self) -> rc.Group[LocalTester]:
+        """Extend a `ClientTester`: warn when clients are first asked for their scores."""
+        testers: rc.Group[LocalTester] = await cast(Any, super()).select_testers()
+        if testers and not self._has_warned_of_scores and (self.secure or isinstance(self.privacy, LocalDP)):
+            self._has_warned_of_scores = True
             self.logger.warning("clients report scores on held-out data without masks or noise; see docs/privacy.md")
-        if self.privacy and (fixed := list_fixed_buffers(params.spec)):
+        return testers
+
+    def _name_fixed_buffers(self, params: Tensors) -> None:
+        if fixed := list_fixed_buffers(params.spec):
             names = ", ".join(fixed[:3]) + (f" and {len(fixed) - 3} more" if len(fixed) > 3 else "")
             self.logger.warning("with privacy=, these buffers keep their values, whatever training does: %s", names)
 
@@ -294,13 +300,23 @@ def _require_large_samples(sampling: ClientSampling, least: int, accepted: float
 
     Such a round cannot be skipped: one client would then decide whether the others count.
     """
-    count, rate = sampling.population, sampling.expected / max(1, sampling.population)
-    if rate >= 1:
+    count = sampling.population
+    rate = sampling.expected / max(1, count)
+    if (chance := _compute_small_sample_chance(count, rate, least)) <= accepted:
         return
+    enough = rate
+    while _compute_small_sample_chance(count, enough, least) > accepted:
+        enough = min(1.0, float(f"{enough * 1.1:.2g}"))
+    problem = f"with probability {chance:.2g}, a Poisson sample has fewer than the {least} clients of a secure sum"
+    hint = f"Raise `fraction` to {enough:g}, or give CentralDP(..., sampling='fixed'), whose epsilon is much larger"
+    raise ConfigError("privacy", problem, hint=hint)
+
+
+def _compute_small_sample_chance(count: int, rate: float, least: int) -> float:
+    if rate >= 1:
+        return 0.0
     logs = (
         math.log(math.comb(count, size)) + size * math.log(rate) + (count - size) * math.log1p(-rate)
         for size in range(1, min(least, count + 1))
     )
-    if (chance := sum(map(math.exp, logs))) > accepted:
-        problem = f"with probability {chance:.2g}, a Poisson sample has fewer than the {least} clients of a secure sum"
-        raise ConfigError("privacy", problem, hint="Give CentralDP(..., sampling='fixed'), or raise `fraction`")
+    return sum(map(math.exp, logs))

@@ -96,7 +96,8 @@ def _check_server(
     element = server["aggregator"].elements.get("rule")
     rule = element.value if element is not None and element.class_ is None and element.factory is None else None
     if rule is not None and type(rule) is not WeightedMean and (secure or isinstance(privacy, CentralDP)):
-        problem = f"{type(rule).__name__} needs each client's update, and gets only their sum"
+        name = f"rule={rule!r}" if isinstance(rule, str) else type(rule).__name__
+        problem = f"{name} needs each client's update, and gets only their sum"
         raise ConfigError("secure" if secure else "privacy", problem, hint="Leave rule= out, or use LocalDP alone")
     if privacy and isinstance(rule, WeightedMean) and rule.weighting != "equal":
         problem = f"weights by {rule.weighting} would let one client's data exceed the clipping bound"

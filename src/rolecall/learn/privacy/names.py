@@ -43,5 +43,5 @@ def _make(given: object, option: str, makers: Makers, example: str) -> Any:
     if isinstance(given, str) and not imported_names(given):
         return build(given, option, makers, {})
     if not any(isinstance(class_, type) and isinstance(given, class_) for class_ in makers.values()):
-        raise ConfigError(option, f"found {repr(given)[:100]}", hint=f"Give {example}")
+        raise ConfigError(option, f"found {repr(given)[:100]}", hint=f"Give {example}; None or 'none' turns it off")
     return given
