@@ -64,7 +64,9 @@ class EdgeNode:
         [number] = rounds
         rng = self.rng("representatives", number)
         groups = sorted((rng.permutation(group) for group in self.groups), key=lambda g: -self.loss(params, g[0]))
-        chosen = np.sort(np.concatenate(groups)[: round(self.fractions[number] * len(self.node.y))])
+        by_label = [[index for index in np.concatenate(groups) if self.node.y[index] == y] for y in range(CLASSES)]
+        places = sorted(((at + 0.5) / len(same), index) for same in by_label for at, index in enumerate(same))
+        chosen = sorted(index for _, index in places[: round(self.fractions[number] * len(self.node.y))])
         steps = -(-len(chosen) // self.node.batch_size)
         subset = replace(self.node, x=self.node.x[chosen], y=self.node.y[chosen])
         return subset.descend(params, range(number * steps, (number + 1) * steps))

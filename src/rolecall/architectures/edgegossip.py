@@ -8,6 +8,7 @@ This rests on the paper's abstract, which names the goals but not the mechanism.
 - a node predicts its speed from its last round, and measures it on a single batch at first;
 - similar samples are grouped by their label, and then along a random direction of the input space;
 - a group is as useful as the model's loss on one of its samples, drawn anew in each round;
+- every label keeps the same fraction of its samples, since batches of a few labels ruin batch normalization;
 - the models are exchanged and merged as in `gossip`, and a model's age counts its rounds.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from functools import partial
 from typing import Any, Unpack
 
 import anyio
@@ -54,6 +56,7 @@ class EdgeGossipNode(GossipNode):
 
     state = rc.State(EdgeGossipState)
     _groups: list[Indices] | None = None
+    _labels: Indices | None = None
 
     def __init__(
         self,
@@ -95,12 +98,14 @@ class EdgeGossipNode(GossipNode):
         return max(1, math.floor((budget_s - self.state.ranking_s) / step_s))
 
     async def select_samples(self, params: Tensors, round: int, count: int) -> Indices:
-        """Return the indices of the `count` most useful samples: those of the groups with the highest loss."""
+        """Return the indices of `count` samples: of each label, those in the groups with the highest loss."""
         model: object = self.model
         if not isinstance(model, Scorable):
             raise ConfigError("edgegossip", "the model has no `evaluate`, which ranks the samples", hint="Add one")
-        if self._groups is None:
-            self._groups = await self.compute(group_samples, self.data, self.groups, self.rng("groups"), cost=0)
+        if self._groups is None or self._labels is None:
+            self._labels = await self.compute(_number_labels, self.data, cost=0)
+            divide = partial(_group_samples, self.data, self._labels, self.groups, self.rng("groups"))
+            self._groups = await self.compute(divide, cost=0)
         rng = self.rng("representatives", round)
         groups = [rng.permutation(group) for group in self._groups]
         own = self.personal(params)
@@ -110,10 +115,27 @@ class EdgeGossipNode(GossipNode):
 
         losses = await self.compute(computation(score_groups, model, self.data), cost=len(groups) / 3)
         ranked: list[int] = np.argsort(-np.array(losses), kind="stable").tolist()
-        return np.sort(np.concatenate([groups[at] for at in ranked])[:count])
+        return _take_first_of_each_label(np.concatenate([groups[at] for at in ranked]), self._labels, count)
 
 
-def group_samples(data: Dataset, count: int, rng: np.random.Generator) -> list[Indices]:
+def _number_labels(data: Dataset) -> Indices:
+    """Return a number for the label of each sample, or zeros for data without classes."""
+    with suppress(CallerError):  # the labels are not one array, as for language models
+        if (labels := class_labels(data.y)) is not None:
+            return np.unique(labels, return_inverse=True)[1]
+    return np.zeros(len(data), np.int64)
+
+
+def _take_first_of_each_label(ranked: Indices, labels: Indices, count: int) -> Indices:
+    """Return `count` of the ranked samples in ascending order, about the same fraction of every label."""
+    quantiles = np.empty(len(ranked))
+    for label in range(int(labels.max()) + 1):
+        samples = ranked[labels[ranked] == label]
+        quantiles[samples] = (np.arange(len(samples)) + 0.5) / len(samples)
+    return np.sort(np.argsort(quantiles, kind="stable")[:count])
+
+
+def _group_samples(data: Dataset, labels: Indices, count: int, rng: np.random.Generator) -> list[Indices]:
     """Return at most `count` groups of equal size, of samples sorted by label and then along a random direction.
 
     Samples that are read on demand are sorted by their label alone.
@@ -122,9 +144,7 @@ def group_samples(data: Dataset, count: int, rng: np.random.Generator) -> list[I
     if isinstance(data, ArrayDataset) and data.x.dtype.kind in "biuf":
         rows = data.x.reshape(len(data), -1)
         keys.append(np.einsum("ij,j->i", rows, rng.standard_normal(rows.shape[1])))  # without a float copy of the rows
-    with suppress(CallerError):  # the labels are not one array, as for language models
-        if (labels := class_labels(data.y)) is not None:
-            keys.append(labels)
+    keys.append(labels)
     return np.array_split(np.lexsort(keys), min(count, len(data)))
 
 
