@@ -122,6 +122,21 @@ def test_fedbuff_steps_when_no_further_client_can_fill_the_buffer():
 # --------------------------------------------------------------------------------------------------------------- FedAT
 
 
+@pytest.mark.parametrize("name", BUILDERS)
+def test_a_job_can_be_a_number_of_batches(name):
+    history = run(BUILDERS[name](local_steps=3, batch_size=1, rounds=1))
+    assert {one["trained"] for one in logged(history, "trained")} == {3}
+    with pytest.raises(ConfigError, match="local_steps= overrides epochs="):
+        BUILDERS[name](local_steps=3, epochs=2)
+
+
+def test_an_option_of_another_architecture_is_refused_by_name():
+    with pytest.raises(ConfigError, match=r"fedbuff.*fraction.*concurrency="):
+        BUILDERS["fedbuff"](fraction=0.5)
+    with pytest.raises(TypeError, match=r"fedat.*'topology'"):
+        BUILDERS["fedat"](topology="ring")
+
+
 def test_fedat_warns_if_a_tier_has_never_reported(caplog):
     run(BUILDERS["fedat"](rounds=8))
     assert "finished no round" not in caplog.text

@@ -207,6 +207,7 @@ def test_a_run_that_ends_before_any_push_says_so(caplog):
         {"gate": -1.3},
         {"allocation": "no"},
         {"validation": "digits"},
+        {"local_steps": 2},
     ],
 )
 def test_invalid_options_are_refused_by_the_builder(options):

@@ -14,7 +14,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.parameter_server import ParameterServer
-from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.parameter_server_app import ServerSettings, choose_job_length, parameter_server_app
 from rolecall.architectures.base.parameter_server_worker import Push
 from rolecall.architectures.base.ranges import check_at_least
 from rolecall.architectures.base.tolerance import merging
@@ -84,6 +84,13 @@ def check_staleness(
     check_at_least(who, 1, concurrency=concurrency)
 
 
+def refuse_fraction(who: str, common: ServerSettings) -> None:
+    """Raise `ConfigError` for the option with which synchronous architectures select clients."""
+    if "fraction" in common:
+        hint = "Give concurrency=, the number of clients that train at a time"
+        raise ConfigError(who, "fraction has no effect, since clients are not selected for a round", hint=hint)
+
+
 class FedAsyncServer(DiscountingServer):
     """Merges each model as it arrives, with the weight `mixing`, which is halved at each version in `halve_at`."""
 
@@ -125,6 +132,7 @@ def app(
     concurrency: int | None = None,
     mu: float = 0.005,
     epochs: int = 1,
+    local_steps: int | None = None,
     batch_size: int = DEFAULT_BATCH_SIZE,
     keep_optimizer: bool = False,
     **common: Unpack[ServerSettings],
@@ -133,11 +141,13 @@ def app(
 
     Args:
         model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
+        local_steps: the batches in a client's job, instead of `epochs`.
         mixing: the weight of a model that is not stale, the paper's alpha.
         halve_at: the versions of the server's model from which on that weight is halved once more.
         discount, discount_a, discount_b, max_staleness, concurrency: see `DiscountingServer`.
         mu: the weight of the proximal term in the clients' loss.
     """
+    refuse_fraction("fedasync", common)
     check_staleness("fedasync", discount, discount_a, discount_b, max_staleness, concurrency)
     for version in halve_at:
         check_at_least("fedasync", 1, halve_at=version)
@@ -157,7 +167,11 @@ def app(
         data,
         common,
         server_options=server,
-        worker_options={"mu": mu, "epochs": epochs, "keep_optimizer": keep_optimizer},
+        worker_options={
+            "mu": mu,
+            **choose_job_length("fedasync", epochs, local_steps),
+            "keep_optimizer": keep_optimizer,
+        },
         pushes="model",
         batch_size=batch_size,
         defaults={"rounds": 30},

@@ -19,7 +19,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.parameter_server import ParameterServer
-from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.parameter_server_app import ServerSettings, choose_job_length, parameter_server_app
 from rolecall.architectures.base.parameter_server_worker import Push
 from rolecall.architectures.base.ranges import check_at_least
 from rolecall.architectures.base.selectors import round_half_up
@@ -167,6 +167,7 @@ def app(
     fraction: float = 1.0,
     mu: float = 0.4,
     epochs: int = 1,
+    local_steps: int | None = None,
     batch_size: int = DEFAULT_BATCH_SIZE,
     keep_optimizer: bool = False,
     **common: Unpack[ServerSettings],
@@ -175,6 +176,7 @@ def app(
 
     Args:
         model, data, epochs, batch_size, keep_optimizer: as for `fedavg.app`.
+        local_steps: the batches in a client's job, instead of `epochs`.
         tiers: M, the number of tiers; with fewer clients, each is a tier.
         fraction: the fraction of a tier's clients that train in each of its rounds.
         mu: the weight of the proximal term in the clients' loss, the paper's lambda.
@@ -191,7 +193,7 @@ def app(
         data,
         common,
         server_options={"tiers": tiers, "fraction": fraction},
-        worker_options={"mu": mu, "epochs": epochs, "keep_optimizer": keep_optimizer},
+        worker_options={"mu": mu, **choose_job_length("fedat", epochs, local_steps), "keep_optimizer": keep_optimizer},
         pushes="model",
         batch_size=batch_size,
         defaults={"rounds": 30},

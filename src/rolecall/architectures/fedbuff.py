@@ -13,13 +13,13 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.parameter_server_app import ServerSettings, choose_job_length, parameter_server_app
 from rolecall.architectures.base.parameter_server_clocks import Clocks
 from rolecall.architectures.base.parameter_server_worker import Push
 from rolecall.architectures.base.ranges import check_positive
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel, server_optimizer
-from rolecall.architectures.fedasync import DiscountingServer, check_staleness
+from rolecall.architectures.fedasync import DiscountingServer, check_staleness, refuse_fraction
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, OptimizerState, ServerOptimizer
 from rolecall.learn.model import NO_TENSORS
@@ -124,6 +124,7 @@ def app(
     max_staleness: int | None = None,
     concurrency: int | None = None,
     epochs: int = 1,
+    local_steps: int | None = None,
     batch_size: int = DEFAULT_BATCH_SIZE,
     keep_optimizer: bool = False,
     **common: Unpack[ServerSettings],
@@ -132,6 +133,7 @@ def app(
 
     Args:
         model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
+        local_steps: the batches in a client's job, instead of `epochs`.
         buffer_size: K, the updates in one step of the server.
         server_lr: the factor of that step.
         optimizer: takes that step as its gradient, such as `FedAdam()`; by default the step is added to the model.
@@ -139,6 +141,7 @@ def app(
             With fewer than K clients, their number takes the place of K.
         discount, discount_a, discount_b, max_staleness, concurrency: see `fedasync.DiscountingServer`.
     """
+    refuse_fraction("fedbuff", common)
     check_staleness("fedbuff", discount, discount_a, discount_b, max_staleness, concurrency)
     check_positive("fedbuff", buffer_size=buffer_size, server_lr=server_lr)
     server = {
@@ -159,7 +162,7 @@ def app(
         common,
         server_options=server,
         server_elements={} if optimizer is None else {"optimizer": rc.ElementSpec(value=server_optimizer(optimizer))},
-        worker_options={"epochs": epochs, "keep_optimizer": keep_optimizer},
+        worker_options={**choose_job_length("fedbuff", epochs, local_steps), "keep_optimizer": keep_optimizer},
         pushes="change",
         batch_size=batch_size,
         defaults={"rounds": 30},

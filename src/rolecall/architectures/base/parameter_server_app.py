@@ -79,7 +79,10 @@ def parameter_server_app(
         defaults: the builder's defaults for `common`, where they differ from 100 rounds and a learning rate of 0.1.
     """
     given: dict[str, Any] = dict(common or {})
-    check_options(given, ServerSettings)
+    try:
+        check_options(given, ServerSettings)
+    except TypeError as error:
+        raise TypeError(f"{name}: {error}") from None
     upload, download = given.pop("upload", None), given.pop("download", None)
     common = cast(Federated, given)
     worker_options = worker_options or {}
@@ -129,6 +132,16 @@ def _with_codecs(app: rc.App, upload: AnyCodec | None, download: AnyCodec | None
         for key, specs in app.roles.items()
     }
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+
+
+def choose_job_length(who: str, epochs: int, local_steps: int | None) -> dict[str, int]:
+    """Return the worker's option for the length of a job; raise `ConfigError` if both are given."""
+    if local_steps is None:
+        return {"epochs": epochs}
+    check_count(who, 1, local_steps=local_steps)
+    if epochs != 1:
+        raise ConfigError(who, "local_steps= overrides epochs=", hint="Give only one of them")
+    return {"local_steps": local_steps}
 
 
 def _check_shards(name: str, shards: int, server: type[ParameterServer], model: AnyModel) -> None:

@@ -65,9 +65,13 @@ def app(
         common: `upload` and `download` are "half" by default, and None sends models at their own precision.
     """
     common = {"upload": "half", "download": "half", **common}
-    if isinstance(validation, str):
+    given: object = validation  # `data` may be a name, so users try one here too
+    if isinstance(given, str):
         hint = "Give a fraction of the training data, or the samples themselves, such as an ArrayDataset"
-        raise ConfigError("hermes", f"validation is the text {validation!r}", hint=hint)
+        raise ConfigError("hermes", f"validation is the text {given!r}", hint=hint)
+    if "local_steps" in common:
+        hint = "Give shard_size= and epochs="
+        raise ConfigError("hermes", "local_steps is decided by the size of a worker's shard", hint=hint)
     check_shard_size(shard_size)
     if loss_weights:
         require_shared_layers(model)
