@@ -166,7 +166,7 @@ def test_the_adaptive_period_equals_the_reference(warmup):
 def test_a_worker_that_is_late_takes_the_period_of_the_others():
     class Late(gossip_pga.PGAWorker):
         async def run_local_steps(self, params, round):
-            await anyio.sleep(8 if (self.id.home, round) == ("node3", 3) else 0.1)
+            await anyio.sleep(18 if (self.id.home, round) == ("node3", 3) else 0.1)
             return await super().run_local_steps(params, round)
 
     history = run(build(gossip_pga, rounds=30, deadline_s=5.0, trainer=Late))
@@ -341,6 +341,8 @@ def test_personal_layers_stay_with_their_workers(module):
         (cosgd, {"auxiliary": 1}, "auxiliary is 1"),
         (easgd, {"alpha": 0.0}, "alpha is 0.0"),
         (prsgd, {"budget_s": 0}, "budget_s is 0"),
+        (prsgd, {"budget_s": 1, "epochs": 1}, "contradicts budget_s"),
+        (prsgd, {"epochs": 1}, "contradicts local_steps"),
         (selsync, {"delta": math.nan}, "delta is nan"),
         (selsync, {"window": 0}, "window is 0"),
         (selsync, {"smoothing": 1.5}, "smoothing is 1.5"),

@@ -26,7 +26,8 @@ import rolecall as rc
 from rolecall.app.hardware import with_hardware
 from rolecall.architectures.base.changing_graphs import AnyTopology
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, Peer
+from rolecall.architectures.base.peers import Common, Peer, refer_to_training
+from rolecall.architectures.base.replicas import LocalTraining
 from rolecall.architectures.base.sharing import AnySharing
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
 from rolecall.architectures.base.testers import Tester
@@ -109,13 +110,15 @@ def app(
     weights: npt.ArrayLike | None = None,
     auxiliary: int = 0,
     sharing: AnySharing = None,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
     deadline_s: float | None = None,
     **common: Unpack[Common],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model, data, sharing, deadline_s, common: as for `dpsgd.app`.
+        model, data, sharing, epochs, keep_optimizer, deadline_s, common: as for `dpsgd.app`.
         tau: the models are mixed every so many rounds, each of which has `local_steps` (1) steps.
         topology: W as a graph of the workers, with the weights of Metropolis and Hastings; by default "regular(4)".
         weights: W as a symmetric matrix without negative entries, whose rows sum to 1. It has a row for each worker,
@@ -127,10 +130,11 @@ def app(
     if auxiliary < 0 or (auxiliary and weights is None):
         hint = "Give 0, or a larger number and weights= with a row for each worker and each auxiliary variable"
         raise ConfigError("cosgd", f"auxiliary is {auxiliary}", hint=hint)
+    training = LocalTraining(epochs, keep_optimizer)
     if weights is None:
         graph = "regular(4)" if topology is None else topology
-        return build_workers("cosgd", model, data, common, tau, graph, sharing, deadline_s)
-    built = build_workers("cosgd", model, data, common, tau, None, sharing, deadline_s)
+        return build_workers("cosgd", model, data, common, tau, graph, sharing, training, deadline_s)
+    built = build_workers("cosgd", model, data, common, tau, None, sharing, training, deadline_s)
     workers = list_workers(built)
     ids = [*workers, *(f"auxiliary{number + 1}/worker" for number in range(auxiliary))]
     matrix = _read_matrix(weights, len(workers), auxiliary)
@@ -152,6 +156,7 @@ def build_workers(
     tau: int,
     topology: AnyTopology | None,
     sharing: AnySharing,
+    training: LocalTraining,
     deadline_s: float | None,
 ) -> rc.App:
     """Build an application of `MixingWorker`s; without a topology, `connect` gives them their neighbours."""
@@ -167,6 +172,7 @@ def build_workers(
         deadline_s=deadline_s,
         sharing=sharing,
         options=options,
+        elements=refer_to_training(training.epochs, training.keep_optimizer, common, parameters),
     )
 
 

@@ -15,6 +15,7 @@ import rolecall as rc
 from rolecall.architectures import cosgd
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common
+from rolecall.architectures.base.replicas import LocalTraining
 from rolecall.architectures.base.sharing import AnySharing
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
@@ -32,6 +33,9 @@ class CenterVariable(cosgd.AuxiliaryVariable):
     async def setup(self) -> None:
         if isinstance(self.weights, int | float):  # `--set` may have changed it
             _check_alpha(self.weights, len(self.neighbours))
+        if 0 < self.rounds < self.tau:
+            text = "rounds=%d is less than tau=%d, so the center stays the initial model. Raise rounds, or lower tau"
+            self.logger.warning(text, self.rounds, self.tau)
         await super().setup()
 
 
@@ -48,17 +52,20 @@ def app(
     tau: int = 4,
     alpha: float | None = None,
     sharing: AnySharing = None,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
     deadline_s: float | None = None,
     **common: Unpack[Common],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data. Its model is the center's, on the node `center`.
 
     Args:
-        model, data, sharing, deadline_s, common: as for `dpsgd.app`.
+        model, data, sharing, epochs, keep_optimizer, deadline_s, common: as for `dpsgd.app`.
         tau: the workers exchange with the center every so many rounds.
         alpha: the moving rate, at most 1/n for n workers; by default 0.9/n.
     """
-    built = cosgd.build_workers("easgd", model, data, common, tau, None, sharing, deadline_s)
+    training = LocalTraining(epochs, keep_optimizer)
+    built = cosgd.build_workers("easgd", model, data, common, tau, None, sharing, training, deadline_s)
     workers = len(cosgd.list_workers(built))
     alpha = BETA / workers if alpha is None else alpha
     _check_alpha(alpha, workers)

@@ -19,9 +19,9 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.changing_graphs import AnyTopology
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer, CommonModel
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common
+from rolecall.architectures.base.peers import Common, refer_to_training
 from rolecall.architectures.base.ranges import check_at_least
 from rolecall.architectures.base.sharing import AnySharing
 from rolecall.architectures.base.tolerance import merging
@@ -51,11 +51,11 @@ class PGAState(DPSGDState):
     schedule: GlobalAverageSchedule | None = None
 
 
-class PGAWorker(ElasticAllReduce, CooperativeWorker, AdaptThenCombine):
+class PGAWorker(CatchUpPeer, CooperativeWorker, AdaptThenCombine):
     """Gossips in each round, and averages with all workers every `period` rounds; logs each adapted `period`."""
 
     state = rc.State(PGAState)
-    everybody: rc.Group[PGAWorker] = rc.many("members")
+    always_meets_all = False
 
     def __init__(
         self,
@@ -76,35 +76,43 @@ class PGAWorker(ElasticAllReduce, CooperativeWorker, AdaptThenCombine):
         self.warmup = warmup
 
     async def mix(self, params: Tensors, round: int) -> Tensors:
-        if self.adaptive and round + 1 >= (await self.current_schedule()).due:
+        if self.adaptive and round + 1 >= self.schedule.due:
             return await self._average_and_adapt(params, round)
         if not self.adaptive and (round + 1) % self.period == 0:
-            return await self.all_reduce(params, round)
+            return await self.average_or_catch_up(params, round)
         return await self.mix_with_neighbours(params, round)
 
-    @rc.service(concurrent=True)
-    async def current_schedule(self) -> GlobalAverageSchedule:
-        """Return when this worker expects the next global average."""
+    @property
+    def schedule(self) -> GlobalAverageSchedule:
+        """When this worker expects the next global average."""
         return self.state.schedule or GlobalAverageSchedule(self.period, self.period)
+
+    def group_deadline_s(self) -> float | None:
+        # Each gossip round since the last global average may have delayed a slow worker's neighbours by a deadline.
+        return None if self.deadline_s is None else self.schedule.period * self.deadline_s
+
+    def describe_model(self) -> CommonModel:
+        return msgspec.structs.replace(super().describe_model(), extra=msgspec.to_builtins(self.state.schedule))
+
+    def adopt_model(self, found: CommonModel) -> None:
+        if found.extra is not None:
+            self.state.schedule = msgspec.convert(found.extra, GlobalAverageSchedule)
 
     async def _average_and_adapt(self, params: Tensors, round: int) -> Tensors:
         loss = self.unreported[-1].loss
         if loss is None:
             hint = "Let the function train= return its loss, or leave adaptive out"
             raise ConfigError(f"{self.id}: adaptive", "the period follows the loss, which is not measured", hint=hint)
-        schedule = await self.current_schedule()
         # One all-reduce carries the model and the loss, so that all workers in it compute the same period.
         mine = await merging(self, params, _append_loss, params, loss)
         average = await self.average_with_group(mine, round)
-        if average is None:  # too late: the others have decided without this worker
-            others = self.everybody.others.within(quorum=0, deadline_s=self.deadline_s)
-            known = await others.call(PGAWorker.current_schedule)
-            self.state.schedule = max([schedule, *known.values()], key=lambda each: each.due)
-            return params
+        if average is None:
+            return await self.catch_up(params, round)
+        mean = await merging(self, params, average.values.select, {name: name for name in params})
         total, measured = average.values[_LOSS].tolist()
-        self.state.schedule = self.adapt(schedule, total / measured if measured else 0.0, round + 1)
+        self.state.schedule = self.adapt(self.schedule, total / measured if measured else 0.0, round + 1)
         self.log(round=round + 1, period=self.state.schedule.period)
-        return await merging(self, params, average.values.select, {name: name for name in params})
+        return mean
 
     def adapt(self, schedule: GlobalAverageSchedule, loss: float, round: int) -> GlobalAverageSchedule:
         """Return the schedule after the global average of a round (from 1) in which the mean loss was `loss`."""
@@ -140,17 +148,20 @@ def app(
     warmup: int = 0,
     topology: AnyTopology = "ring",
     sharing: AnySharing = None,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
     deadline_s: float | None = None,
     **common: Unpack[Common],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model, data, topology, deadline_s, common: as for `dpsgd.app`.
+        model, data, topology, epochs, keep_optimizer, common: as for `dpsgd.app`.
         period: H, the rounds from one global average to the next; with `adaptive`, its first value.
         adaptive: let the period grow as the training loss falls.
         warmup: the rounds during which an adaptive period stays as it is, while `F_init` is measured.
         sharing: what neighbours send each other, as for `dpsgd.app`. Global averages are always exact.
+        deadline_s: how long a round waits for neighbours; a global average waits H times as long.
     """
     _check_schedule(period, adaptive, warmup)
     parameters = BuilderParameters("gossip-pga", rounds=100, lr=0.3)
@@ -164,5 +175,6 @@ def app(
         deadline_s=deadline_s,
         sharing=sharing,
         options=parameters.refer(period=period, adaptive=adaptive, warmup=warmup),
+        elements=refer_to_training(epochs, keep_optimizer, common, parameters),
         related={"worker": {"members": "node*/worker"}},
     )

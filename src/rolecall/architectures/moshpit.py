@@ -15,10 +15,10 @@ from typing import Unpack
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives_parts import refer_to_codec
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, Peer, PeerState, peers_app
+from rolecall.architectures.base.peers import Common, PeerState, peers_app, refer_to_training
 from rolecall.architectures.base.ranges import check_at_least
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
@@ -35,10 +35,11 @@ class MoshpitState(PeerState):
     cells: list[rc.RoleId | None] = []
 
 
-class MoshpitWorker(ElasticAllReduce, Peer):
+class MoshpitWorker(CatchUpPeer):
     """Makes `local_steps` steps, then averages `averages` times, each time in a group of at most `group_size`."""
 
     state = rc.State(MoshpitState)
+    always_meets_all = False
 
     def __init__(
         self,
@@ -66,8 +67,14 @@ class MoshpitWorker(ElasticAllReduce, Peer):
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         params = await self.run_local_steps(params, round)
+        mean = None
         for step in range(round * self.averages, (round + 1) * self.averages):
-            params = await self.all_reduce(params, step, among=self.enter_group(step), round=round + 1)
+            mean = await self.average_models(params, step, self.enter_group(step))
+            params = params if mean is None else mean
+        if mean is None:  # only now, because the other groups of this round wait for this peer
+            params = await self.catch_up(params, round)
+            for step in range((round + 1) * self.averages, self.state.downloaded_round * self.averages):
+                self.enter_group(step)  # the grid moves on in the skipped rounds
         return params
 
     def enter_group(self, step: int) -> list[rc.RoleId]:
@@ -100,6 +107,8 @@ def app(
     *,
     group_size: int = 4,
     averages: int = 1,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
     codec: Codec | str | None = None,
     deadline_s: float | None = 30.0,
     **common: Unpack[Common],
@@ -107,10 +116,10 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model, data: as for `dpsgd.app`.
+        model, data, epochs, keep_optimizer: as for `dpsgd.app`.
         group_size: the side M of the grid, which gets as many dimensions d as it needs for all nodes.
         averages: the number of group averages after the local steps of a round. With d, a full grid is in sync.
-        codec: compresses the models, such as `"half"`. It must keep every value.
+        codec: compresses the models, such as `"half"`. It must keep every value; changes below its precision are lost.
         deadline_s: how long a group waits for late members, None for as long as they take.
         common: see `rolecall.architectures.base.peers.Common`.
     """
@@ -123,7 +132,7 @@ def app(
         data,
         common,
         options=parameters.refer(group_size=group_size, averages=averages, deadline_s=deadline_s),
-        elements=refer_to_codec(codec, parameters),
+        elements=refer_to_codec(codec, parameters) | refer_to_training(epochs, keep_optimizer, common, parameters),
         related={"worker": {"members": "node*/worker"}},
         parameters=parameters,
     )

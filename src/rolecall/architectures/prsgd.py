@@ -12,14 +12,17 @@ from typing import Unpack
 
 import rolecall as rc
 from rolecall.architectures.base.budget import steps_within
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
+from rolecall.architectures.base.collectives_parts import refer_to_codec
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, PeerState, peers_app
+from rolecall.architectures.base.peers import Common, PeerState, peers_app, refer_to_training
 from rolecall.architectures.base.ranges import check_positive
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.architectures.cosgd import CooperativeWorker
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
+from rolecall.learn.codecs import Codec
 
 __all__ = ("RestartedWorker", "app")
 
@@ -34,7 +37,7 @@ class RestartedState(PeerState):
     steps: int = 0
 
 
-class RestartedWorker(ElasticAllReduce, CooperativeWorker):
+class RestartedWorker(CatchUpPeer, CooperativeWorker):
     """Makes `local_steps` steps, or as many of them as fit in `budget_s` seconds, and then averages with all others.
 
     With a budget, it logs the steps of each round as the metric `steps`.
@@ -53,10 +56,15 @@ class RestartedWorker(ElasticAllReduce, CooperativeWorker):
         budget_s: float | None = None,
     ) -> None:
         super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
-        check_positive(type(self).__name__, budget_s=budget_s)
         self.budget_s = budget_s
 
+    async def setup(self) -> None:
+        _check_budget(type(self).__name__, self.budget_s, self.local_training.epochs)
+        await super().setup()
+
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
+        if self.local_training.epochs is not None:
+            return await super().run_local_steps(params, round)
         if self.budget_s is None:
             return await self._run_next(self.local_steps, params, round)
         first = self.state.steps
@@ -71,7 +79,13 @@ class RestartedWorker(ElasticAllReduce, CooperativeWorker):
         return trained
 
     async def mix(self, params: Tensors, round: int) -> Tensors:
-        return await self.all_reduce(params, round)
+        return await self.average_or_catch_up(params, round)
+
+
+def _check_budget(who: str, budget_s: float | None, epochs: int | None) -> None:
+    check_positive(who, budget_s=budget_s)
+    if budget_s is not None and epochs is not None:
+        raise ConfigError(who, f"epochs={epochs} contradicts budget_s={budget_s}", hint="Give one of them")
 
 
 def app(
@@ -79,22 +93,26 @@ def app(
     data: AnyData,
     *,
     budget_s: float | None = None,
+    epochs: int | None = None,
+    keep_optimizer: bool = True,
+    codec: Codec | str | None = None,
     deadline_s: float | None = None,
     **common: Unpack[Common],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model, data: as for `dpsgd.app`.
+        model, data, epochs, keep_optimizer: as for `dpsgd.app`.
         budget_s: the seconds for which each worker trains in a round, on its own clock; None for a fixed number of
             steps. Simulated nodes need `devices`, without which a step takes no time.
+        codec: compresses the models, such as `"half"`. It must keep every value; changes below its precision are lost.
         deadline_s: how long an average waits for late workers, None for as long as they take.
         common: see `rolecall.architectures.base.peers.Common`. `local_steps` (8) are the steps between two averages;
             with a budget they are a limit (1000).
     """
-    check_positive("prsgd", budget_s=budget_s)
+    _check_budget("prsgd", budget_s, epochs)
     local_steps = LOCAL_STEPS if budget_s is None else MAX_STEPS
-    parameters = BuilderParameters("prsgd", rounds=30, lr=0.3, local_steps=local_steps)
+    parameters = BuilderParameters("prsgd", rounds=30, lr=0.3, local_steps=local_steps if epochs is None else 1)
     return peers_app(
         "prsgd",
         RestartedWorker,
@@ -102,6 +120,7 @@ def app(
         data,
         common,
         options=parameters.refer(budget_s=budget_s, deadline_s=deadline_s),
+        elements=refer_to_codec(codec, parameters) | refer_to_training(epochs, keep_optimizer, common, parameters),
         related={"worker": {"members": "node*/worker"}},
         parameters=parameters,
     )

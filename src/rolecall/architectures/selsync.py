@@ -19,7 +19,8 @@ import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
+from rolecall.architectures.base.collectives_parts import refer_to_codec
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, PeerState, peers_app
 from rolecall.architectures.base.ranges import check_at_least, check_positive
@@ -28,6 +29,7 @@ from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, apply_gradient, lr_at, seed_for
+from rolecall.learn.codecs import Codec
 from rolecall.learn.model import computation, resolve_batch_size
 
 __all__ = ("ChunkRotation", "SelSyncWorker", "app", "relative_change")
@@ -66,7 +68,7 @@ class SelSyncState(PeerState):
     squared_norms: list[float] = []
 
 
-class SelSyncWorker(ElasticAllReduce, CooperativeWorker):
+class SelSyncWorker(CatchUpPeer, CooperativeWorker):
     """Makes local steps, and averages with all others when any worker's gradient has changed by `delta` or more.
 
     With each report it logs `synchronized`, the number of averages since the one before.
@@ -101,6 +103,8 @@ class SelSyncWorker(ElasticAllReduce, CooperativeWorker):
         smoothing = self.smoothing or min(1.0, len(self.members) / 100)
         for _ in range(self.local_steps):
             params, norm = await self._step(params, round, *await self._next_batch())
+            if norm is None:
+                continue
             self.state.squared_norms = [*self.state.squared_norms[-self.window :], norm**2]
             self._wants_average |= relative_change(self.state.squared_norms, self.window, smoothing) >= self.delta
         return params
@@ -108,10 +112,15 @@ class SelSyncWorker(ElasticAllReduce, CooperativeWorker):
     async def mix(self, params: Tensors, round: int) -> Tensors:
         # The bit is the worker's weight in the group, which every member learns.
         flags = await self.average_with_group(_FLAG, 2 * round, weight=float(self._wants_average), round=round + 1)
-        if flags is None or not any(flags.weights.values()):
+        if flags is None:
+            return await self.catch_up(params, round)
+        if not any(flags.weights.values()):
             return params
+        mean = await self.average_models(params, 2 * round + 1, flags.weights)
+        if mean is None:
+            return await self.catch_up(params, round)
         self._averages += 1
-        return await self.all_reduce(params, 2 * round + 1, round=round + 1)
+        return mean
 
     async def report_round(self, round: int, params: Tensors) -> None:
         if self.is_test_round(round):
@@ -119,13 +128,16 @@ class SelSyncWorker(ElasticAllReduce, CooperativeWorker):
             self._averages = 0
         await super().report_round(round, params)
 
-    async def _step(self, params: Tensors, round: int, chunk: Dataset, batch: int) -> tuple[Tensors, float]:
-        """Return the model after one step, and the norm of the gradient."""
+    async def _step(self, params: Tensors, round: int, chunk: Dataset, batch: int) -> tuple[Tensors, float | None]:
+        """Return the model after one step, and the norm of the gradient; None if the step was discarded."""
         lr = lr_at(self.lr, round + 1)
         if getattr(self.model, "has_own_training", False) or getattr(self.model, "has_personal_layers", False):
             trained = await self.run_steps(params, round, range(batch, batch + 1), chunk)  # these give no gradient
+            if trained is params:
+                return params, None
             return trained, await merging(self, params, trained.distance, params) / (lr or 1.0)
-        gradient = await self.gradient(params, batch, chunk)
+        if (gradient := await self.try_gradient(params, batch, chunk)) is None:
+            return params, None
         step = partial(apply_gradient, self.model, params, gradient, lr=lr, memory=self.state.memory)
         found = await self.compute(computation(step, self.model, chunk), cost=0)
         self.state.memory = found.memory
@@ -184,6 +196,7 @@ def app(
     window: int = 25,
     smoothing: float | None = None,
     rotate: bool = True,
+    codec: Codec | str | None = None,
     deadline_s: float | None = None,
     **common: Unpack[Common],
 ) -> rc.App:
@@ -198,6 +211,7 @@ def app(
         smoothing: the factor of the exponential smoothing; by default the number of workers divided by 100.
         rotate: **every worker reads every chunk**, so the data must be readable on all nodes. With False, each worker
             reads only its own.
+        codec: compresses the models, such as `"half"`. It must keep every value; changes below its precision are lost.
         deadline_s: how long a step waits for late workers, None for as long as they take.
         common: see `rolecall.architectures.base.peers.Common`. The bits are exchanged every `local_steps` (1) steps.
     """
@@ -210,6 +224,7 @@ def app(
         data,
         common,
         options=parameters.refer(delta=delta, window=window, smoothing=smoothing, deadline_s=deadline_s),
+        elements=refer_to_codec(codec, parameters),
         related={"worker": {"members": "node*/worker"}},
         parameters=parameters,
     )

@@ -11,7 +11,7 @@ MATRIX = {
     "edgegossip": {"rounds": 16, "topology": "ring", "fanout": 2, "devices": [1, 0.1], "budget_s": 0.2},
 }
 CHANGED = {
-    "moshpit": {"group_size": 2, "averages": 2, "codec": "half"},
+    "moshpit": {"group_size": 2, "averages": 2, "codec": "half", "keep_optimizer": False},
     "dedloc": {"target_batch_size": 20, "bandwidths": [1, 9], "helpers": [2], "codec": "half"},
     "rna": {"probes": 1, "codec": "half"},
     "edgegossip": {"budget_s": 1e-6, "groups": 2, "sharing": "topk(0.5)"},

@@ -11,11 +11,11 @@ MATRIX = {
     "diloco": {"rounds": 4, "local_steps": 10, "lr": 0.01},
 }
 CHANGED = {
-    "prsgd": {"budget_s": 0.05},
-    "cosgd": {"sharing": "topk(0.5)", "weights": np.eye(4) * 0.6 + 0.1, "auxiliary": 1},
-    "easgd": {"sharing": "topk(0.5)", "alpha": 0.1},
-    "selsync": {"delta": 0.0, "window": 1, "smoothing": 1.0, "rotate": False},
-    "gossip_pga": {"sharing": "topk(0.5)", "period": 2, "adaptive": True, "warmup": 3},
+    "prsgd": {"budget_s": 0.05, "codec": "half", "keep_optimizer": False},
+    "cosgd": {"sharing": "topk(0.5)", "weights": np.eye(4) * 0.6 + 0.1, "auxiliary": 1, "keep_optimizer": False},
+    "easgd": {"sharing": "topk(0.5)", "alpha": 0.1, "keep_optimizer": False},
+    "selsync": {"delta": 0.0, "window": 1, "smoothing": 1.0, "rotate": False, "codec": "half"},
+    "gossip_pga": {"sharing": "topk(0.5)", "period": 2, "adaptive": True, "warmup": 3, "keep_optimizer": False},
     "diloco": {"outer_lr": 0.3, "outer_momentum": 0.5},
 }
 FIXED = {"weights", "auxiliary", "rotate"}
@@ -23,6 +23,8 @@ NEEDS = {
     ("diloco", "all"): {"local_steps": 4},  # the default of 500 is too slow here
     ("diloco", "loader"): {"local_steps": 4},
     ("prsgd", "budget_s"): {"devices": 1, "local_steps": 8},
+    ("prsgd", "epochs"): {"local_steps": 1},
+    ("selsync", "codec"): {"delta": 0.0},
     ("selsync", "rotate"): {"delta": 9.0},
     ("selsync", "window"): {"batch_size": 2, "rounds": 8, "delta": 0.9},
     ("selsync", "smoothing"): {"batch_size": 2, "rounds": 8, "delta": 0.9},

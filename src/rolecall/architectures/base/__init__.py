@@ -13,6 +13,7 @@ from rolecall.architectures.base.aggregators import (
 from rolecall.architectures.base.budget import steps_within
 from rolecall.architectures.base.changing_graphs import ChangingGraph, make_graph
 from rolecall.architectures.base.collectives import AllReduceAggregator, PartialSum
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer, CommonModel
 from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, GroupAverage
 from rolecall.architectures.base.collectives_gradients import SharedStepPeer
 from rolecall.architectures.base.collectives_parts import PackedValues, PartReducer, TensorPart
@@ -88,6 +89,7 @@ from rolecall.architectures.base.workloads import made_model, own_data, validate
 __all__ = (
     "AllReduceAggregator",
     "Attacker",
+    "CatchUpPeer",
     "ChangingGraph",
     "ClientConfigurator",
     "ClientCoordinator",
@@ -96,6 +98,7 @@ __all__ = (
     "ClientValidator",
     "Clocks",
     "CollectiveAggregator",
+    "CommonModel",
     "CompressingClient",
     "CompressingRelay",
     "CompressingServer",

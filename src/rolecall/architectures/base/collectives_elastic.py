@@ -57,6 +57,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
 
     reducers: rc.Group[PartReducer] = rc.many("members")
     survivors: rc.Group[ElasticAllReduce] = rc.many("members")
+    _was_late = False
     _last_average: GroupAverage | None = None
     _exchange: tuple[Roster, anyio.CancelScope] | None = None
 
@@ -102,6 +103,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         round = step + 1 if round is None else round
         request = JoinRequest(step, 0, expected, float(weight), layout, round, self.bandwidth)
         average = await self._attempt_until_done(mine, request)
+        self._was_late = average is None
         if average is not None:
             self.finished_step = step
             self._last_average = average

@@ -3,52 +3,39 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
-from rolecall.architectures.base.matchmaking import PATIENCE
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer, CommonModel
 from rolecall.architectures.base.peers import Common
-from rolecall.architectures.base.replicas import Peer, PeerState
+from rolecall.architectures.base.replicas import PeerState
 from rolecall.architectures.base.tolerance import merging
-from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Gradient, apply_gradient, lr_at
 from rolecall.learn.model import LOCAL, NO_TENSORS
 
-__all__ = ("CommonModel", "SharedStepPeer", "SharedStepState")
+__all__ = ("SharedStepPeer", "SharedStepState")
 
 
 class SharedStepState(PeerState):
-    """A peer's state, the number of its next batch, and the round up to which it has downloaded the model."""
+    """A peer's state, and the number of its next batch."""
 
     batches: int = 0
-    downloaded_round: int = 0
 
 
-class CommonModel(msgspec.Struct, frozen=True):
-    """The model and the optimizer's state after a number of rounds."""
-
-    round: int
-    params: Tensors
-    memory: Tensors
-
-
-class SharedStepPeer(ElasticAllReduce, Peer):
+class SharedStepPeer(CatchUpPeer):
     """Makes the same optimizer step as all other peers in each round; subclasses say what each contributes.
 
     A peer that has missed a step, because it was late or has restarted, downloads the model and the optimizer's state
     from one that is ahead. It logs the round that it skips to as the metric `caught_up`.
     """
 
-    replicas: rc.Group[SharedStepPeer] = rc.many("members")
     state = rc.State(SharedStepState)
-    _changed: anyio.Event | None = None
 
     @abstractmethod
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
@@ -59,13 +46,10 @@ class SharedStepPeer(ElasticAllReduce, Peer):
         return 1.0
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
-        # Skipped rounds still pass a safe point each, because a checkpoint waits for equally many at all peers.
-        if round < self.state.downloaded_round:
-            return params
         gradient, weight = await self.contribute(params, round)
         average = await self.average_with_group(gradient, round, weight=weight)
         if average is None:
-            return await self._catch_up(params, round)
+            return await self.catch_up(params, round)
         if not any(average.weights.values()):
             return params
         lr = lr_at(self.lr, round + 1) * self.scale_lr(average.weights)
@@ -76,8 +60,9 @@ class SharedStepPeer(ElasticAllReduce, Peer):
         return stepped.update.params
 
     async def compute_next_gradient(self, params: Tensors) -> tuple[Tensors, int]:
-        """Return the gradient of the peer's next batch, with the buffers that it left, and the size of the batch."""
-        gradient = await self.gradient(params, self.state.batches)
+        """Return the gradient of the peer's next good batch, with the buffers that it left, and the batch's size."""
+        while (gradient := await self.try_gradient(params, self.state.batches)) is None:
+            self.state.batches += 1
         values = await merging(self, params, gradient.values.replace, gradient.buffers)
         self.state.batches += 1
         return values, gradient.samples
@@ -86,47 +71,11 @@ class SharedStepPeer(ElasticAllReduce, Peer):
         # `gradient` takes the number of the batch for the round, but here a round has any number of batches.
         return super()._batch_settings(data, self.state.round)
 
-    async def report_round(self, round: int, params: Tensors) -> None:
-        self.notify()
-        await super().report_round(round, params)
+    def describe_model(self) -> CommonModel:
+        return msgspec.structs.replace(super().describe_model(), memory=_select(self.state.memory, is_personal=False))
 
-    def notify(self) -> None:
-        """Wake the tasks in `wait_until`, after a change of the state."""
-        if self._changed is not None:
-            self._changed.set()
-            self._changed = None
-
-    async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition on the state, which is checked after each round and each `notify`."""
-        while not condition():
-            self._changed = self._changed or anyio.Event()
-            await self._changed.wait()
-
-    async def _catch_up(self, params: Tensors, round: int) -> Tensors:
-        deadline_s = None if self.deadline_s is None else PATIENCE * self.deadline_s
-        for _ in range(len(self.replicas)):  # a source may be lost between the two calls
-            others = self.replicas.others.within(quorum=0, enough=1, deadline_s=deadline_s)
-            ahead = await others.call(SharedStepPeer.wait_for_round, round + 1)
-            for found in (await others.only(list(ahead)[:1]).call(SharedStepPeer.send_model)).values():
-                self.state.downloaded_round = found.round
-                self.state.memory = found.memory | _select(self.state.memory, is_personal=True)
-                self.log(round=round + 1, caught_up=found.round)
-                return found.params
-            if not self.replicas.others:
-                return params
-        problem = f"{self.id} has missed round {round + 1}, and no peer sent the model within {deadline_s} s"
-        raise CallerError(f"{problem}. Raise deadline_s.")
-
-    @rc.service(concurrent=True, allow="replicas")
-    async def wait_for_round(self, round: int) -> None:
-        """Return when this peer has the model after a round, from 1."""
-        await self.wait_until(lambda: self.state.round >= round)
-
-    @rc.service(concurrent=True, allow="replicas")
-    async def send_model(self) -> CommonModel:
-        """Return the newest model and the optimizer's state, without personal layers."""
-        round = max(self.state.round, self.state.downloaded_round)
-        return CommonModel(round, self.params, _select(self.state.memory, is_personal=False))
+    def adopt_model(self, found: CommonModel) -> None:
+        self.state.memory = found.memory | _select(self.state.memory, is_personal=True)
 
 
 def _select(memory: Tensors | None, *, is_personal: bool) -> Tensors:

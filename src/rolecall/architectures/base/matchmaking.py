@@ -142,16 +142,27 @@ class Matchmaker(Tolerant):
             if ticket.verdict != "wait":
                 del tickets[caller]
                 return ticket.verdict
-            await self._contact_strangers(request)
+            await self._contact_strangers(request, is_own=caller == self.id)
         return "wait"
 
-    async def _contact_strangers(self, request: JoinRequest) -> None:
-        """Call the members that were never heard from, without waiting: only a node with a link can be found lost."""
-        strangers = [who for who in self._expect(request.among) if who not in self._desk.contacted]
-        self._desk.contacted.update(strangers)
+    async def _contact_strangers(self, request: JoinRequest, *, is_own: bool) -> None:
+        """Call the members that were never heard from: only a node with a link can be found lost.
+
+        A leader that has restarted also learns how far they are. It waits for that only on its own request.
+        """
+        desk, is_new = self._desk, is_own and self.finished_step is None
+        known = {self.id, *desk.finished} if is_new else desk.contacted
+        strangers = [who for who in self._expect(request.among) if who not in known]
+        desk.contacted.update(strangers)
         if strangers:
-            group = self.members.only(strangers).within(quorum=0, deadline_s=0.001, late="ignore")
-            await group.call(Matchmaker.tell_finished_step)
+            deadline_s = min(POLL_S, (self.deadline_s or math.inf) / 2) if is_new else 0.001
+            group = self.members.only(strangers).within(quorum=0, deadline_s=deadline_s, late="ignore")
+            steps = await group.call(Matchmaker.tell_finished_step)
+            desk.finished.update({who: steps.get(who) for who in strangers if is_new})
+
+    def group_deadline_s(self) -> float | None:
+        """Return how long a group waits for late members; the leader decides. By default it is `deadline_s`."""
+        return self.deadline_s
 
     def divide_work(self, requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, float]:
         """Return the fraction of a group's work that each role does; the leader decides. By default all do the same."""
@@ -185,6 +196,7 @@ class Matchmaker(Tolerant):
         expected = self._expect(request.among)
         # A leader that has restarted remembers nothing, and learns from the others' requests that a step is over.
         is_over = any(desk.tickets[who].request.step > request.step for who in expected if who in desk.tickets)
+        is_over |= any(desk.has_finished(who, request.step) for who in expected)
         if is_over or self._is_late(caller, request.step):
             desk.tickets[caller].decide("late")
             return math.inf
@@ -196,16 +208,17 @@ class Matchmaker(Tolerant):
         if absent and anyio.current_time() < due_s:
             return due_s
         desk.missed.update(dict.fromkeys(absent, request.step))
-        self.leave_out({who: rc.errors.DeadlineExceeded(who, self.deadline_s or 0) for who in absent}, request.round)
+        deadline_s = self.group_deadline_s() or 0
+        self.leave_out({who: rc.errors.DeadlineExceeded(who, deadline_s) for who in absent}, request.round)
         self._admit(ready, request.round)
         return math.inf
 
     def _find_due_time(self, arrivals_s: list[float], expected: int) -> float:
-        if self.deadline_s is None:
+        if (deadline_s := self.group_deadline_s()) is None:
             return math.inf
         arrivals_s, half = sorted(arrivals_s), math.ceil(expected / 2)
-        latest_s = arrivals_s[0] + PATIENCE * self.deadline_s
-        return latest_s if len(arrivals_s) < half else min(latest_s, arrivals_s[half - 1] + self.deadline_s)
+        latest_s = arrivals_s[0] + PATIENCE * deadline_s
+        return latest_s if len(arrivals_s) < half else min(latest_s, arrivals_s[half - 1] + deadline_s)
 
     def _admit(self, ready: Mapping[rc.RoleId, _Ticket], round: int) -> None:
         """Tell the members their group. Those whose tensors differ from the majority's get a group of their own."""
@@ -226,11 +239,12 @@ class Matchmaker(Tolerant):
 
 @dataclass
 class _Desk:
-    """What a leader remembers: for each member at most one request, the last step it missed, and its progress."""
+    """What a leader remembers: for each member at most one request, its last steps, and its progress."""
 
     tickets: dict[rc.RoleId, _Ticket] = field(default_factory=dict[rc.RoleId, _Ticket])
     missed: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
     progress: dict[rc.RoleId, tuple[int, float]] = field(default_factory=dict[rc.RoleId, tuple[int, float]])
+    finished: dict[rc.RoleId, int | None] = field(default_factory=dict[rc.RoleId, int | None])
     contacted: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
 
     def is_waiting(self, who: rc.RoleId, like: JoinRequest) -> bool:
@@ -238,6 +252,10 @@ class _Desk:
         if ticket is None or ticket.verdict != "wait":
             return False
         return ticket.request.step == like.step and ticket.request.among == like.among
+
+    def has_finished(self, who: rc.RoleId, step: int) -> bool:
+        finished = self.finished.get(who)
+        return finished is not None and finished >= step
 
     def has_missed(self, who: rc.RoleId, step: int) -> bool:
         return who in self.missed and self.missed[who] >= step

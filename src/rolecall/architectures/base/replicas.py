@@ -34,6 +34,10 @@ from rolecall.learn.sharing import SharingState
 from rolecall.learn.stopping import StoppingState
 
 
+class NotFinite(CallerError):
+    """A model or a gradient holds NaN or infinite values."""
+
+
 class _KeywordFields(msgspec.Struct, kw_only=True):
     # By keyword, so that these come after the fields of subclasses.
     stopping: StoppingState | None = None
@@ -41,6 +45,8 @@ class _KeywordFields(msgspec.Struct, kw_only=True):
     overlay: dict[rc.RoleId, list[rc.RoleId]] | None = None
     sharing_state: SharingState | None = None
     sharing_name: str = ""
+    downloaded_round: int = 0
+    reachable_peers: int = 0
 
 
 class PeerState(_KeywordFields):
@@ -50,6 +56,8 @@ class PeerState(_KeywordFields):
         rejoined: for each neighbour that was lost and has returned, the round from which the two exchange again.
         overlay: the neighbours of every node in the topology `knn`.
         sharing_state: what the sharing method remembers; `sharing_name` says which method that is.
+        downloaded_round: the round up to which it skips, having taken the model of a peer that was ahead.
+        reachable_peers: how many peers, with itself, it could average with in its last round; 0 if it does not count.
     """
 
     round: int = 0
@@ -85,7 +93,8 @@ class Replica(RoundHooks, Worker):
     uses_sharing: ClassVar[bool] = False
     uses_changing_graph: ClassVar[bool] = False
     state = rc.State(PeerState)
-    left_out: int | None = None  # the last round whose steps were
+    left_out: int | None = None  # the last round whose steps were discarded
+    _bad_gradients = 0  # in a row
 
     def __init__(
         self,
@@ -136,6 +145,22 @@ class Replica(RoundHooks, Worker):
             found = await self.compute(computation(batch, self.model, data), cost=self._batch_samples(data))
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
         await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
+        return found
+
+    async def try_gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient | None:
+        """Like `gradient`, but report one that is not finite, as after a bad batch, and return None.
+
+        Raises `CallerError` for the third in a row: one bad sample can end an epoch and begin the next.
+        """
+        try:
+            found = await self.gradient(params, step, data)
+        except NotFinite as error:
+            self._bad_gradients += 1
+            if self._bad_gradients == 3:
+                raise
+            self.leave_out({self.id: error}, self.state.round + 1)
+            return None
+        self._bad_gradients = 0
         return found
 
     @property
@@ -222,7 +247,9 @@ class Peer(Replica, RoundExchange):
     async def main(self) -> None:
         while self.state.round < self.rounds:
             await self.safe_point()
-            await self.finish_round(await self.one_round(self.params, self.state.round))
+            # Skipped rounds still pass a safe point each, because a checkpoint waits for equally many at all peers.
+            is_skipped = self.state.round < self.state.downloaded_round
+            await self.finish_round(self.params if is_skipped else await self.one_round(self.params, self.state.round))
 
     @abstractmethod
     async def one_round(self, params: Tensors, round: int) -> Tensors:
@@ -242,4 +269,4 @@ def require_finite(params: Tensors, what: str, memory: Tensors | None = None) ->
     """Return `params`; raise `CallerError`, which names `what`, where they or `memory` hold NaN or infinite values."""
     if params.isfinite() and (memory is None or memory.isfinite()):
         return params
-    raise CallerError(f"{what} is not finite. The step size may be too large, or the data hold NaN.")
+    raise NotFinite(f"{what} is not finite. The step size may be too large, or the data hold NaN.")

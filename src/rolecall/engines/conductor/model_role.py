@@ -7,7 +7,8 @@
 3. else the role whose state has `params`, or the first of several peers that have them;
 4. else the same among the roles with any tensors in their state.
 
-If different kinds of roles fit equally well, the kind with the fewest members is taken, with a warning.
+If different kinds of roles fit equally well, the kind with the fewest members is taken, with a warning. Of peers
+that have split into groups, the first of the largest group is taken, by the field `reachable_peers` of their states.
 """
 
 from __future__ import annotations
@@ -59,12 +60,28 @@ def _infer(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | Non
             return None
         sizes = Counter(role.name for role in rivals)
         role = min(rivals, key=lambda role: (sizes[role.name], role))
+        role = _prefer_largest_group(run, role, {peer: states[peer] for peer in rivals if peer.name == role.name})
     rival = min((other for other in rivals if not _are_peers(run, role, other)), default=None)
     if rival is not None and role in holders:
         run.warn_once(
             "model",
             f"both {role} and {rival} hold parameters, and those of {role} are taken as the model of the run. "
             f'Name the right role in the application: model="{role}"',
+        )
+    return role
+
+
+def _prefer_largest_group(run: RunState, first: RoleId, peers: Mapping[RoleId, StateSummary]) -> RoleId:
+    sizes = {peer: state.reachable_peers for peer, state in peers.items() if state.reachable_peers}
+    if first not in sizes:
+        return first
+    role = min(sizes, key=lambda peer: (-sizes[peer], peer))
+    apart = min(sizes, key=lambda peer: (sizes[peer], peer))
+    if sizes[apart] < len(sizes):
+        run.warn_once(
+            "model",
+            f"{apart} has lost contact with other peers and trained on without them. The model of the run is that of "
+            f"{role}, whose group is the largest. Raise heartbeat_timeout_s if nodes may pause for long",
         )
     return role
 

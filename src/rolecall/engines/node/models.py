@@ -17,17 +17,20 @@ class StateSummary(msgspec.Struct, frozen=True):
         declares_params: it has a field `params` for tensors, which may still be None.
         has_params: `params_of` finds some.
         is_ambiguous: it has no such field, and several `Tensors`.
+        reachable_peers: its field of that name, 0 if it has none.
     """
 
     declares_params: bool
     has_params: bool
     is_ambiguous: bool = False
+    reachable_peers: int = 0
 
     @classmethod
     def of(cls, state: Any) -> StateSummary:
         """Summarize a state."""
         declares, has = _declares_params(state), params_of(state) is not None
-        return cls(declares, has, has and not declares and len(list(tensors_in(state))) > 1)
+        is_ambiguous = has and not declares and len(list(tensors_in(state))) > 1
+        return cls(declares, has, is_ambiguous, _field(state, "reachable_peers", int) or 0)
 
 
 class HeldModel(msgspec.Struct, frozen=True):
