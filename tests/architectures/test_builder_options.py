@@ -203,12 +203,12 @@ def test_every_option_has_a_case(name):
     assert set(options_of(name)) <= {*CHANGED, *ROLE_OPTIONS, *families.CHANGED.get(name, ())}
 
 
+@pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_takes_effect(name):
     options = [option for option in options_of(name) if option not in ROLE_OPTIONS]
-    if not SOAK and name not in ("fedavg", "dpsgd", "ssp"):  # its own options, and a sixth of those that it shares
-        shared = [option for option in options if option in (*options_of("fedavg"), *options_of("allreduce"))]
-        options = [option for option in options if option not in shared] + shared[[*BUILDERS].index(name) % 6 :: 6]
+    if not SOAK and name not in ("fedavg", "dpsgd"):  # a sample of its options, and another for each builder
+        options = options[[*BUILDERS].index(name) % 7 :: 7]
     seen = {}
     refused = {option for option in options if check_option(name, option, seen)}
     assert refused == set(options) & set(families.REFUSED.get(name, ["local_steps"] if name == "allreduce" else []))

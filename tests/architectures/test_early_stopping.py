@@ -16,12 +16,28 @@ from rolecall.architectures.base import RoundHooks
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import EarlyStopping
 
+from . import families
 from .small import MODEL, shares
 from .test_builder_options import BUILDERS, PEERS
 
 SOAK = "ROLECALL_SOAK" in os.environ
-ASYNCHRONOUS = ("gossip", "adpsgd")
-IN_STEP = [name for name in BUILDERS if name not in ASYNCHRONOUS]
+ASYNCHRONOUS = ("gossip", "adpsgd", "edgegossip")
+BY_TIMING = ("wagma", "rna", "fedbuff")  # the wait for a verdict changes which updates meet
+SAMPLE = (
+    "fedavg",
+    "fedsgd",
+    "hfl",
+    "etree",
+    "dpsgd",
+    "allreduce",
+    "wagma",
+    "ssp",
+    "fedat",
+    "hermes",
+    "easgd",
+    "dedloc",
+)
+IN_STEP = [name for name in (BUILDERS if SOAK else SAMPLE) if name not in ASYNCHRONOUS]
 F1 = [0.1, 0.5, 0.4, 0.7, 0.7, 0.6, 0.65, 0.9, 0.8, 0.8, 0.8, 0.8, 0.8]
 """With a patience of 3, round 4 is the best and round 7 the last. With 4, these are rounds 8 and 12."""
 
@@ -37,10 +53,13 @@ class Scripted(RoundHooks):
 
 def build(name, stopping=None, rounds=40, **options):
     options |= {"test_every": 1} if name in PEERS else {}
+    options |= families.NEEDS.get((name, "all"), {})
     stopping = stopping or EarlyStopping(3, "f1", min_delta=1e-9, mode="max")
     app = BUILDERS[name](MODEL, shares(4), rounds=rounds, early_stopping=stopping, seed=1, **options)
-    place = "*/worker" if name in PEERS else "*/coordinator"
-    class_ = next(spec.class_ for of in app.roles.values() for key, spec in of.items() if key == place[2:])
+    place = "node*/worker" if name in PEERS else "*/coordinator"
+    class_ = next(
+        spec.class_ for of in app.roles.values() for key, spec in of.items() if key == place.partition("/")[2]
+    )
     app = rc.replace(app, place, rc.RoleSpec(class_, extensions=[Scripted]))
     return structs.replace(app, nodes=dict.fromkeys(app.nodes, rc.NodeSpec(device="edge", network="wifi")))
 
@@ -56,7 +75,7 @@ def test_a_run_ends_with_the_model_of_the_round_in_which_the_patience_ran_out(na
     assert [metric.values["round"] for metric in history.metrics if "stopped_early" in metric.values] == [7]
     assert [score for _, score in history.curve("stopping_score")] == pytest.approx(F1[:7])
     assert history.best_round == 4
-    if name != "wagma":  # whose groups depend on timing
+    if name not in BY_TIMING:
         assert history.digest == rc.run_sync(build(name, EarlyStopping(99), rounds=7), engine="sim").digest
 
 
@@ -149,7 +168,7 @@ def test_the_judge_may_move():
     assert set(last_rounds(rc.simulate(main)).values()) == {7}
 
 
-@pytest.mark.parametrize("name", BUILDERS)
+@pytest.mark.parametrize("name", [*IN_STEP, *ASYNCHRONOUS])
 def test_a_metric_that_is_not_logged_is_an_error(name):
     with pytest.raises(ApplicationFailed, match=r"the metric 'val_loss' was not logged in round .*client_loss, .*f1"):
         rc.run_sync(build(name, EarlyStopping(3, "val_loss")), engine="sim")

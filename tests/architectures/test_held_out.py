@@ -12,6 +12,7 @@ from rolecall.architectures import etree, fedavg, gossip, hfl
 from rolecall.architectures.base import GradientTrainer, Learner, LocalTester, Trainer
 from rolecall.learn import ArrayDataset, Score, Update
 
+from . import families
 from .test_builder_options import BUILDERS, DATA, MODEL, PEERS, TEST, samples
 
 HELD_OUT = [samples(9, 3), None, samples(21, 4), samples(5, 5)]
@@ -24,7 +25,7 @@ def read(index):
 
 
 def run(name, data, **options):
-    count = {"nodes" if name in (*PEERS, "etree") else "clients": 4}
+    count = {"clients": 4} | families.NEEDS.get((name, "all"), {})
     return rc.run_sync(BUILDERS[name](MODEL, data, rounds=2, **count, **options), engine="sim", seed=1)
 
 

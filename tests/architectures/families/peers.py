@@ -14,5 +14,5 @@ CHANGED = {
     "gossip": _COMMON,
     "epidemic": {**_COMMON, "mode": "timeout", "fanout": 2, "listen_s": 2.0},
 }
-FIXED = {"mode", "secure"}
+FIXED = {"mode"}
 NEEDS = {("epidemic", "listen_s"): {"mode": "timeout"}}

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+import anyio
+
 import rolecall as rc
 from rolecall.architectures.base.parameter_server import ParameterServer
 from rolecall.architectures.base.stoppers import EarlyStopper
@@ -28,17 +30,25 @@ class BackgroundClientTester(rc.Extension, ClientTester, ParameterServer):
     async def _prepare(self) -> None:
         await super()._prepare()
         self._under_test: dict[int, Tensors] = {}
+        self._latest_test = anyio.Event()  # each test waits for the one before, so that scores are logged in order
+        self._latest_test.set()
 
     async def test_on_clients(self, round: int, params: Tensors) -> None:
         if not self.clocks.busy or round == self.rounds or isinstance(self, EarlyStopper):
+            await self._latest_test.wait()
             await super().test_on_clients(round, params)
         elif len(self._under_test) < MOST_TESTS:
             self._under_test[round] = params
-            self.run_in_background(self._test_in_background, round)
+            earlier, self._latest_test = self._latest_test, anyio.Event()
+            self.run_in_background(self._test_in_background, round, earlier, self._latest_test)
 
-    async def _test_in_background(self, round: int) -> None:
-        await super().test_on_clients(round, self._under_test[round])
-        del self._under_test[round]
+    async def _test_in_background(self, round: int, earlier: anyio.Event, done: anyio.Event) -> None:
+        try:
+            await earlier.wait()
+            await super().test_on_clients(round, self._under_test[round])
+        finally:
+            del self._under_test[round]
+            done.set()
 
     def log_means(self, round: int, prefix: str, measured: Iterable[Measured], **more: int) -> None:
         if prefix != "client" or round not in self._under_test:
