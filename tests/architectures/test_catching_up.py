@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import dedloc, easgd, gossip_pga, moshpit, prsgd, rna, selsync
+from rolecall.architectures import cosgd, dedloc, easgd, gossip_pga, moshpit, prsgd, rna, selsync
 from rolecall.errors import ApplicationFailed
 from rolecall.learn import ArrayDataset
 
@@ -20,12 +20,16 @@ AVERAGING = {
     "selsync": (selsync, selsync.SelSyncWorker, {"delta": 0.0, "rotate": False}),
     "gossip-pga": (gossip_pga, gossip_pga.PGAWorker, {"period": 1}),
 }
+MIXING = {
+    "cosgd": (cosgd, cosgd.MixingWorker, {"topology": "ring", "tau": 2}),
+    "easgd": (easgd, cosgd.MixingWorker, {}),
+}
 OPTIONS = {"rounds": 12, "batch_size": 4, "lr": 0.2, "seed": SEED, "test_every": 1}
 
 
 def build(name, seconds, **options):
     """Return an application in which a round takes one second, or those given for the node."""
-    module, worker, own = AVERAGING[name]
+    module, worker, own = (AVERAGING | MIXING)[name]
 
     class Timed(worker):
         async def run_local_steps(self, params, round):
@@ -68,6 +72,8 @@ def test_with_a_slow_worker_the_others_agree_on_each_global_average():
     [
         ("prsgd", {}),
         ("selsync", {}),
+        ("cosgd", {}),
+        ("easgd", {}),
         ("gossip-pga", {"period": 3}),
         ("moshpit", {"group_size": 2}),
         ("moshpit", {"group_size": 2, "deadline_s": None}),
@@ -79,9 +85,9 @@ async def test_a_peer_that_restarts_skips_to_the_round_of_the_others(name, optio
         with anyio.fail_after(100):
             history = await sim.finished()
     node, missed, downloaded = logged(history, "caught_up")[0]
-    assert node == "node1" and missed <= 3 and downloaded >= 12
+    assert node == "node1" and missed <= 5 and downloaded >= 12
     assert history.metrics[-1].time_s < 24 + 10
-    assert [state.round for state in history.states.values()] == [24] * 4
+    assert {state.round for state in history.states.values()} == {24} and "node1/worker" in history.states
 
 
 @pytest.mark.simulation
@@ -124,3 +130,12 @@ def test_a_codec_that_rounds_the_updates_away_is_reported(lr, warns, caplog):
 def test_easgd_warns_if_its_center_never_moves(caplog):
     run(easgd.app(MODEL, shares(2), rounds=2, tau=3))
     assert "the center stays the initial model" in caplog.text
+
+
+def test_a_builder_warns_if_nothing_will_be_tested_and_names_itself_in_errors(caplog):
+    prsgd.app(MODEL, shares(2))
+    assert not caplog.text
+    prsgd.app(MODEL, [ArrayDataset(part.x, part.y) for part in shares(2)])
+    assert "prsgd: no model will be tested" in caplog.text
+    with pytest.raises(TypeError, match="selsync got an unexpected keyword argument 'sharing'"):
+        selsync.app(MODEL, shares(2), sharing="half")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -41,6 +42,8 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE
 from rolecall.learn.data.classes import align_data
 from rolecall.learn.merging import median
+
+logger = logging.getLogger("rolecall.architectures")
 
 
 def carried(current: Tensors, before: Tensors, after: Tensors) -> Tensors:
@@ -109,7 +112,7 @@ def peers_app(
         parameters: those that the builder has collected, with its defaults.
         unused: options of `Replica` that this kind of worker has no use for.
     """
-    check_options(common, Common)
+    check_options(common, Common, name)
     parameters = parameters or BuilderParameters(name)
     is_personal = getattr(model, "has_personal_layers", False) is True
     data, test = align_data(data, common.get("test"), is_personal=is_personal)
@@ -129,6 +132,8 @@ def peers_app(
     extensions: list[type[rc.Role]] = [Tester] if tested else []
     if may_hold_out(share):
         extensions.append(HeldOutTester)
+    if not extensions and common.get("trainer") is None:  # a user's worker may test by itself
+        logger.warning("%s: no model will be tested. Give test=, or a (train, test) pair for each node", name)
     working = rc.RoleSpec(worker, {**own, **(options or {})}, elements, extensions)
     relationships = {f"node*/{role}": dict(targets) for role, targets in related.items()}
     if common.get("early_stopping") is not None:

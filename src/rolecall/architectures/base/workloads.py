@@ -263,11 +263,11 @@ class Federated(Settings, total=False):
     deadline_s: float | None
 
 
-def check_options(given: Mapping[str, Any], declared: Any) -> None:
+def check_options(given: Mapping[str, Any], declared: Any, builder: str = "app()") -> None:
     """Raise `TypeError` for an option that a builder does not take, as Python does for one that is not in `**`."""
     known = typing.get_type_hints(declared)
     if unknown := next((name for name in given if name not in known), None):
-        raise TypeError(f"app() got an unexpected keyword argument {unknown!r}.{nearest(unknown, known)}")
+        raise TypeError(f"{builder} got an unexpected keyword argument {unknown!r}.{nearest(unknown, known)}")
 
 
 def role_class(role: AnyRole) -> Any:
