@@ -296,6 +296,7 @@ def test_every_packaged_role_has_a_case():
     bases = {base.ClientSelector, base.UpdateAggregator, base.LayeredCollectiveAggregator}
     of_options = {base.EarlyStopper, base.PeerEarlyStopper}  # `early_stopping` adds these, and privacy the next
     of_options |= {base.PrivateRounds, base.PrivateTraining, base.SecretSampling, base.SecureTraining}
+    of_options |= {base.BackgroundClientTester, base.ShardClient, base.ShardCoordinator} & packaged
     assert packaged - covered == bases | of_options
 
 

@@ -11,6 +11,7 @@ PUBLIC_MODULES: Final = (
     "rolecall",
     "rolecall.architectures",
     "rolecall.architectures.base",
+    "rolecall.architectures.hermes",
     "rolecall.cli",
     "rolecall.comparing",
     "rolecall.config",

@@ -16,7 +16,7 @@ from rolecall.architectures.base.collectives import AllReduceAggregator, Partial
 from rolecall.architectures.base.collectives_catch_up import CatchUpPeer, CommonModel
 from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, GroupAverage
 from rolecall.architectures.base.collectives_gradients import SharedStepPeer
-from rolecall.architectures.base.collectives_parts import PackedValues, PartReducer, TensorPart
+from rolecall.architectures.base.collectives_parts import PackedValues, PartReducer, TensorPart, make_dense_codec
 from rolecall.architectures.base.compression import (
     CompressingClient,
     CompressingRelay,
@@ -32,6 +32,8 @@ from rolecall.architectures.base.parameter_server import ParameterServer, blend_
 from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
 from rolecall.architectures.base.parameter_server_clocks import Clocks
 from rolecall.architectures.base.parameter_server_gradients import GradientServer
+from rolecall.architectures.base.parameter_server_shards import ParameterShard, ShardClient, ShardCoordinator
+from rolecall.architectures.base.parameter_server_testers import BackgroundClientTester
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
 from rolecall.architectures.base.peers import peers_app
 from rolecall.architectures.base.private import PrivateRounds, PrivateTraining, SecretSampling
@@ -89,6 +91,7 @@ from rolecall.architectures.base.workloads import made_model, own_data, validate
 __all__ = (
     "AllReduceAggregator",
     "Attacker",
+    "BackgroundClientTester",
     "CatchUpPeer",
     "ChangingGraph",
     "ClientConfigurator",
@@ -135,6 +138,7 @@ __all__ = (
     "Organizer",
     "PackedValues",
     "ParameterServer",
+    "ParameterShard",
     "PartReducer",
     "PartialSum",
     "Peer",
@@ -157,6 +161,8 @@ __all__ = (
     "SecretSampling",
     "SecureTraining",
     "ServerSettings",
+    "ShardClient",
+    "ShardCoordinator",
     "SharedStepPeer",
     "SharingPeer",
     "Stalled",
@@ -174,6 +180,7 @@ __all__ = (
     "invert",
     "limit_tests",
     "made_model",
+    "make_dense_codec",
     "make_graph",
     "make_model_codec",
     "make_optional_sharing",

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from rolecall.architectures.hermes.allocation import AllocationState, Allocator, RoundTiming, WorkerLoad, is_outlier
 from rolecall.architectures.hermes.builder import app
-from rolecall.architectures.hermes.data import DataServer
+from rolecall.architectures.hermes.data import DataServer, read_pool, read_validation
 from rolecall.architectures.hermes.gate import GateState, PushGate, z_score
 from rolecall.architectures.hermes.server import HermesServer, weigh_push
 from rolecall.architectures.hermes.worker import HermesWorker
@@ -30,6 +30,8 @@ __all__ = (
     "WorkerLoad",
     "app",
     "is_outlier",
+    "read_pool",
+    "read_validation",
     "weigh_push",
     "z_score",
 )
