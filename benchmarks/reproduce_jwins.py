@@ -1,6 +1,6 @@
 """Reproduce JWINS (Dhasade et al. 2023): accuracy against bytes sent, beside full sharing and CHOCO-SGD.
 
-    python benchmarks/reproduce_jwins.py                  under 10 minutes on one core
+    python benchmarks/reproduce_jwins.py                  about 12 minutes on one core
 
 96 nodes in a 4-regular graph learn Fashion-MNIST, pooled to 14x14 pixels, from two label shards each. All methods
 compress their floats without loss, so that they differ only in what they select. Each first gets six tuning runs, on a
