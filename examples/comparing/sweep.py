@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from net import Net
+from net import Net  # type: ignore[import-not-found]
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
