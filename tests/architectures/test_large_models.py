@@ -29,7 +29,7 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> set[threading.Thread]:
 
         def noted(*args: Any, **options: Any) -> Any:
             result = function(*args, **options)
-            if result is not args[0] and result.size > 1_000_000:
+            if result is not args[0] and result.size > 300_000:
                 found.add(threading.current_thread())
             return result
 
@@ -37,6 +37,7 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> set[threading.Thread]:
 
     note(rc.Tensors, "mean")
     note(np, "isfinite")
+    note(np, "divide")
     for name in ("__add__", "__sub__", "replace"):
         note(rc.Tensors, name)
     return found

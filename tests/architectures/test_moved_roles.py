@@ -29,7 +29,7 @@ async def wander(sim: Simulation, role: rc.RoleId, seed: int, moved: list[rc.Rol
     """Move a role from node to node, after random pauses."""
     draws, at = random.Random(f"{seed} {role}"), role.home
     while True:
-        await anyio.sleep(draws.expovariate(4))
+        await anyio.sleep(draws.expovariate(16))
         to = draws.choice(list(sim.world.nodes))
         await sim.proxy(f"{at}/node").move(role, to)
         moved += [role] if to != at else []

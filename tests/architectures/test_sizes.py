@@ -66,4 +66,4 @@ def test_a_serial_reference_imports_numpy_and_torch_alone(reference: Path) -> No
             imported |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             imported.add("." * node.level + (node.module or "").partition(".")[0])
-    assert {"numpy", "torch"} >= imported - set(sys.stdlib_module_names) - {"__future__"}
+    assert {"numpy", "torch"} >= imported - set(sys.stdlib_module_names) - {"__future__", ".serial"}

@@ -92,6 +92,7 @@ def test_a_result_file_of_the_second_release_opens(tmp_path: Path) -> None:
         **points[0],
         "loss": None,
         "round": None,
+        "epsilon": None,
         "contender": "fedavg",
     }
 

@@ -411,7 +411,8 @@ async def test_messages_that_wait_for_room_in_an_inbox_are_forgotten_afterwards(
         async with anyio.create_task_group() as tasks:
             for n in range(9):
                 tasks.start_soon(client.server.box.put, n)
-            await anyio.wait_all_tasks_blocked()
+            while len(nodes.net_a._servers["b"]._requests) < 8:
+                await anyio.wait_all_tasks_blocked()
             assert len(nodes.net_a._servers["b"]._requests) == 8
             assert [await server.box.take() for _ in range(9)] == list(range(9))
         assert not nodes.net_a._servers["b"]._requests and not nodes.net_a._servers["b"]._parked_bytes
