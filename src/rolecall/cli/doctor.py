@@ -32,7 +32,12 @@ _PURPOSES: Final = {
     "wandb": "--wandb",
 }
 """Purposes of the extras for users; "" stands for the packages that are always needed."""
-_MODULES: Final = {"ruamel-yaml": "ruamel.yaml", "scikit-learn": "sklearn", "cryptography": "cryptography.x509"}
+_MODULES: Final = {
+    "pillow": "PIL.Image",
+    "ruamel-yaml": "ruamel.yaml",
+    "scikit-learn": "sklearn",
+    "cryptography": "cryptography.x509",
+}
 """What to import to see that a package loads, where that is not its name."""
 
 
