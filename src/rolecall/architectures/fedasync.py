@@ -76,12 +76,19 @@ class DiscountingServer(ParameterServer):
 
 def check_staleness(
     who: str, discount: str, discount_a: float, discount_b: int, max_staleness: int | None, concurrency: int | None
-) -> None:
-    """Raise `ConfigError` for an invalid option of `DiscountingServer`."""
+) -> dict[str, object]:
+    """Return these options of `DiscountingServer` by name; raise `ConfigError` for an invalid one."""
     if discount not in (known := get_args(Discount)):
         raise ConfigError(who, f"discount is {discount!r}", hint=f"Give one of {', '.join(known)}")
     check_at_least(who, 0, discount_a=discount_a, discount_b=discount_b, max_staleness=max_staleness)
     check_at_least(who, 1, concurrency=concurrency)
+    return {
+        "discount": discount,
+        "discount_a": discount_a,
+        "discount_b": discount_b,
+        "max_staleness": max_staleness,
+        "concurrency": concurrency,
+    }
 
 
 def refuse_fraction(who: str, common: ServerSettings) -> None:
@@ -148,18 +155,10 @@ def app(
         mu: the weight of the proximal term in the clients' loss.
     """
     refuse_fraction("fedasync", common)
-    check_staleness("fedasync", discount, discount_a, discount_b, max_staleness, concurrency)
+    staleness = check_staleness("fedasync", discount, discount_a, discount_b, max_staleness, concurrency)
     for version in halve_at:
         check_at_least("fedasync", 1, halve_at=version)
-    server = {
-        "mixing": mixing,
-        "halve_at": list(halve_at),
-        "discount": discount,
-        "discount_a": discount_a,
-        "discount_b": discount_b,
-        "max_staleness": max_staleness,
-        "concurrency": concurrency,
-    }
+    server = {"mixing": mixing, "halve_at": list(halve_at), **staleness}
     return parameter_server_app(
         "fedasync",
         FedAsyncServer,

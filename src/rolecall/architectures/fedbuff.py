@@ -142,18 +142,9 @@ def app(
         discount, discount_a, discount_b, max_staleness, concurrency: see `fedasync.DiscountingServer`.
     """
     refuse_fraction("fedbuff", common)
-    check_staleness("fedbuff", discount, discount_a, discount_b, max_staleness, concurrency)
+    staleness = check_staleness("fedbuff", discount, discount_a, discount_b, max_staleness, concurrency)
     check_positive("fedbuff", buffer_size=buffer_size, server_lr=server_lr)
-    server = {
-        "buffer_size": buffer_size,
-        "server_lr": server_lr,
-        "distinct": distinct,
-        "discount": discount,
-        "discount_a": discount_a,
-        "discount_b": discount_b,
-        "max_staleness": max_staleness,
-        "concurrency": concurrency,
-    }
+    server = {"buffer_size": buffer_size, "server_lr": server_lr, "distinct": distinct, **staleness}
     return parameter_server_app(
         "fedbuff",
         FedBuffServer,

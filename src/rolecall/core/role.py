@@ -131,7 +131,7 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
         """Return a generator that gives every role of the application the same numbers, on every node and engine.
 
         It depends on the application's seed, `purpose` and `step` alone, so roles can agree on a graph or on groups
-        without a message. Whoever knows the seed can repeat the numbers: do not use them for keys or privacy noise.
+        without a message. Anyone with the seed can repeat the numbers: do not use them for keys or privacy noise.
         """
         return generator(self._host.seed, "*", purpose, step)  # no role has this name
 

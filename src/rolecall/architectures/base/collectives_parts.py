@@ -12,10 +12,9 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model, encodes_models
+from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model, require_model_codec
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.tolerance import merging
-from rolecall.core.errors import ConfigError
 from rolecall.core.tensor_buffers import DTYPES, TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, MalformedUpdate, make_codec
@@ -113,11 +112,8 @@ class PartReducer(rc.Role):
 
 def make_dense_codec(given: Codec | str | None = None) -> Codec | None:
     """Like `make_codec`; raise `ConfigError` for a codec that drops values or remembers its errors."""
-    codec = make_codec(given)
-    if codec is not None and not encodes_models(codec):
-        problem = f"{type(codec).__name__} does not keep every value, which an all-reduce in changing groups needs"
-        raise ConfigError("codec", problem, hint="Use half, bf16, quantize or lossless")
-    return codec
+    problem = "does not keep every value, which an all-reduce in changing groups needs"
+    return require_model_codec(make_codec(given), "codec", problem)
 
 
 def refer_to_codec(codec: Codec | str | None, parameters: BuilderParameters) -> dict[str, rc.ElementSpec]:

@@ -19,6 +19,7 @@ from rolecall.architectures.base.encoding import (
     encode_model,
     encode_result,
     encodes_models,
+    require_model_codec,
 )
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.tolerance import Sent, Tolerant, merging
@@ -282,8 +283,5 @@ def with_codecs(
 
 def make_model_codec(given: AnyCodec | None = None) -> Codec | None:
     """Like `make_codec`, for downloads that must be whole models; raise `ConfigError` for a codec of changes."""
-    codec = make_codec(given)
-    if codec is not None and not encodes_models(codec):
-        problem = f"{type(codec).__name__} encodes changes, and here the workers hold no common model to add them to"
-        raise ConfigError("download", problem, hint="Use a codec that encodes whole models: half, quantize or lossless")
-    return codec
+    problem = "encodes changes, and here the workers hold no common model to add them to"
+    return require_model_codec(make_codec(given), "download", problem)

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 from msgspec import structs
 
-from rolecall.core.errors import WrongType
+from rolecall.core.errors import ConfigError, WrongType
 from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
@@ -73,6 +73,14 @@ class EncodedModel(msgspec.Struct, frozen=True):
 def encodes_models(codec: Codec) -> bool:
     """Return whether a codec keeps every value approximately, so that it can encode a model and not only a change."""
     return getattr(codec, "encodes_models", False) is True
+
+
+def require_model_codec(codec: Codec | None, option: str, problem: str) -> Codec | None:
+    """Return an option's codec; raise `ConfigError`, with its name before `problem`, if it cannot encode models."""
+    if codec is not None and not encodes_models(codec):
+        hint = "Use a codec that encodes whole models: half, bf16, quantize or lossless"
+        raise ConfigError(option, f"{type(codec).__name__} {problem}", hint=hint)
+    return codec
 
 
 def encode_model(codec: Codec, params: Tensors, rng: np.random.Generator) -> EncodedModel:

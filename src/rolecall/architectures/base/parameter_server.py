@@ -61,7 +61,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     order of arrival. Hooks never run concurrently. Each push is logged with the metrics `pushed` (the worker), `clock`,
     `version` (the model's, on arrival) and `staleness`, from which a run can be replayed.
 
-    **A round is as many jobs as there are workers**, whoever does them. Between rounds the model is tested and
+    **A round is as many jobs as there are workers**, from any of them. Between rounds the model is tested and
     checkpoints are taken, while busy workers keep working. Jobs that are unfinished when a run is resumed, or when the
     server migrates, start again from the current model.
 

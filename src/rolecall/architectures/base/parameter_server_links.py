@@ -9,9 +9,9 @@ import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model, encodes_models
+from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model
 from rolecall.architectures.base.tolerance import merging
-from rolecall.core.errors import ConfigError, WrongType
+from rolecall.core.errors import WrongType
 from rolecall.core.tensor_buffers import Spec, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
@@ -106,13 +106,6 @@ def encode_push(
     encoded, state = codec.encode(trained if pulled is None else trained - pulled.only("trained"), state, rng)
     exact = push.values.only("statistics", "counter", "frozen")
     return structs.replace(push, values=exact, encoded=encoded, is_relative=pulled is not None), state
-
-
-def require_model_codec(codec: Codec) -> None:
-    """Raise `ConfigError` for an upload codec that cannot encode a model without a reference."""
-    if not encodes_models(codec):
-        problem = f"{type(codec).__name__} encodes changes, and this job did not start from the server's model"
-        raise ConfigError("upload", problem, hint="Use a codec that encodes whole models: half, quantize or lossless")
 
 
 def _decode_push(codec: Codec, push: Push, like: Tensors, pulled: Tensors | None) -> Push:

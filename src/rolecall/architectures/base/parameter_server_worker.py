@@ -11,14 +11,9 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.encoding import require_model_codec
 from rolecall.architectures.base.options import check_ranges, require_kept_optimizer
-from rolecall.architectures.base.parameter_server_links import (
-    PulledModel,
-    Push,
-    ServerLink,
-    encode_push,
-    require_model_codec,
-)
+from rolecall.architectures.base.parameter_server_links import PulledModel, Push, ServerLink, encode_push
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.trainers import LocalTester, Worker
 from rolecall.core.errors import ConfigError
@@ -181,7 +176,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
             return push
         reference = self._choose_reference(job, start) if self.pushes == "model" else None
         if self.pushes == "model" and reference is None:
-            require_model_codec(self.upload_codec)
+            problem = "encodes changes, and this job did not start from the server's model"
+            require_model_codec(self.upload_codec, "upload", problem)
         push = structs.replace(push, values=push.values.of_spec(start.spec, "the pushed tensors"))
         return await self._encode_push(push, job, "server", reference)
 

@@ -47,7 +47,7 @@ def app(
 ) -> rc.App:
     """Build Hermes; the options that are not listed are those of `fedavg.app`.
 
-    A round of the run is as many local rounds as there are workers, whoever does them.
+    A round of the run is as many local rounds as there are workers, from any of them.
 
     Args:
         epochs: passes over the shard in a local round; the paper uses 5.

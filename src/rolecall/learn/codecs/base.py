@@ -119,7 +119,7 @@ class VectorCodec(ABC):
     def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
         """Return the update; raise `MalformedUpdate`."""
         plan = plan_of(like.spec)
-        with np.errstate(all="ignore"):  # whoever validates the update names values that are not finite
+        with np.errstate(all="ignore"):  # validation reports values that are not finite
             vector = np.asarray(self.unpack(encoded, plan.size, plan.dtype))
             if vector.shape != (plan.size,):
                 raise MalformedUpdate(f"it decodes to shape {list(vector.shape)}, expected [{plan.size}]")

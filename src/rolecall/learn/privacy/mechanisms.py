@@ -31,7 +31,7 @@ class GaussianPrivacy:
             the expected clients of a round, and at least `noise_multiplier`.
         lost_rounds: how many rounds a crashed run made after its last checkpoint. Each resume that is given them adds
             them to the account for good.
-        noise_seed: makes noise and sampling reproducible, for experiments. Whoever knows it can remove the noise.
+        noise_seed: makes noise and sampling reproducible, for experiments. Anyone who knows it can remove the noise.
     """
 
     noise_multiplier: float = 1.0
