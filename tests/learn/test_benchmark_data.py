@@ -157,8 +157,9 @@ def test_movielens_splits_each_user_whatever_the_order_of_rows(tmp_path):
 
 def test_matrix_factorization_learns_and_reports_its_own_metrics(tmp_path):
     train, test = read_movielens(write_ratings(tmp_path / "ratings.csv", RATINGS))
-    options = {"partition": "users", "nodes": 2, "topology": "line", "rounds": 20, "local_steps": 10, "lr": 0.3}
-    history = rc.run_sync(dpsgd.app(MatrixFactorization(6, 10, seed=0), train, test=test, **options), engine="sim")
+    options = {"partition": "users", "nodes": 2, "topology": "line", "rounds": 20, "local_steps": 10, "lr": 0.1}
+    app = dpsgd.app(MatrixFactorization(6, 10, seed=0), train, test=test, seed=0, **options)
+    history = rc.run_sync(app, engine="sim")
     model = history.models["node1/worker"]
     predicted = (model["users.weight"][test.x[:, 0]] * model["movies.weight"][test.x[:, 1]]).sum(axis=1)
     rmse = np.sqrt(np.mean((predicted - test.y) ** 2))
