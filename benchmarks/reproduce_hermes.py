@@ -4,7 +4,7 @@
     python benchmarks/reproduce_hermes.py --containers  # real round times under unequal CPU limits
 
 Each contender's learning rate is tuned on the same grid, with a seed that is not among those reported. Every run ends
-when it reaches the target accuracy. The results are in docs/architectures/hermes.md.
+when it reaches the target accuracy. The results are in docs/algorithms/hermes.md.
 """
 
 # ruff: noqa: T201

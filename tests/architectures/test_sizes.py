@@ -12,7 +12,7 @@ import pytest
 from rolecall import architectures
 
 HERE = Path(architectures.__file__).parent
-TABLE = Path(__file__).parents[2] / "docs" / "architectures" / "README.md"
+TABLE = Path(__file__).parents[2] / "docs" / "algorithms" / "README.md"
 BUILDERS = {"app", "peers_app", "tree", "divided", "_organize", "Common"}
 
 

@@ -20,7 +20,7 @@ from rolecall.core.errors import (
 )
 from rolecall.observe.failures import SHORT, ExitCode, exit_code_of
 
-PAGE = Path(__file__).parents[2] / "docs" / "exit-codes.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "errors.md"
 DATA = DataError("train.gz", "truncated")
 MISSING = MissingDependency("scikit-learn", needed_for="the data set 'digits'", extra="data")
 

@@ -37,7 +37,7 @@ from ..docs.test_code_blocks import run_page
 from .test_moving import WRITERS, ledger_app
 
 HERE = Path(__file__).parent
-PAGE = HERE.parents[1] / "docs" / "containers.md"
+PAGE = HERE.parents[1] / "docs" / "deployment" / "containers.md"
 EXAMPLE = HERE.parents[1] / "examples" / "fedavg" / "app.yaml"
 
 SECRET_BY_BCRYPT = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW"

@@ -1,4 +1,4 @@
-"""A client as another language would have it, by `docs/wire-format.md` alone: stock gRPC, and MessagePack.
+"""A client as another language would have it, by `docs/internals/wire-format.md` alone: stock gRPC, and MessagePack.
 
 Arguments: where the stock compiler has put its code, the address of node `a`, the secret in hexadecimal digits.
 """

@@ -56,7 +56,7 @@ def test_a_public_module_lists_its_names_and_has_them(name):
     assert module.__all__
     assert [export for export in module.__all__ if not hasattr(module, export)] == []
     assert not NAMES.get(name, {}).keys() & set(module.__all__)
-    assert f"`{name}`" in (ROOT / "docs" / "stability.md").read_text()
+    assert f"`{name}`" in (ROOT / "docs" / "reference" / "stability.md").read_text()
 
 
 def test_no_module_has_a_star_import():

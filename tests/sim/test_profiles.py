@@ -68,7 +68,7 @@ def test_a_profile_that_is_not_there() -> None:
 
 
 def test_the_documentation_has_the_numbers() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "simulation-models.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "experiments" / "devices-and-networks.md").read_text()
     for name, line in NETWORKS.items():
         down, up = (f"{bps / 1e6:,g}" if bps else "any" for bps in (line.down_bps, line.up_bps))
         loss = f"{line.loss * 100:g} %" if line.loss else "0"

@@ -1,8 +1,8 @@
 """The wire of each version of the protocol, captured: what is written, and that all of it is understood.
 
 `captured/protocol-1.json` has the bytes of every step of the handshake, every kind of frame, every form of entry and
-every kind of value, and what they say to somebody who reads them by `docs/wire-format.md` alone. Releases that speak
-the same version must agree on both. A change that other releases would not understand needs a new version in
+every kind of value, and what they say to somebody who reads them by `docs/internals/wire-format.md` alone. Releases
+that speak the same version must agree on both. A change that other releases would not understand needs a new version in
 `wire.handshake.PROTOCOLS`, and a capture of its own: `python tests/wire/test_captured.py` writes that of the last one.
 """
 

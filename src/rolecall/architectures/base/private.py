@@ -140,7 +140,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         testers: rc.Group[LocalTester] = await cast(Any, super()).select_testers()
         if testers and not self._has_warned_of_scores and (self.secure or isinstance(self.privacy, LocalDP)):
             self._has_warned_of_scores = True
-            self.logger.warning("clients report scores on held-out data without masks or noise; see docs/privacy.md")
+            self.logger.warning("clients report scores on held-out data without masks or noise (manual: Privacy)")
         return testers
 
     def _name_fixed_buffers(self, params: Tensors) -> None:

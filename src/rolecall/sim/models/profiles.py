@@ -1,4 +1,4 @@
-"""Named devices and networks, with their numbers; docs/simulation-models.md says where these come from.
+"""Named devices and networks, with their numbers; docs/experiments/devices-and-networks.md says where these come from.
 
 A profile is one kind of access line or device, or a mix of several. Each node draws its own from the seed and its name,
 so that it stays the same when other nodes are added. With an index, as in `edge-mixed@3`, the draw depends on the index

@@ -117,7 +117,7 @@ class Chunk(betterproto.Message):
      The first segment of a Chunk is its head, in MessagePack: what the sender has received so far, and the frames of any
      number of messages, each with the number of segments that belong to it. These follow, in the order of the frames. Of a
      message's segments the first is MessagePack, and the others are raw buffers: the bytes of tensors, little-endian and in
-     C order. docs/wire-format.md has all of it. A receiver skips fields that it does not know.
+     C order. docs/internals/wire-format.md has all of it. A receiver skips fields that it does not know.
     """
 
     segments: List[bytes] = betterproto.bytes_field(1)
