@@ -1,11 +1,11 @@
-"""The control handle of a run or a node, and the credentials of nodes that somebody started."""
+"""The control handle of a run or a node, and the credentials of nodes that were started separately."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Container, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import anyio
 import msgspec
@@ -17,16 +17,37 @@ from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.transport.identity import TlsFiles, check_secret
 
 if TYPE_CHECKING:
-    from rolecall.app.node_role import NodeRole
+    from rolecall.app.node_role import MovedRole, NodeRole
     from rolecall.app.spec import App
 
 
-class ControlHandle:
-    """Reaches the native role of each node there is; for the event loop of the run alone.
+class Places(Protocol):
+    """Where the roles of a run are, and how to move them."""
 
-    `observers` get every record that comes after they were added. Setting `stop` ends the run in good order, or the
-    standing node. `audit` is called with what is done from outside: the event, and who, what and why by name. `clock`
-    returns the seconds since the run, or the standing node, began, and `home` the node that a role is on.
+    @property
+    def roles(self) -> Mapping[str, Iterable[RoleId]]:
+        """The roles on each node that is open."""
+
+    @property
+    def later(self) -> Mapping[str, str | None]:
+        """The nodes with `join: later`, and their engines."""
+
+    async def move(self, role: RoleId, to: str, source: str) -> MovedRole:
+        """Move a role; a node that joins later is started for it."""
+
+
+class ControlHandle:
+    """Access to the nodes of a run, or to a node of `rolecall node`. Use it only on the run's event loop.
+
+    Attributes:
+        observers: receive every record that arrives after they were added.
+        stop: set it to stop the run or the node gracefully.
+        audit: records an external action: the event, and who, what and why as keyword arguments.
+        tasks: async functions that run beside the application, from its start until its end cancels them. Add them in
+            `on_control`.
+        app: the expanded application of a run; None for a node.
+        places: the placement of a run's roles; None for a node.
+        workers: for each node in a worker process or container, that worker.
     """
 
     def __init__(
@@ -43,7 +64,14 @@ class ControlHandle:
         expected: Iterable[str] = (),
         home: Callable[[RoleId], str] = lambda role: role.home,
         begun: anyio.Event | None = None,
+        app: App | None = None,
+        places: Places | None = None,
+        workers: Mapping[str, object] | None = None,
     ) -> None:
+        self.tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
+        self.app = app
+        self.places = places
+        self.workers = {} if workers is None else workers
         self.expected = expected
         """The nodes that the application has, of which some may join later."""
         self._clock, self._home = clock, home
