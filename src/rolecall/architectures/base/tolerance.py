@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
@@ -21,6 +22,7 @@ from rolecall.learn import Gradient, Update, WeightedMean
 from rolecall.learn.merging import InvalidUpdate, split_updates
 from rolecall.learn.metrics import Measured, mean_metrics, metrics_spread, odd_metrics
 from rolecall.learn.model import NO_TENSORS
+from rolecall.runtime.hosting.waits import OpenWait, explain_condition
 
 __all__ = ("RoundHooks", "Tolerant")
 
@@ -55,6 +57,12 @@ class Tolerant(rc.Role):
     def patient(self, members: rc.Group[Member]) -> rc.Group[Member]:
         """Return the members with the quorum and the deadline of a round."""
         return members.within(quorum=self.quorum, deadline_s=self.deadline_s)
+
+    def waiting_for(
+        self, missing: Callable[[], Iterable[rc.RoleId]], round: int | None, what: str
+    ) -> AbstractContextManager[None]:
+        """Record a wait other than a group call, so that the log and `status` can name the `missing` members."""
+        return OpenWait(self._host, what, round, missing)
 
     async def prepare_download(self, params: Tensors, round: int) -> Tensors:
         """Return the model that a round starts from; a download codec makes it the one that the members receive."""
@@ -207,6 +215,8 @@ class Tolerant(rc.Role):
             self.log(round=round, left_out=who, why=summary_of(error))
             known, new = {told_kind for _, told_kind in self._warned}, (who, kind) not in self._warned
             trace = "" if isinstance(error, rc.errors.RolecallError) or kind in known else _trace(error)
+            if isinstance(error, rc.errors.DeadlineExceeded):
+                trace = f" ({explain_condition(cast(Any, self._host).node, who)})"
             level = logging.WARNING if new and len(self._warned) < WARNINGS else logging.INFO
             self.logger.log(level, "%s failed in round %d: %s%s", who, round, summary_of(error), trace)
             self._warned |= {(who, kind)}

@@ -21,10 +21,12 @@ import msgspec
 from rolecall.core.context import context_of
 from rolecall.core.errors import RelationshipError, RolecallError, summary_of
 from rolecall.core.ids import RoleId, matches
+from rolecall.core.on_use import OnUse
 from rolecall.core.records import Audited, DeadLetter, LogLine, Observer, Record, StatusChange
 from rolecall.runtime.hosting.computing import ComputeBackend, Threads
 from rolecall.runtime.hosting.rounds import RoundGate, RoundWatcher
 from rolecall.runtime.hosting.run_cache import RunCache
+from rolecall.runtime.hosting.waits import NodeWaits
 from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.directory import NATIVE, Directory
 from rolecall.wire.transport.identity import printable
@@ -88,10 +90,11 @@ class NodeContext(ABC):
     __slots__ = (
         "_computing", "_last_call_id", "_tasks", "_thread", "auditor", "began_s", "cache", "checker", "computing",
         "dead_letter_count", "dead_letters", "directory", "errors", "gate", "incarnation", "logger", "loop", "name",
-        "observers", "opened_s", "options", "round_watcher", "shared_elements",
+        "observers", "opened_s", "options", "round_watcher", "shared_elements", "waits_",
     )  # fmt: skip
 
     computing: ComputeBackend
+    waits = OnUse(NodeWaits)
 
     def __init__(
         self, name: str, directory: Directory | None, options: NodeOptions | None, observers: Sequence[Observer],

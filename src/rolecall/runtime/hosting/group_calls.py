@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
-from contextlib import aclosing
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import partial
 from math import inf
 from typing import Any, Generic, TypeVar
@@ -19,7 +19,8 @@ from rolecall.core.endpoints import GroupCall, Replies
 from rolecall.core.errors import CallerError, DeadlineExceeded, QuorumMissed, RolecallError, RoleLost
 from rolecall.core.groups import Within
 from rolecall.core.ids import RoleId
-from rolecall.runtime.messaging.directory import LocalRole
+from rolecall.runtime.hosting.waits import OpenWait
+from rolecall.runtime.messaging.directory import NATIVE, LocalRole
 from rolecall.runtime.messaging.endpoints import effective_deadline, request
 from rolecall.runtime.messaging.invocation import Invocation, cancel_and_wait, yield_to_deadline
 
@@ -110,8 +111,9 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         """Send the calls, and yield each role when it has answered or failed."""
         try:
             self._send()
-            async for role in self._arrivals():
-                yield role
+            with self._record_wait():
+                async for role in self._arrivals():
+                    yield role
         except asyncio.CancelledError:
             await self._abandon()
             raise
@@ -172,6 +174,20 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
             self._news.set_result(None)
 
     # ------------------------------------------------------------------------------------------ waiting
+
+    def _record_wait(self) -> AbstractContextManager[None]:
+        if self._host.id.name in (NATIVE, "conductor"):  # the engine reports on its own calls
+            return nullcontext()
+        return OpenWait(self._host, self._channel, self._find_round, self._pending.values)
+
+    def _find_round(self) -> int | None:
+        """Return the argument `round` of the calls, if their channel has one."""
+        bound = next(iter(self._calls.values()))
+        channel = self._declared.channels.get(bound.name)
+        parameters = () if channel is None else channel.signature(self._declared.role_class).parameters
+        arguments = {parameter.name: value for parameter, value in zip(parameters, bound.args, strict=False)}
+        round = (arguments | bound.kwargs).get("round")
+        return round if isinstance(round, int) else None
 
     async def _arrivals(self) -> AsyncIterator[RoleId]:
         """Yield each role that has answered or failed until enough have answered, none is left, or time is up."""

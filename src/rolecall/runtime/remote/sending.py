@@ -9,6 +9,7 @@ sent twice for lack of room, and the receiver holds a bounded number of messages
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -84,6 +85,11 @@ class PeerLinks:
         self._bound_wanted: dict[RoleId, dict[Any, Callable[[], None]]] = {}
         self._subscribing: dict[int, asyncio.Future[None]] = {}
         self._last: tuple[Any, Any, list[Segment]] | None = None
+
+    def silent_s(self, peer: str) -> float:
+        """Return for how long nothing has been heard of a node; infinite while there is no link to it."""
+        link = self._links.get(peer)
+        return math.inf if link is None else getattr(link, "silent_s", 0.0)
 
     def send(self, peer: str, frame: f.Frame, segments: Sequence[Segment] = (), *, compress: bool = False) -> None:
         """Send a frame to a node, now or when there is a link; to one that is lost, nothing goes.
