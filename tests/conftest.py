@@ -6,33 +6,23 @@ import asyncio
 import ctypes
 import gc
 import inspect
-import ipaddress
 import os
-import re
 import shutil
 import signal
-import socket
-import subprocess
 import sys
-import sysconfig
-import tarfile
-import tempfile
-import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import suppress
-from importlib import metadata
 from pathlib import Path
-from site import getsitepackages
-from typing import Any, Self
+from typing import Self
 
 import psutil
 import pytest
 import uvloop
 from blockbuster import blockbuster_ctx
 from hypothesis import HealthCheck, settings
-from packaging.requirements import Requirement
 
 from rolecall.core.records import sound_text
+
+from .docker_engines import DockerEngine, start_engine
 
 # A loaded machine must not fail tests by its slowness, and a failure must come back when they run again.
 settings.register_profile(
@@ -250,155 +240,11 @@ def cutting_proxy() -> type[Proxy]:
     return Proxy
 
 
-class DockerEngine:
-    """A Docker Engine of the tests' own, with the image `machine`, in which containers see this machine's programs."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory, self.host = directory, f"unix://{directory}/docker.sock"
-        self._own = tempfile.TemporaryDirectory(prefix="dockerd-")  # the paths of sockets must be short
-        self._log = (directory / "log").open("ab")
-        block, second = divmod(os.getpid(), 250)  # engines of other processes have other addresses
-        self._pool = ipaddress.ip_network(f"10.{second}.{block % 16 * 16}.0/20")
-
-    def start(self) -> None:
-        """Start it, also again after it was killed; return when it answers."""
-        (self.directory / "pid").unlink(missing_ok=True)
-        paths = [f"--data-root={self.directory}/data-root", f"--exec-root={self._own.name}"]
-        programs = f"{self.directory / 'drivers'}:{os.environ['PATH']}"
-        self.process = subprocess.Popen(
-            ["setpriv", "--pdeathsig=TERM", "dockerd", *paths, f"--pidfile={self.directory}/pid", f"--host={self.host}",
-             "--bridge=none", "--iptables=false", "--ip6tables=false",
-             f"--default-address-pool=base={self._pool},size=24"],
-            stdout=self._log, stderr=self._log, env={**os.environ, "PATH": programs},
-        )  # fmt: skip
-        for _ in range(600):
-            with suppress(OSError), socket.socket(socket.AF_UNIX) as asking:  # it waits there for an answer
-                asking.settimeout(60)
-                asking.connect(self.host.removeprefix("unix://"))
-                asking.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
-                if b" 200 OK" in asking.recv(100):
-                    return
-            assert self.process.poll() is None, (self.directory / "log").read_text()[-3000:]
-            time.sleep(0.1)
-        pytest.fail(f"dockerd does not answer: {(self.directory / 'log').read_text()[-3000:]}")
-
-    def give_gpus(self) -> None:
-        """Have it think, from its next start on, that NVIDIA's toolkit is there; containers see which GPUs they get."""
-        (self.directory / "drivers").mkdir()
-        (self.directory / "drivers" / "nvidia-container-runtime-hook").symlink_to("/bin/true")
-
-    def kill(self) -> None:
-        """Kill it; its containers live on."""
-        for process in (self.process, *psutil.Process(self.process.pid).children()):  # such as its containerd
-            process.kill()
-            process.wait()
-
-    def stop(self) -> None:
-        """End it, and all containers with it."""
-        if self.process.poll() is not None:  # containers outlive an engine that was killed
-            self.start()
-        self.process.terminate()
-        self.process.wait(timeout=60)
-        for mount in Path("/proc/self/mounts").read_text().splitlines():  # those of host networks, and of one killed
-            if (place := mount.split()[1]).startswith((f"{self.directory}/", f"{self._own.name}/")):
-                subprocess.run(["umount", "--lazy", place], check=True)
-        self._log.close()
-        self._own.cleanup()
-        for name, addresses in psutil.net_if_addrs().items():  # a network whose making has failed leaves its bridge
-            found = [ipaddress.ip_address(known.address) for known in addresses if known.family == socket.AF_INET]
-            if name.startswith("br-") and any(address in self._pool for address in found):
-                subprocess.run(["ip", "link", "delete", name], check=True)
-
-    @property
-    def env(self) -> dict[str, str]:
-        """The environment of commands that use it."""
-        return {**os.environ, "DOCKER_HOST": self.host}
-
-    def docker(self, *arguments: str, **options: Any) -> str:
-        """Run `docker` with it, and return what that prints."""
-        command = ["docker", *arguments]
-        done = subprocess.run(command, env=self.env, capture_output=True, check=False, timeout=100, **options)
-        assert done.returncode == 0, done.stderr.decode()
-        return done.stdout.decode().strip()
-
-    @property
-    def left(self) -> list[str]:
-        """The containers, networks and volumes there are."""
-        networks = ("network", "ls", "-q", "--filter", "type=custom")
-        return [
-            line for what in (("ps", "-aq"), networks, ("volume", "ls", "-q")) for line in self.docker(*what).split()
-        ]
-
-    @property
-    def containers(self) -> dict[str, Any]:
-        """The key `containers` of an application that runs on it: this source, and this Python with its packages."""
-        source = Path(__file__).parents[1] / "src"
-        programs = ["/usr", "/bin", "/lib", "/lib64", sys.base_prefix, sys.prefix]
-        return {"image": "machine", "mounts": [*dict.fromkeys(programs), f"{source}:/source"]}
-
-    def make_image(self, name: str, files: Mapping[str, Path] | None = None, **environment: str) -> None:
-        """Import an image with some files, by their paths there, and the directories that every image has."""
-        with tempfile.TemporaryFile() as content:
-            with tarfile.open(fileobj=content, mode="w", dereference=True) as tar:
-                for directory, mode in (("tmp", 0o1777), ("root", 0o755)):
-                    info = tarfile.TarInfo(directory)
-                    info.type, info.mode = tarfile.DIRTYPE, mode
-                    tar.addfile(info)
-                for path, file in (files or {}).items():
-                    tar.add(file, path)
-            content.seek(0)
-            changes = [f"--change=ENV {key}={value}" for key, value in environment.items()]
-            self.docker("import", *changes, "-", name, stdin=content)
-
-    def make_base(self, name: str, *, without: str = "") -> None:
-        """Import an image such as `python:3.11-slim`, which has the requirements of rolecall too, but for one."""
-        library, site = Path(sysconfig.get_path("stdlib")), Path(sysconfig.get_path("purelib"))
-        there = "usr/local/lib/python{}.{}".format(*sys.version_info)
-        files = {"bin/sh": Path("/bin/sh"), "usr/local/bin/python": Path(sys.executable).resolve()}
-        files |= {f"bin/{program}": Path(shutil.which(program) or "") for program in ("ls", "rm")}
-        unneeded = {"site-packages", "test", "tests", "__pycache__", "ensurepip", "idlelib"}
-        for top, directories, names in os.walk(library):
-            directories[:] = set(directories) - unneeded
-            inside = f"{there}{top.removeprefix(str(library))}"
-            files |= {f"{inside}/{name}": Path(top, name) for name in names if not name.endswith(".a")}
-        # Debian's Python refuses pip by a file, has links to packages that may be missing, and looks in dist-packages.
-        files = {path: file for path, file in files.items() if file.exists() and file.name != "EXTERNALLY-MANAGED"}
-        packages = Path(getsitepackages([sys.base_prefix])[-1]).name
-        waiting = ["rolecall", "pip"]
-        for package in waiting:
-            wanted = map(Requirement, metadata.requires(package) or ())
-            names = {wish.name for wish in wanted if wish.marker is None or wish.marker.evaluate({"extra": ""})}
-            waiting += sorted(names - {*waiting, without})
-            for file in metadata.files(package) or () if package != "rolecall" else ():
-                if not {"..", "tests", "__pycache__"}.intersection(file.parts):
-                    files[f"{there}/{packages}/{file}"] = site / file
-        binaries = [str(file) for path, file in files.items() if path.endswith(".so") or "bin/" in path]
-        linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=False).stdout
-        for found in set(re.findall(r"(/\S+) \(0x", linked)):
-            if not found.startswith(sys.prefix):  # packages bring theirs
-                files[os.path.normpath(found)[1:]] = Path(found)  # conda's Python finds libraries through ".."
-        self.make_image(name, files, PATH="/usr/local/bin:/bin", LD_LIBRARY_PATH=f"{sys.base_prefix}/lib")
-
-
 @pytest.fixture(scope="session")
 def docker_engine() -> Iterator[DockerEngine]:
     """Start a Docker Engine; skip the test where that cannot be, but not in continuous integration."""
     if shutil.which("dockerd") is None or os.geteuid() != 0:
         missing = "a Docker Engine is started by root, with Debian's package docker.io"
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(missing)
-    with tempfile.TemporaryDirectory(prefix="rolecall-docker-") as directory:
-        # In memory: on some disks it takes half a minute to remove the files of its images.
-        subprocess.run(["mount", "-t", "tmpfs", "tmpfs", directory], check=True)
-        engine = DockerEngine(Path(directory))
-        engine.give_gpus()
-        engine.start()
-        try:
-            smi = Path(directory) / "nvidia-smi"  # which the toolkit would put into containers
-            smi.write_text("#!/bin/sh\necho 0\necho 1\n")
-            smi.chmod(0o755)
-            path = f"/driver:{sys.prefix}/bin:/usr/bin:/bin"
-            engine.make_image("machine", {"driver/nvidia-smi": smi}, PATH=path, PYTHONPATH="/source")
-            yield engine
-        finally:
-            engine.stop()
-            subprocess.run(["umount", "--lazy", directory], check=True)
+    with start_engine(gpus=True) as engine:
+        yield engine

@@ -105,7 +105,7 @@ def test_images_are_built_without_internet_and_found_again_as_the_page_says(
     app = inside(docker_engine, image=None, mounts=[], base="offline", extras=[], wheels=str(tmp_path))
     for wrong, why in (
         ({"extras": ["troch"]}, "Did you mean 'torch'"),
-        ({"wheels": "/no/such"}, "no wheel in /no/such"),
+        ({"wheels": "/no/such"}, "no wheels found in /no/such"),
         ({"packages": ["tqdm"]}, f"tqdm=={metadata.version('tqdm')}"),  # which is not among the wheels
     ):
         changed = msgspec.structs.replace(app, containers=msgspec.structs.replace(app.containers, **wrong))
@@ -182,7 +182,7 @@ def test_a_node_is_no_root_writes_nowhere_and_has_its_share(docker_engine: Any) 
 def test_a_node_that_takes_too_much_memory_is_named(docker_engine: Any) -> None:
     with pytest.raises(rc.errors.ApplicationFailed) as failed:
         rc.run_sync(inside(docker_engine, "take memory", memory_mb=400), engine="containers")
-    assert "needed more memory than 400 MB (containers.memory_mb), and was killed" in str(failed.value)
+    assert "ran out of memory (containers.memory_mb is 400) and was killed" in str(failed.value)
 
 
 def test_a_container_that_is_paused_is_lost(docker_engine: Any) -> None:
@@ -199,16 +199,13 @@ def test_a_container_that_is_paused_is_lost(docker_engine: Any) -> None:
 
 def test_what_the_engine_cannot_do_is_named_with_what_helps(docker_engine: Any) -> None:
     for containers, says in (
-        (
-            {"image": "localhost:1/none"},
-            "image localhost:1/none: the Docker Engine does not have it, and cannot pull it",
-        ),
-        ({"image": None, "base": "machine"}, "image rolecall:.*: it cannot be built from machine: .*/bin/sh"),
-        ({"mounts": ["/nowhere"]}, "container of box1: the Docker Engine refuses it: .*/nowhere"),
-        ({"gpus": 3}, "GPUs of the containers: each gets 3, and the machine has 2"),
+        ({"image": "localhost:1/none"}, "image localhost:1/none: not found on the Docker Engine, and the pull failed"),
+        ({"image": None, "base": "machine"}, "image rolecall:.*: the build from machine failed: .*/bin/sh"),
+        ({"mounts": ["/nowhere"]}, "container of box1: the Docker Engine refused to create it: .*/nowhere"),
+        ({"gpus": 3}, "GPUs of the containers: each container asks for 3, but the machine has 2"),
         ({"mounts": []}, "its container .* ended with exit code 127; its last words: .*python"),
-        ({"engine": "unix:///nowhere"}, "Docker Engine unix:///nowhere: it does not answer .No such file"),
-        ({"engine": "nowhere"}, "Docker Engine nowhere: its settings cannot be used .Missing protocol"),
+        ({"engine": "unix:///nowhere"}, "Docker Engine unix:///nowhere: cannot connect .No such file"),
+        ({"engine": "nowhere"}, "Docker Engine nowhere: invalid connection settings .Missing protocol"),
     ):
         with pytest.raises((rc.errors.ConfigError, rc.errors.ApplicationFailed), match=says):
             rc.run_sync(inside(docker_engine, **containers), engine="containers")
@@ -240,7 +237,7 @@ def test_a_socket_that_is_not_for_this_user_is_named(docker_engine: Any, tmp_pat
     without_power = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"]  # as other users than root are
     words = [*without_power, sys.executable, "-m", "rolecall", "clean", "--docker-host", f"unix://{private}/socket"]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert "/socket: this user may not use its socket. Join the group `docker`" in done.stderr
+    assert "/socket: permission denied on its socket. Add this user to the group `docker`" in done.stderr
 
 
 def test_a_full_disk_is_named(docker_engine: Any, tmp_path: Path) -> None:
@@ -250,12 +247,12 @@ def test_a_full_disk_is_named(docker_engine: Any, tmp_path: Path) -> None:
         engine.start()
         try:
             engine.make_image("machine", PATH=f"{sys.prefix}/bin:/usr/bin:/bin", PYTHONPATH="/source")
-            with pytest.raises(rc.errors.ConfigError, match=r"GPUs of the .* The engine gives GPUs to containers once"):
+            with pytest.raises(rc.errors.ConfigError, match=r"GPUs of the .* Install the NVIDIA Container Toolkit"):
                 rc.run_sync(inside(docker_engine, engine=engine.host, gpus=1), engine="containers")
             with suppress(OSError), (tmp_path / "filling").open("wb", buffering=0) as filling:
                 while filling.write(bytes(4096)):
                     pass
-            with pytest.raises(rc.errors.ConfigError, match=r"no space left on device. `docker system prune` frees"):
+            with pytest.raises(rc.errors.ConfigError, match=r"no space left on device. Free disk space with"):
                 rc.run_sync(inside(docker_engine, engine=engine.host), engine="containers")
             (tmp_path / "filling").unlink()
             assert engine.left == []
@@ -274,8 +271,8 @@ def test_an_engine_that_goes_away_ends_the_run(docker_engine: Any, tmp_path: Pat
         docker_engine.kill()
         began_s = time.monotonic()
         *said, last = lines
-    assert "its container" in last and "is out of reach, since the Docker Engine is gone" in last
-    assert any("the containers of this run are left" in line for line in said)
+    assert "its container" in last and "is unreachable because the Docker Engine does not respond" in last
+    assert any("could not remove the containers of this run" in line for line in said)
     assert time.monotonic() - began_s < 60
     docker_engine.start()
     assert [len(removed["containers"]) for removed in events("clean", "removed")] == [1]
@@ -323,15 +320,15 @@ def test_credentials_of_docker_login_are_used(
     known = tmp_path / "docker" / "config.json"
     helper = tmp_path / "docker-credential-ours"
     app = inside(docker_engine, image=f"{registry}/private", mounts=[])
-    refused = f"image {registry}/private: {registry} refuses it to somebody without credentials"
+    refused = f"image {registry}/private: {registry} denied access to an anonymous user"
 
     def says(error: str) -> None:
         with pytest.raises((rc.errors.ConfigError, rc.errors.ApplicationFailed), match=error):
             rc.run_sync(app, engine="containers")
 
-    says(refused + r" .*`docker login 127\S+` as a user who may pull it")
+    says(refused + r" .*`docker login 127\S+` as a user with access")
     known.write_text(json.dumps({"credHelpers": {registry: "ours"}}))
-    says(refused + ", which cannot be read: .*docker-credential-ours")
+    says(refused + " .the stored credentials are unreadable: .*docker-credential-ours")
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     helper.write_text(HELPER.replace("REGISTRY", registry))
     helper.chmod(0o755)
@@ -444,7 +441,7 @@ def test_a_swarm_runs_it_too(docker_engine: Any, tmp_path: Path, monkeypatch: py
         assert rc.run_sync(app, engine="swarm").digest == rc.run_sync(app).digest
 
         failing = inside(docker_engine, "fail", engine=engine.host)
-        with pytest.raises(rc.errors.ApplicationFailed, match=r"its task \w+ has ended: .*\(3\); its last words: out"):
+        with pytest.raises(rc.errors.ApplicationFailed, match=r"its task \w+ ended: .*\(3\); its last words: out"):
             rc.run_sync(failing, engine="swarm")
 
         replaced = msgspec.structs.replace(

@@ -105,7 +105,7 @@ def test_certificates_that_cannot_be_used(engine, tmp_path, monkeypatch, capsys,
     for name in ("ca.pem", "cert.pem", "key.pem") if content else ():
         (tmp_path / name).write_text(content)
     assert main(["clean"]) == 2
-    assert "its settings cannot be used" in capsys.readouterr().err
+    assert "invalid connection settings" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("content", [None, "{", "[]"])
@@ -117,12 +117,12 @@ def test_a_context_that_cannot_be_used(tmp_path, monkeypatch, capsys, content):
         directory.mkdir(parents=True)
         (directory / "meta.json").write_text(content)
     assert main(["clean"]) == 2
-    assert "its settings cannot be used" in capsys.readouterr().err
+    assert "invalid connection settings" in capsys.readouterr().err
 
 
 def test_an_engine_that_knows_no_swarm(engine):
     engine.answers["info"] = (200, {})
-    with pytest.raises(rc.errors.ConfigError, match="the Docker Engine manages none"):
+    with pytest.raises(rc.errors.ConfigError, match="the Docker Engine is not a swarm manager"):
         run_in("swarm")
 
 

@@ -74,9 +74,9 @@ _ENGINES: Final[dict[str, Names]] = {
     )
     | moved("engines.recovery.checkpoint_file", "Checkpoint"),
     "rolecall.engines.conductor": moved("engines.conductor.conductor", "Conductor"),
-    "rolecall.engines.containers": moved(
-        "engines.launchers.docker.containers", "ContainerEngine ContainerLauncher mounted own_modules"
-    ),
+    "rolecall.engines.containers": moved("engines.launchers.docker.containers", "ContainerEngine ContainerLauncher")
+    | moved("engines.launchers.docker.settings", "mounted")
+    | moved("engines.launchers.docker.modules", "own_modules"),
     "rolecall.engines.docker": moved(
         "engines.launchers.docker.client", "docker_engine reason_of run_labels EngineRun runs_on remove_run left_on"
     ),

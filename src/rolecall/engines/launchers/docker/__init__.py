@@ -1,1 +1,1 @@
-"""Nodes in containers: of one Docker Engine, or of a swarm."""
+"""Launchers that run nodes in containers, on one Docker Engine or in a swarm."""

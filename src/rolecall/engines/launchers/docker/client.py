@@ -1,4 +1,4 @@
-"""A Docker Engine: how it is reached, and what runs have left on it."""
+"""Connect to a Docker Engine, and find and remove what runs have left on it."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ REASON_CHARACTERS: Final = 1_000
 
 @asynccontextmanager
 async def docker_engine(address: str | None) -> AsyncIterator[aiodocker.Docker]:
-    """Connect to a Docker Engine, by default that of the command `docker`.
+    """Connect to a Docker Engine, by default the one that the `docker` command uses.
 
     Raises:
-        ConfigError: there is none, or this user may not use it.
+        ConfigError: no engine is found, or this user has no permission to use it.
     """
     address = address or os.environ.get("DOCKER_HOST") or None
     where = f"Docker Engine {address or 'of this machine'}"
     try:
         docker = aiodocker.Docker(url=address, timeout=aiohttp.ClientTimeout(total=_ANSWER_S))
     except Exception as error:  # of the address, a context, config.json or the certificates
-        hint = "Start it (systemctl start docker), or name another: DOCKER_HOST, or `containers: {engine: ...}`"
+        hint = "Start Docker (systemctl start docker), or set DOCKER_HOST or `containers: {engine: ...}`"
         raise ConfigError(where, _describe_setup_error(error), hint=hint) from None
     docker.connector._limit = 0  # each container that is followed keeps a connection
     async with docker:
@@ -56,12 +56,12 @@ async def docker_engine(address: str | None) -> AsyncIterator[aiodocker.Docker]:
         except DOCKER_ERRORS as error:
             cause = getattr(error.__context__, "os_error", error)
             if isinstance(cause, PermissionError):
-                hint = "Join the group `docker`"
-                raise ConfigError(where, "this user may not use its socket", hint=hint) from None
+                hint = "Add this user to the group `docker`"
+                raise ConfigError(where, "permission denied on its socket", hint=hint) from None
             reason = getattr(cause, "strerror", None) or reason_of(error)
-            raise ConfigError(where, f"it does not answer ({reason})", hint="Is it running?") from None
+            raise ConfigError(where, f"cannot connect ({reason})", hint="Check that Docker is running") from None
         except Exception as error:  # of ssh, or of reading the answer of another kind of server
-            problem = f"no Docker Engine answers there ({summary_of(error)})"
+            problem = f"the server at this address is not a Docker Engine ({summary_of(error)})"
             raise ConfigError(where, problem, hint="Check the address; `docker version` must work with it") from error
         with report_refusals(where):
             yield docker
@@ -69,8 +69,8 @@ async def docker_engine(address: str | None) -> AsyncIterator[aiodocker.Docker]:
 
 def _describe_setup_error(error: Exception) -> str:
     if isinstance(error, AssertionError) and not str(error):  # aiodocker found no socket
-        return "there is none"
-    return f"its settings cannot be used ({reason_of(error)})"
+        return "no Docker socket was found"
+    return f"invalid connection settings ({reason_of(error)})"
 
 
 @contextmanager
@@ -90,7 +90,7 @@ def get_engine_host(docker: aiodocker.Docker) -> str | None:
 
 
 def reason_of(error: BaseException) -> str:
-    """Return what the engine says of an error."""
+    """Return the engine's message for an error."""
     return (str(getattr(error, "message", error)) or type(error).__name__).strip()[-REASON_CHARACTERS:]
 
 
@@ -98,20 +98,20 @@ def reason_of(error: BaseException) -> str:
 
 
 def run_labels(run: str, application: str) -> dict[str, str]:
-    """Return the labels of all that a run of this process makes on an engine."""
+    """Return the labels of everything that a run of this process creates on an engine."""
     pid = os.getpid()
     return {_RUN: run, _APPLICATION: application, _OWNER: f"{NAMESPACE}:{pid}:{birth(pid)}:{platform.node()}"}
 
 
 class EngineRun(msgspec.Struct):
-    """The containers and networks of one run, and what is known of the process that has made them."""
+    """The containers, networks, services and secrets of one run, and the process that created them."""
 
     id: str
     application: str
     pid: int
     host: str
     owner: Literal["alive", "ended", "unknown"]
-    """It is unknown what a process of another machine or container does."""
+    """The state of a process on another machine or in another container is unknown."""
     began_s: float
     containers: list[str] = msgspec.field(default_factory=list)
     networks: list[str] = msgspec.field(default_factory=list)
@@ -120,7 +120,7 @@ class EngineRun(msgspec.Struct):
 
 
 async def runs_on(docker: aiodocker.Docker, run: str | None = None) -> list[EngineRun]:
-    """Return the runs that have something on an engine, or one of them, the oldest first."""
+    """Return the runs that have resources on an engine, oldest first; `run` selects one by its id."""
     label = _RUN if run is None else f"{_RUN}={run}"
     found: dict[str, EngineRun] = {}
     containers = await docker.containers.list(all=True, filters=json.dumps({"label": [label]}))
@@ -159,7 +159,7 @@ def _run_of(labels: dict[str, str], began_s: float, found: dict[str, EngineRun])
 
 
 async def remove_run(docker: aiodocker.Docker, run: EngineRun) -> None:
-    """Remove what a run has on an engine."""
+    """Remove a run's containers, networks, services and secrets."""
 
     async def remove(container: str) -> None:
         with suppress(aiodocker.DockerError):  # it is gone, or somebody else removes it
@@ -180,6 +180,6 @@ async def remove_run(docker: aiodocker.Docker, run: EngineRun) -> None:
 
 
 async def left_on(address: str | None) -> list[EngineRun]:
-    """Return what is on an engine of runs whose process has ended, or is elsewhere; raises as `docker_engine` does."""
+    """Return the runs on an engine whose process has ended or is on another machine; raises like `docker_engine`."""
     async with docker_engine(address) as docker:
         return [run for run in await runs_on(docker) if run.owner != "alive"]

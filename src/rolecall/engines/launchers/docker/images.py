@@ -1,4 +1,4 @@
-"""The image that containers are made from: pulled with the credentials that `docker login` keeps, or built."""
+"""The image of the containers: built, or pulled with the credentials that `docker login` has stored."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ async def image_of(docker: aiodocker.Docker, spec: Containers) -> str:
     """Return the image of the containers; pull or build it if the engine does not have it.
 
     Raises:
-        ConfigError: there is no such image, its registry refuses it, or it cannot be built.
+        ConfigError: the image does not exist, its registry denies access, or the build fails.
     """
     if spec.image is None:
         return await _built(docker, spec)
-    await _provide(docker, spec.image, "Leave out `containers: {image: ...}`, and one is built")
+    await _provide(docker, spec.image, "Check the name, or omit `containers.image` to have an image built")
     return spec.image
 
 
@@ -62,11 +62,11 @@ async def _provide(docker: aiodocker.Docker, image: str, hint: str) -> None:
         await docker.images.pull(login.image, auth=login.credentials)
     except DOCKER_ERRORS as error:
         reason = reason_of(error)
-        problem = f"the Docker Engine does not have it, and cannot pull it ({reason})"
+        problem = f"not found on the Docker Engine, and the pull failed ({reason})"
         if _REFUSALS.search(reason):
-            problem = f"{login.registry} refuses it to {login.user} ({reason})"
+            problem = f"{login.registry} denied access to {login.user} ({reason})"
             where = "" if login.registry == _DOCKER_HUB else f" {login.registry}"
-            hint = f"`docker login{where}` as a user who may pull it"
+            hint = f"Run `docker login{where}` as a user with access"
         raise ConfigError(f"image {image}", problem, hint=hint) from None
 
 
@@ -83,7 +83,7 @@ async def _is_there(docker: aiodocker.Docker, image: str) -> bool:
 async def _built(docker: aiodocker.Docker, spec: Containers) -> str:
     """Return the image with this rolecall and its requirements; it is named by a hash of what it is built from."""
     context = await anyio.to_thread.run_sync(_context, spec)
-    await _provide(docker, spec.base, "Name one that it has: `containers: {base: ...}`")
+    await _provide(docker, spec.base, "Set `containers.base` to an image that the engine has")
     base: str = (await docker.images.inspect(spec.base))["Id"]  # its name may stand for another image tomorrow
     tag = f"rolecall:{hashlib.blake2b(context + base.encode(), digest_size=8).hexdigest()}"
     if await _is_there(docker, tag):
@@ -103,10 +103,8 @@ async def _built(docker: aiodocker.Docker, spec: Containers) -> str:
             lines += str(step.get("stream") or "").splitlines()
     except DOCKER_ERRORS as error:
         last = " | ".join([*(line for line in lines if line.strip()), reason_of(error)])[-REASON_CHARACTERS:]
-        hint = (
-            "Without internet, name a directory of wheels (`containers: {wheels: ...}`) or an image that has rolecall"
-        )
-        raise ConfigError(f"image {tag}", f"it cannot be built from {spec.base}: {last}", hint=hint) from None
+        hint = "Offline, set `containers.wheels` to a directory of wheels, or `containers.image` to a complete image"
+        raise ConfigError(f"image {tag}", f"the build from {spec.base} failed: {last}", hint=hint) from None
     return tag
 
 
@@ -115,7 +113,7 @@ def _context(spec: Containers) -> bytes:
     package = Path(str(files("rolecall")))
     if spec.wheels and not any(Path(spec.wheels).glob("*.whl")):
         raise ConfigError(
-            "containers.wheels", f"there is no wheel in {spec.wheels}", hint="`pip download` fetches them"
+            "containers.wheels", f"no wheels found in {spec.wheels}", hint="Fetch them with `pip download`"
         )
     written = io.BytesIO()
     with tarfile.open(fileobj=written, mode="w") as tar:
@@ -134,7 +132,7 @@ def _requirements(spec: Containers) -> set[str]:
     known = metadata("rolecall").get_all("Provides-Extra") or []
     if unknown := next((extra for extra in spec.extras if extra not in known), None):
         problem = f"rolecall has no extra {unknown!r}.{nearest(unknown, known)}"
-        raise ConfigError("containers.extras", problem, hint="Name other packages in `containers.packages`")
+        raise ConfigError("containers.extras", problem, hint="List other packages in `containers.packages`")
     try:
         own = [Requirement(text) for text in spec.packages]
     except InvalidRequirement as error:
@@ -150,7 +148,7 @@ def _proxies() -> dict[str, str]:
     try:
         proxies = _settings().proxies.get("default", {})
     except (OSError, msgspec.MsgspecError) as error:
-        logger.warning("the image is built without the proxies of Docker's config.json, which is unreadable: %s", error)
+        logger.warning("building the image without proxies because Docker's config.json is unreadable: %s", error)
         return {}
     return {name.replace("Proxy", "_proxy"): address for name, address in proxies.items()}
 
@@ -212,7 +210,7 @@ class Login(msgspec.Struct, frozen=True):
 
 
 def login_for(image: str) -> Login:
-    """Return what is known here for pulling an image; as with `docker pull`, that may be nothing."""
+    """Return the stored credentials for an image; like `docker pull`, fall back to anonymous access."""
     registry, slash, _ = image.partition("/")
     if not slash or not (set(".:") & set(registry) or registry == "localhost"):
         registry, image = _DOCKER_HUB, f"{_DOCKER_HUB}/{image if slash else f'library/{image}'}"
@@ -220,9 +218,9 @@ def login_for(image: str) -> Login:
     try:
         found = _credentials(server)
     except (OSError, ValueError, msgspec.MsgspecError, subprocess.SubprocessError) as error:
-        return Login(registry, image, f"somebody without credentials, which cannot be read: {error}")
+        return Login(registry, image, f"an anonymous user (the stored credentials are unreadable: {error})")
     if found is None:
-        return Login(registry, image, "somebody without credentials")
+        return Login(registry, image, "an anonymous user")
     user, secret = found
     is_token = user in ("", _TOKEN)
     credentials = {
@@ -231,7 +229,7 @@ def login_for(image: str) -> Login:
         "identitytoken": secret if is_token else "",  # with this key, aiodocker sends all as it stands
         "serveraddress": server,
     }
-    return Login(registry, image, "the holder of a token" if is_token else repr(user), credentials)
+    return Login(registry, image, "the stored token" if is_token else repr(user), credentials)
 
 
 def _settings() -> _Settings:
@@ -267,6 +265,6 @@ def _ask(helper: str, server: str) -> tuple[str, str] | None:
     if done.returncode != 0 and b"credentials not found" in done.stdout:
         return None
     if done.returncode != 0:
-        raise ValueError(f"{helper} says {(done.stdout or done.stderr).decode(errors='replace').strip()!r}")
+        raise ValueError(f"{helper} failed: {(done.stdout or done.stderr).decode(errors='replace').strip()!r}")
     kept = msgspec.json.decode(done.stdout, type=_Kept)
     return (kept.username, kept.secret) if kept.secret else None

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from base64 import b64encode
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -12,125 +13,156 @@ import anyio
 import anyio.to_thread
 
 from rolecall.core.errors import ConfigError
+from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.launchers.docker.client import DOCKER_ERRORS, DockerError, reason_of
-from rolecall.engines.launchers.docker.containers import KILL_S, SHARED_BYTES, ContainerLauncher, mounted
 from rolecall.engines.launchers.docker.images import login_for
+from rolecall.engines.launchers.docker.launcher import KILL_S, DockerLauncher
 from rolecall.engines.launchers.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
-from rolecall.engines.node.process import WorkerConfig
 from rolecall.wire.link.limits import HEARTBEAT_TIMEOUT_S
 from rolecall.wire.transport.sockets import address_toward
 
-_COMMAND: Final = "from rolecall.engines.node.process import main_of_container as main; main('/run/secrets/worker')"
 _SECRET_MAX_BYTES: Final = 500_000
 _ENDED: Final = frozenset(("complete", "failed", "shutdown", "rejected", "orphaned", "remove"))
 _POLL_S: Final = 0.5
+_LOGS_S: Final = 5.0
+"""How long the output of a task may take to arrive; the manager waits for a machine that has failed meanwhile."""
 
 
 class SwarmEngine(WorkerEngine):
-    """Runs one application in a swarm; nothing of it is left when the run has ended."""
+    """Runs one application in a swarm, and removes its services and secrets when the run ends."""
 
     def _launchers(self) -> dict[str, Launcher]:
         return dict.fromkeys(self._app.nodes, SwarmLauncher(self._run))
 
 
-class SwarmLauncher(ContainerLauncher):
-    """Starts services of one task on the networks of their machines; each gets all it needs as a secret."""
+@dataclass
+class _Service:
+    """The service of a worker, and what is known about its only task."""
+
+    name: str
+    secret: str
+    id: str = ""
+    avoided: Sequence[str] = ()
+    """The machines that the task must not be placed on."""
+    machine: str | None = None
+    """The machine on which the task was last seen running."""
+    killed: anyio.Event = field(default_factory=anyio.Event)
+
+
+class SwarmLauncher(DockerLauncher):
+    """Starts services of one task on the networks of their machines; each receives its configuration as a secret."""
 
     kind = "task"
     replacements = 3
 
-    async def _make_network(self) -> None:
-        """Take the address at which machines of the swarm reach this one, which may be none of them."""
-        swarm = (await self._asked("swarm", self._docker.system.info)).get("Swarm") or {}
+    def __init__(self, run: RunState) -> None:
+        super().__init__(run)
+        self._services: dict[WorkerHost, _Service] = {}
+        self._suspects: set[str] = set()
+        """Machines on which a task stopped responding. The swarm takes 15 s to notice that a machine has failed, and
+        until then prefers it for new tasks because it looks idle."""
+
+    async def _prepare_network(self) -> str:
+        swarm = (await self._request("swarm", self._docker.system.info)).get("Swarm") or {}
         if not swarm.get("ControlAvailable"):
-            raise ConfigError("swarm", "the Docker Engine manages none", hint="`docker swarm init` makes one")
+            hint = "Set DOCKER_HOST to a manager, or create a swarm with `docker swarm init`"
+            raise ConfigError("swarm", "the Docker Engine is not a swarm manager", hint=hint)
         manager = str(swarm["NodeAddr"])
         if manager == LOOPBACK:
-            hint = "docker swarm init --advertise-addr ADDRESS"
-            raise ConfigError("swarm", f"its manager is advertised as {LOOPBACK}, which no machine reaches", hint=hint)
+            problem = f"its manager advertises {LOOPBACK}, which other machines cannot reach"
+            raise ConfigError("swarm", problem, hint="Create it with `docker swarm init --advertise-addr ADDRESS`")
         if self._spec.image is None and swarm["Nodes"] > 1:
-            hint = "Push one to a registry, and name it: `containers: {image: ...}`"
-            raise ConfigError("swarm", f"its {swarm['Nodes']} machines lack an image that is built here", hint=hint)
-        found = await anyio.to_thread.run_sync(address_toward, manager)
-        self.host = found or manager
+            problem = f"an image that is built here would be missing on its other {swarm['Nodes'] - 1} machines"
+            hint = "Push an image to a registry and set `containers: {image: ...}`"
+            raise ConfigError("swarm", problem, hint=hint)
+        self._manager_id = swarm.get("NodeID")
+        return await anyio.to_thread.run_sync(address_toward, manager) or manager
 
     async def _find_gpus(self) -> None:
-        """Do nothing: the swarm gives each task its own."""
+        """Do nothing: the swarm assigns GPUs."""
 
-    async def _start(self, worker: WorkerHost, config: WorkerConfig) -> None:
-        packed, what, name = await self._packed(worker, config)
-        if len(packed) > _SECRET_MAX_BYTES:
-            problem = f"its modules and certificates have {len(packed):,} bytes; a swarm takes {_SECRET_MAX_BYTES:,}"
-            raise ConfigError(what, problem, hint="Put the modules into the image: `containers: {image: ...}`")
-        data, labels = b64encode(packed).decode(), self._labels
-        secret = await self._asked(what, lambda: self._docker.secrets.create(name, data, b64=True, labels=labels))
-        task = self._task(worker, {"SecretID": secret["ID"], "SecretName": name})
-        login = await anyio.to_thread.run_sync(login_for, self._image)  # each machine of the swarm pulls it
+    async def _launch(self, worker: WorkerHost, name: str, config: bytes) -> None:
+        what = f"task of {worker.name}"
+        if len(config) > _SECRET_MAX_BYTES:
+            problem = f"its modules and certificates are {len(config):,} bytes; a swarm allows {_SECRET_MAX_BYTES:,}"
+            raise ConfigError(what, problem, hint="Install the modules in the image: `containers: {image: ...}`")
+        create = partial(self._docker.secrets.create, name, b64encode(config).decode(), b64=True, labels=self._labels)
+        service = _Service(name, (await self._request(what, create))["ID"])
+        await self._create_service(worker, service, sorted(self._suspects))
+        self._services[worker] = service
+        self._spawn(self._follow(worker, service))
+
+    async def _create_service(self, worker: WorkerHost, service: _Service, avoided: Sequence[str]) -> None:
+        constraints = [*self._spec.constraints, *(f"node.id!={machine}" for machine in avoided)]
+        secret = {"SecretID": service.secret, "SecretName": service.name}
+        task = self._settings.as_task(worker.nodes, secret, constraints)
+        login = await anyio.to_thread.run_sync(login_for, self._settings.image)  # each machine pulls the image
         create = partial(self._docker.services.create, auth=login.credentials, registry=login.registry)
-        service = await self._asked(what, lambda: create(task, name=name, labels=labels))
-        worker.id = str(service["ID"])
-        self._following.append(asyncio.create_task(self._follow_service(worker, worker.id)))
+        created = await self._request(
+            f"task of {worker.name}", lambda: create(task, name=service.name, labels=self._labels)
+        )
+        worker.id = service.id = str(created["ID"])
+        service.avoided = avoided
 
-    def _task(self, worker: WorkerHost, secret: dict[str, Any]) -> dict[str, Any]:
-        spec = self._spec
-        share = {"MemoryBytes": (spec.memory_mb or 0) << 20, "NanoCPUs": int((spec.cpus or 0) * 1e9)}
-        gpus = [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": spec.gpus}}] if spec.gpus else []
-        in_memory = {
-            "/tmp": {"Mode": 0o1777, "Options": [["exec"]]},
-            "/dev/shm": {"Mode": 0o1777, "SizeBytes": share["MemoryBytes"] or SHARED_BYTES},
-        }
-        tmpfs = [{"Type": "tmpfs", "Target": path, "TmpfsOptions": options} for path, options in in_memory.items()]
-        return {
-            "ContainerSpec": {
-                "Image": self._image,
-                "Command": ["python", "-c", _COMMAND],
-                "User": spec.user,
-                "Env": self._env,
-                "Labels": {**self._labels, "rolecall.nodes": ",".join(worker.nodes)[:1_000]},
-                "Init": True,
-                "ReadOnly": True,
-                "CapabilityDrop": ["ALL"],
-                "Privileges": {"NoNewPrivileges": True},
-                "Mounts": [*tmpfs, *map(mounted, spec.mounts)],
-                "Secrets": [{**secret, "File": {"Name": "worker", "UID": "0", "GID": "0", "Mode": 0o444}}],
-            },
-            "Resources": {"Limits": share, "Reservations": {**share, "GenericResources": gpus}},
-            "Placement": {"Constraints": list(spec.constraints)},
-            "RestartPolicy": {"Condition": "none"},  # the engine replaces it: a swarm cannot know which may begin anew
-            "Networks": [{"Target": "host"}],
-        }
-
-    async def _follow_service(self, worker: WorkerHost, service: str) -> None:
-        """Say why a task does not begin and how it has ended; its output comes at its end."""
-        readers = {stream: worker.output.reader(stream) for stream in ("stdout", "stderr")}
-        logs: Any = self._docker.services.logs
+    async def _follow(self, worker: WorkerHost, service: _Service) -> None:
+        """Report how the task of a worker ended, and remove its service."""
         try:
-            status = await self._ended(worker, service)
-            for stream, reader in readers.items():
-                for text in await logs(service, **{stream: True}):
-                    reader.data_received(text.encode())
-            worker.end = f"has ended: {status.get('Err') or status['State']}"
+            worker.end = await self._wait_for_end(worker, service)
+        except ConfigError as error:
+            worker.end = f"could not be placed again: {error}"
         except DOCKER_ERRORS as error:
-            worker.end = f"is out of reach: {reason_of(error)}"
+            worker.end = f"is unreachable because the swarm manager does not respond: {reason_of(error)}"
         finally:
-            for reader in readers.values():
-                reader.connection_lost(None)
+            del self._services[worker]
+            self._containers.pop(worker, None)
+            # If the task's machine was only cut off, it ends the task when it reconnects.
+            with suppress(*DOCKER_ERRORS), anyio.fail_after(KILL_S):
+                await self._docker.services.delete(service.id)
+                await self._docker.secrets.delete(service.secret)
             worker.over.set()
 
-    async def _ended(self, worker: WorkerHost, service: str) -> dict[str, Any]:
-        """Return the last status of the task of a service."""
-        told = ""
+    async def _wait_for_end(self, worker: WorkerHost, service: _Service) -> str:
+        """Return how the task of a service ended; place it again if it cannot start because of a failed machine."""
+        reported = ""
         while True:
-            await anyio.sleep(_POLL_S)
-            for task in await self._tasks_of(service):
+            with anyio.move_on_after(_POLL_S):
+                await service.killed.wait()
+            for task in await self._list_tasks(service.id):
                 status: dict[str, Any] = task["Status"]
+                is_abandoned = task["DesiredState"] in _ENDED  # its last state stays if its machine is down
+                obstacle = status.get("Err", "") if status["State"] == "pending" else ""
                 if status["State"] in _ENDED:
-                    return status
-                if status["State"] == "pending" and status.get("Err", told) != told:
-                    told = status["Err"]
-                    self._run.log("warning", worker.name, f"its task waits: {told}")
+                    await self._forward_output(worker, service)
+                    return f"ended: {status.get('Err') or status['State']}"
+                if status["State"] == "running":
+                    if is_abandoned:
+                        return f"was lost with its machine {task['NodeID']}"
+                    service.machine = task["NodeID"]
+                    if service.machine == self._manager_id:
+                        self._containers[worker] = status["ContainerStatus"]["ContainerID"]
+                elif is_abandoned or (obstacle and service.avoided):
+                    await self._docker.services.delete(service.id)
+                    await self._create_service(worker, service, ())
+                elif obstacle not in ("", reported):
+                    reported = obstacle
+                    self._run.log("warning", worker.name, f"its task is waiting for a machine: {obstacle}")
+            if service.killed.is_set():
+                if service.machine is not None:
+                    self._suspects.add(service.machine)
+                return "was removed"
 
-    async def _tasks_of(self, service: str) -> Any:
+    async def _forward_output(self, worker: WorkerHost, service: _Service) -> None:
+        logs: Any = self._docker.services.logs
+        for stream in ("stdout", "stderr"):
+            reader = worker.output.reader(stream)
+            try:
+                with suppress(*DOCKER_ERRORS), anyio.fail_after(_LOGS_S):
+                    for text in await logs(service.id, **{stream: True}):
+                        reader.data_received(text.encode())
+            finally:
+                reader.connection_lost(None)
+
+    async def _list_tasks(self, service: str) -> Any:
         """Return the tasks of a service; managers that elect a leader may take as long as a node may be silent."""
         end_s = anyio.current_time() + (self._run.app.heartbeat_timeout_s or HEARTBEAT_TIMEOUT_S)
         while True:
@@ -142,6 +174,6 @@ class SwarmLauncher(ContainerLauncher):
             await anyio.sleep(_POLL_S)
 
     async def kill(self, worker: WorkerHost) -> None:
-        """See `Launcher`."""
-        with suppress(*DOCKER_ERRORS), anyio.fail_after(KILL_S):
-            await self._docker.services.delete(worker.id or "")
+        """Have the service of a worker removed, without waiting for its machine."""
+        if (service := self._services.get(worker)) is not None:
+            service.killed.set()
