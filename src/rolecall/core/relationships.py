@@ -22,13 +22,15 @@ class RelationshipDeclaration(msgspec.Struct, frozen=True):
     name: str
     many: bool
     role_class: Any
+    optional: bool = False
 
 
 class Relationship:
     """The descriptor behind `one()` and `many()`."""
 
-    def __init__(self, name: str | None, many: bool) -> None:
+    def __init__(self, name: str | None, many: bool, optional: bool = False) -> None:
         self.name, self.many = name, many
+        self.optional = optional
         self.attribute = ""
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -87,7 +89,7 @@ class Relationship:
                 raise DeclarationError(place, problem, hint=f"Write `{self.attribute}: {wanted}`")
             members.append(member)
         return RelationshipDeclaration(
-            self.attribute, self.name or self.attribute, self.many, _narrowest(place, members)
+            self.attribute, self.name or self.attribute, self.many, _narrowest(place, members), self.optional
         )
 
 
@@ -123,14 +125,15 @@ def one(name: str | None = None) -> Any:
     return Relationship(name, many=False)
 
 
-def many(name: str | None = None) -> Any:
+def many(name: str | None = None, *, optional: bool = False) -> Any:
     """Declare a relationship to any number of roles: `trainers: rc.Group[Trainer] = rc.many()`.
 
     Args:
         name: the configured relationship, where it is not the attribute's name; several attributes may see
             the same roles as different types.
+        optional: the group is empty if the application does not configure the relationship.
     """
-    return Relationship(name, many=True)
+    return Relationship(name, many=True, optional=optional)
 
 
 def declared_relationships(cls: type) -> dict[str, RelationshipDeclaration]:

@@ -184,7 +184,7 @@ class Relations:
         """Return the members of the relationship declared under `attribute`."""
         found = self._members.get(attribute)
         if found is None:
-            found = self._members[attribute] = self._resolve(self._declaration(attribute).name)
+            found = self._members[attribute] = self._resolve_declared(self._declaration(attribute))
         return found
 
     def only_member(self, attribute: str) -> RoleId:
@@ -244,7 +244,7 @@ class Relations:
         """Resolve all relationships again, after roles came or went."""
         changed = False
         for attribute, before in list(self._members.items()):
-            after = self._resolve(self._declared[attribute].name)
+            after = self._resolve_declared(self._declared[attribute])
             if after != before:
                 changed = True
                 self._members[attribute] = after
@@ -275,6 +275,12 @@ class Relations:
         if attribute not in self._declared:
             raise RelationshipError(self._instance.id, attribute, "the role does not declare it")
         return self._declared[attribute]
+
+    def _resolve_declared(self, declared: RelationshipDeclaration) -> tuple[RoleId, ...]:
+        node = self._instance.node
+        if declared.optional and node.target(node.local_name(self._instance.id), declared.name) is None:
+            return ()
+        return self._resolve(declared.name)
 
     def _resolve(self, name: str) -> tuple[RoleId, ...]:
         return self._instance.node.directory.select(self._patterns(name))
