@@ -1,0 +1,31 @@
+"""The rows of the failure matrix for architectures with a server or a hierarchy."""
+
+from __future__ import annotations
+
+from .failure_cells import Case
+
+_EPOCHS = {"rounds": 14, "epochs": 1, "batch_size": 64, "lr": 1.5, "deadline_s": 1.0}
+_ALL_CLIENTS = _EPOCHS | {"fraction": 1.0}
+_GRADIENTS = {"rounds": 26, "batch_size": 128, "lr": 2.0, "deadline_s": 0.6}
+
+CASES: dict[str, Case] = {
+    "fedavg": Case(_ALL_CLIENTS),
+    "fedprox": Case(_ALL_CLIENTS | {"mu": 0.01}),
+    "scaffold": Case(_ALL_CLIENTS),
+    "fednova": Case(_ALL_CLIENTS),
+    "qfedavg": Case(_ALL_CLIENTS),
+    "fedsgd": Case(_GRADIENTS),
+    "diloco": Case({"rounds": 14, "local_steps": 3, "batch_size": 64, "lr": 0.03, "deadline_s": 1.0}),
+    "hfl": Case(_GRADIENTS | {"rounds": 14, "steps": 2}, "device2", "macro"),
+    "etree": Case(_EPOCHS | {"rounds": 9, "organize_every": 3}, "node2", "node1"),
+    "ps": Case(_GRADIENTS),
+    "asp": Case(_GRADIENTS | {"lr": 0.3}),
+    "ssp": Case(_GRADIENTS),
+    "ebsp": Case(_GRADIENTS),
+    "pdp": Case(_GRADIENTS | {"samples": 384}),
+    "apdp": Case(_GRADIENTS | {"samples": 384}),
+    "fedasync": Case(_EPOCHS),
+    "fedbuff": Case(_EPOCHS | {"buffer_size": 3, "lr": 1.0}),
+    "fedat": Case(_EPOCHS | {"mu": 0.01}),
+    "hermes": Case(_EPOCHS),
+}

@@ -1,0 +1,32 @@
+"""Every demo architecture with every fault: the run ends, within 3 points of its undisturbed accuracy.
+
+By default each architecture has one fault, and each fault several architectures. `ROLECALL_SOAK=1` runs all cells with
+20 seeds, and `ROLECALL_MATRIX_SEEDS=N` with N seeds.
+"""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.conftest import SOAK
+
+from . import failure_cases_peers, failure_cases_servers
+from .failure_cells import FAULTS, check_cell
+
+CASES = failure_cases_servers.CASES | failure_cases_peers.CASES
+SEEDS = int(os.environ.get("ROLECALL_MATRIX_SEEDS") or (20 if SOAK else 0))
+
+
+def list_cells():
+    for family, cases in ("servers", failure_cases_servers.CASES), ("peers", failure_cases_peers.CASES):
+        for row, name in enumerate(cases):
+            for seed in range(SEEDS or 1):
+                for fault in FAULTS if SEEDS else [FAULTS[2 + row % 3]]:
+                    yield pytest.param(name, fault, seed, id=f"{family}-{name}-{fault.replace(' ', '_')}-{seed}")
+
+
+@pytest.mark.parametrize(("name", "fault", "seed"), list(list_cells()))
+def test_a_run_recovers(name, fault, seed):
+    check_cell(name, CASES[name], fault, seed)
