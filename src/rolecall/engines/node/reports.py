@@ -17,6 +17,7 @@ from rolecall.core.errors import NotEncodable
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, StatusChange, sound_text
 from rolecall.core.tensor_buffers import Array
+from rolecall.core.trace import TraceBatch, TraceLevel
 from rolecall.engines.node.models import StateSummary, tensors_in
 from rolecall.wire import decode, encode
 from rolecall.wire.link.frames import WireError
@@ -52,6 +53,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_asynchronous: bool = False
     hold_at: int | None = None
     may_work_ahead: bool = False
+    trace: TraceLevel = "off"
     is_late: bool = False
     """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""
 
@@ -166,6 +168,7 @@ Reported: TypeAlias = (
     | RoutineWaits
     | ClassesFound
     | Logged
+    | TraceBatch
 )
 
 

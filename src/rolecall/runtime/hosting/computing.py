@@ -10,7 +10,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from math import inf
-from time import process_time, thread_time
+from time import monotonic, process_time, thread_time
 from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
@@ -20,6 +20,7 @@ from rolecall.core.context import PRIORITY, Batchable, Computation, Priority
 from rolecall.core.ids import RoleId
 from rolecall.runtime.hosting.thread_queue import FRONT, ThreadQueue, take_place
 from rolecall.runtime.messaging.failures import contained
+from rolecall.runtime.messaging.tracing import COMPUTE_TIMES
 
 SHORT_S: Final = 0.003
 """Processor time up to which a computation runs on the event loop: handing it to a thread would cost as much."""
@@ -60,6 +61,7 @@ class _CallBatch:
     def __init__(self) -> None:
         self.calls: list[Batchable[Any]] = []
         self.results: dict[int, Any] = {}
+        self.times: list[float] = []
         self.over = asyncio.Event()
 
 
@@ -130,11 +132,14 @@ class Threads:
                     del self._gathering[call.together]
                     together = contained(call.together, "batched training")
                     batch.results.update(enumerate(await self._in_thread(together, (batch.calls,))))
+                    batch.times = COMPUTE_TIMES.get() or []
             finally:
                 if self._gathering.get(call.together) is batch:
                     del self._gathering[call.together]
                 batch.over.set()
         await batch.over.wait()
+        if place and (times := COMPUTE_TIMES.get()) is not None:
+            times += batch.times[:2]
         return batch.results.get(place)
 
     # ------------------------------------------------------------------------------------------ short functions
@@ -147,7 +152,7 @@ class Threads:
     async def _on_loop(self, key: _Key, cost: float | None, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
         async with self._turn:
             await asyncio.sleep(0)  # messages and other roles have their turn between two computations
-            return copy_context().run(self._measured, key, cost, function, args)
+            return copy_context().run(_run_timed, self._measured, (key, cost, function, args))
 
     def _measured(self, key: _Key, cost: float | None, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
         began_s = thread_time()
@@ -183,14 +188,14 @@ class Threads:
     def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
         if self._exclusive:
             self._released.wait(HOLD_S)
-        return function(*args)
+        return _run_timed(function, args)
 
     async def _ahead(self, function: Callable[..., Any], args: tuple[Any, ...], priority: Priority) -> Any:
         if priority is Priority.EXCLUSIVE:
             self._exclusive += 1
             self._released.clear()
         try:
-            return await anyio.to_thread.run_sync(function, *args, limiter=self._first)
+            return await anyio.to_thread.run_sync(_run_timed, function, args, limiter=self._first)
         finally:
             if priority is Priority.EXCLUSIVE:
                 asyncio.get_running_loop().call_later(HANDOVER_S, self._release)
@@ -215,6 +220,18 @@ class Threads:
 
     def _is_held_up(self) -> bool:
         return self._exclusive > 0 or _has_runnable_thread()
+
+
+def _run_timed(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Call a function; in a traced run, note when it began and ended, by the clock that real event loops use."""
+    times = COMPUTE_TIMES.get()
+    if times is None:
+        return function(*args)
+    began_s = monotonic()
+    try:
+        return function(*args)
+    finally:
+        times += (began_s, monotonic())
 
 
 def _has_runnable_thread() -> bool:

@@ -29,6 +29,7 @@ from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.hosting.waits import NodeWaits
 from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.directory import NATIVE, Directory
+from rolecall.runtime.messaging.tracing import NodeTracer
 from rolecall.wire.transport.identity import printable
 
 DEAD_LETTERS = 1000
@@ -90,7 +91,7 @@ class NodeContext(ABC):
     __slots__ = (
         "_computing", "_last_call_id", "_tasks", "_thread", "auditor", "began_s", "cache", "checker", "computing",
         "dead_letter_count", "dead_letters", "directory", "errors", "gate", "incarnation", "logger", "loop", "name",
-        "observers", "opened_s", "options", "round_watcher", "shared_elements", "waits_",
+        "observers", "opened_s", "options", "round_watcher", "shared_elements", "tracer", "waits_",
     )  # fmt: skip
 
     computing: ComputeBackend
@@ -110,6 +111,7 @@ class NodeContext(ABC):
         self.gate: RoundGate | None = None
         """Holds routines between two rounds, if checkpoints are taken."""
         self.round_watcher: RoundWatcher | None = None
+        self.tracer: NodeTracer | None = None
         self._computing = computing
         self.configure(options or NodeOptions())
         self.incarnation = secrets.randbits(63)

@@ -34,6 +34,7 @@ from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
 from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE, Directory
 from rolecall.runtime.messaging.endpoints import CallEndpoint, ReadEndpoint
+from rolecall.runtime.messaging.tracing import NodeTracer
 from rolecall.runtime.remote.network import RemoteNodes
 from rolecall.wire import ArgsCodec
 
@@ -393,6 +394,14 @@ class Node(NodeContext):
             if (topic := self.native.used_topic(ManagementRole.changed.topic)) is not None:
                 topic.publish(RoleStatus(change.role, change.status))
             self.observe(change)
+            if self.tracer is not None and (instance := self._instances.get(change.role)) is not None:
+                self._trace_status(self.tracer, instance)
+
+    def _trace_status(self, tracer: NodeTracer, instance: RoleInstance) -> None:
+        if instance.status is Status.FAILED:
+            tracer.buffer.add_incident(self.time_s, "failed", self.name, instance.id, why=instance.why_lost)
+        elif instance.status is Status.STARTING and not instance.arrived:
+            tracer.buffer.add_incident(self.time_s, "started", self.name, instance.id)
 
     def role_ended(self, role: RoleId) -> None:
         """Remove a role that has ended, and notify the other roles."""
@@ -405,6 +414,8 @@ class Node(NodeContext):
         """Remove a role that goes on on the node `to`."""
         instance = self._instances.pop(role)
         self.directory.leave(instance, to)
+        if self.tracer is not None:
+            self.tracer.buffer.add_incident(self.time_s, "moved", self.name, role, to=to)
         if self.network is not None:
             self.network.bind(role, to)
         cast(ManagementRole, self.native.role).role_ended(instance)

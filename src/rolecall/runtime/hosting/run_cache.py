@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Protocol, Self
 
+from rolecall.runtime.messaging.tracing import TraceBuffer
+
 REPEATS: Final = 5
 """How often a warning is shown that differs from earlier ones only in its numbers."""
 _KINDS_OF_WARNINGS: Final = 1_000
@@ -40,6 +42,8 @@ class RunCache:
         self.tables: dict[int, list[Any]] = {}
         """The encoded objects of the application, by number."""
         self.started_kinds: set[Hashable] = set()
+        self.trace: TraceBuffer | None = None
+        """The trace records of these nodes, if the run is traced."""
         self._templates: dict[str, dict[str, _Template]] = {}
         self._objects: dict[int, Any] = {}
         self._decoding = threading.Lock()

@@ -38,6 +38,7 @@ from rolecall.runtime.messaging.invocation import (
 )
 from rolecall.runtime.messaging.queues import Items, admitted
 from rolecall.runtime.messaging.topics import QueueSubscription
+from rolecall.runtime.messaging.tracing import trace_waiting
 from rolecall.wire import size_bytes
 
 P = ParamSpec("P")
@@ -117,6 +118,8 @@ def request(
         invocation.segments = shared[0].get(shared[1], ())
     invocation.bytes = _bytes_of(args, kwargs)
     target.submit(invocation)
+    if node.tracer is not None:
+        node.tracer.count_passed(host.id, target.role, invocation.bytes)
     if shared is not None and checker is None and invocation.segments:
         shared[0][shared[1]] = invocation.segments
     return invocation
@@ -195,8 +198,14 @@ class CallEndpoint(_ChannelProxy, Endpoint[P, T], Generic[P, T]):
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         target = self.target()
         invocation = request(self.host, target, args, kwargs, CURRENT.get(), effective_deadline(target.node.loop))
+        tracer = self.host.node.tracer
+        result: T
         try:
-            result: T = await invocation.future  # type: ignore[misc]
+            if tracer is None:  # an empty context would slow down every call
+                result = await invocation.future  # type: ignore[misc]
+            else:
+                with tracer.waiting(self.host.id):
+                    result = await invocation.future  # type: ignore[misc]
         except asyncio.CancelledError:
             await cancel_and_wait(invocation)
             raise
@@ -264,7 +273,8 @@ class Handle(TaskHandle[T, Any], Generic[T]):
 
     async def result(self) -> T:
         if not self._future.done():
-            await asyncio.wait([self._future])
+            with trace_waiting(self._host.node.tracer, self._host.id):
+                await asyncio.wait([self._future])
         self._told = True
         if self._future.cancelled():
             raise LifecycleError(f"{self._invocation.label}: the task was cancelled; it has no result.")

@@ -21,6 +21,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.role import Role
 from rolecall.core.signatures import Signature, accepted_classes
 from rolecall.runtime.messaging.checking import Checker
+from rolecall.runtime.messaging.tracing import NodeTracer
 from rolecall.wire import Segment
 
 CANCEL_WAIT_S = 1.0
@@ -38,6 +39,7 @@ class NodeServices(Protocol):
 
     loop: asyncio.AbstractEventLoop
     checker: Checker | None
+    tracer: NodeTracer | None
 
     def new_call_id(self) -> int:
         """Return an id that no other call of the run has."""

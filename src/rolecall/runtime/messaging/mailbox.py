@@ -378,6 +378,8 @@ class MailboxWorker:
                 result = await mailbox.handler(*invocation.args, **invocation.kwargs)
             else:
                 await self._write_items(invocation)
+            if mailbox.node.tracer is not None and invocation.future is not None:
+                mailbox.node.tracer.count_returned(mailbox.role, invocation.caller, result)
             if mailbox.node.checker is None:
                 invocation.finish(result)
             else:
@@ -412,6 +414,8 @@ class MailboxWorker:
             async for item in written:
                 if checker is not None:
                     item = checker.handed_over(item, mailbox.signature.item, mailbox.label, "item", mailbox.role)
+                if mailbox.node.tracer is not None:
+                    mailbox.node.tracer.count_returned(mailbox.role, invocation.caller, item)
                 await items.write(item)
 
     # ------------------------------------------------------------------------------------------ unwinding

@@ -19,6 +19,7 @@ from rolecall.core.topics import Conditions, Topic, check_queue, compile_conditi
 from rolecall.runtime.messaging.invocation import BLOCKED, Invocation, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import BoundedQueue, QueueAdmission, admitted
+from rolecall.runtime.messaging.tracing import trace_waiting
 from rolecall.wire import size_bytes
 
 T = TypeVar("T")
@@ -225,6 +226,8 @@ class LocalTopic(TopicEnd[T], Generic[T]):
             except errors.RolecallError as error:  # the other subscribers get it all the same
                 problem = problem or error
             else:
+                if (tracer := self._instance.node.tracer) is not None:
+                    tracer.count_passed(source, sink.subscriber, size)
                 if wait is not None:
                     waits.append(wait)
         return waits, problem
@@ -383,7 +386,10 @@ class LocalInbox(InboxEnd[T], Generic[T]):
             raise errors.WrongType(f"{channel}: message", type_name(declared), type_name(type(item)))
         if (checker := self._instance.node.checker) is not None:
             item = checker.handed_over(item, declared, channel, "message", caller)
-        return self.buffer.offer(caller, item, size_bytes(item))
+        size = size_bytes(item)
+        if (tracer := self._instance.node.tracer) is not None:
+            tracer.count_passed(caller, self._instance.id, size)
+        return self.buffer.offer(caller, item, size)
 
     async def put(self, item: T, /) -> None:
         if (admission := self.offer(self._instance.id, item)) is not None:
@@ -391,11 +397,13 @@ class LocalInbox(InboxEnd[T], Generic[T]):
 
     async def take(self, key: Hashable = None, *, source: RoleId | None = None) -> T:
         self._require_key(key)
-        return (await self.buffer.take(key, source, self._require_alive))[1]
+        with trace_waiting(self._instance.node.tracer, self._instance.id):
+            return (await self.buffer.take(key, source, self._require_alive))[1]
 
     async def collect(self, sources: Iterable[RoleId], *, key: Hashable = None) -> dict[RoleId, T]:
         self._require_key(key)
-        return await self.buffer.collect(sources, key, self._require_alive)
+        with trace_waiting(self._instance.node.tracer, self._instance.id):
+            return await self.buffer.collect(sources, key, self._require_alive)
 
     def _require_key(self, key: Hashable) -> None:
         if key is not None and self.declaration.key is None:
