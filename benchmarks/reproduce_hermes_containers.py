@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from collections import defaultdict
 from collections.abc import Sequence
 from statistics import median
@@ -13,6 +12,7 @@ from typing import Any
 
 import anyio
 import anyio.to_thread
+from docker_setup import docker, find_containers
 from msgspec import structs
 
 import rolecall as rc
@@ -23,15 +23,9 @@ from rolecall.learn import MLP
 LAST_ROUNDS = 3
 
 
-def docker(*arguments: str) -> str:
-    return subprocess.run(["docker", *arguments], check=True, capture_output=True, text=True, timeout=60).stdout
-
-
 def limit_containers(cpus: Sequence[float], pid: int) -> None:
     """Give each worker's container in the run of a process its limit; an application has one limit for all."""
-    fields = '{{.Label "rolecall.owner"}} {{.Label "rolecall.nodes"}} {{.ID}}'
-    rows = [line.split() for line in docker("ps", "--filter", "label=rolecall.nodes", "--format", fields).splitlines()]
-    containers = {nodes: id for owner, nodes, id in rows if owner.split(":")[1] == str(pid)}
+    containers = find_containers(pid)
     for number, limit in enumerate(cpus, 1):
         docker("update", f"--cpus={limit}", containers[f"client{number}"])
 

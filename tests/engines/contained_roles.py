@@ -117,3 +117,27 @@ class Offloader(rc.Role):
         await self.nodes[rc.RoleId("spare/node")].move(role, "a")
         self.log(is_back=1)
         await self.gone.wait()
+
+
+class Witness(rc.Role):
+    """Logs `ready` when the states of the mortals are saved, and waits until one has left and all are there again."""
+
+    mortals: rc.Group[Mortal] = rc.many()
+    state = rc.State(Places)
+
+    async def setup(self) -> None:
+        self.gone = anyio.Event()
+
+    @mortals.on_leave
+    async def left(self, who: rc.RoleId) -> None:
+        self.gone.set()
+
+    @rc.task
+    async def run(self) -> dict[str, int]:
+        count = len(await self.mortals.call(Mortal.places))
+        for _ in range(3):  # the first checkpoint is written when the second is taken
+            await self.safe_point()
+        self.log(ready=1)
+        await self.gone.wait()
+        await self.mortals.wait(count)
+        return {role.home: places for role, places in (await self.mortals.call(Mortal.places)).items()}
