@@ -1,5 +1,7 @@
 """Runs on real Docker Engines recover from killed containers and lost machines, and leave nothing behind."""
 
+from __future__ import annotations
+
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
