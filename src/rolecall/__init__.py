@@ -25,7 +25,7 @@ from rolecall.core.topics import Topic, attribute, on
 
 if TYPE_CHECKING:
     from rolecall import config, types
-    from rolecall.app.changing import replace
+    from rolecall.app.changing import replace, with_policy
     from rolecall.app.expansion import expand
     from rolecall.app.files import load, save
     from rolecall.app.node_role import NodeRole
@@ -41,7 +41,7 @@ __version__ = "0.1.0"
 
 # Imported at first use, so that `import rolecall` stays quick: a role's module needs none of them.
 _LAZY = {
-    "rolecall.app.changing": ("replace",),
+    "rolecall.app.changing": ("replace", "with_policy"),
     "rolecall.app.node_role": ("NodeRole",),
     "rolecall.app.spec": ("App", "Call", "ElementSpec", "NodeSpec", "RoleSpec", "Topology"),
     "rolecall.core.tensors": ("Tensors",),
@@ -70,7 +70,7 @@ __all__ = (
     "NodeSpec", "Refused", "Replies", "Role", "RoleId", "RoleSpec", "State", "Tensors", "Topic", "Topology",
     "attribute", "caller", "compare", "config", "deadline", "element", "errors", "expand", "factory", "load", "many",
     "on", "one", "progress", "replace", "run", "run_sync", "save", "service", "simulate", "simulation", "stream",
-    "task", "types", "validate",
+    "task", "types", "validate", "with_policy",
 )  # fmt: skip
 
 _install_deprecated_names()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any
 
+from msgspec import structs
+
 from rolecall.app import importing, structure
-from rolecall.app.conversion import leaves, tree_of
+from rolecall.app.conversion import app_of, leaves, tree_of
 from rolecall.app.expansion import expand, with_presets
 from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.resolution import checked_alone, final_role
-from rolecall.app.spec import App, RoleSpec, with_fields
+from rolecall.app.spec import App, OnFailure, RoleSpec, SourceMap, with_fields
 from rolecall.core.annotations import signature_of
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.ids import RoleId
@@ -33,6 +36,38 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
         ConfigError: there is no such role, or it does not fit its class, which may have no such option.
     """
     app = with_presets(app)
+
+    def change(whole: App, id: RoleId, old: RoleSpec) -> RoleSpec:
+        spec = _changed(whole, id, old, role, options)
+        checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
+        return spec
+
+    result = _change_roles(app, roles, change)
+    unused = set[str]() if app.is_expanded else _referenced(app) - _referenced(result)
+    return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
+
+
+def with_policy(app: App, on_failure: OnFailure, roles: str | None = None, **recovery: Any) -> App:
+    """Return an application with a policy for failures: `rc.with_policy(app, "reassign", max_restarts=10)`.
+
+    Args:
+        on_failure: "rerun" restarts a role from its last snapshot, "reassign" restores it on another node unless it is
+            tied to its data, "resign" continues without it, and "fail" ends the run.
+        roles: a role or a pattern of roles; by default the policy is that of the application.
+        recovery: settings for the whole application; see `rc.config.Recovery`.
+
+    Raises:
+        ConfigError: there is no such policy, role or setting.
+    """
+    tree = {"name": app.name, "on_failure": on_failure, "recovery": tree_of(app.recovery) | recovery}
+    app = with_fields(app, recovery=app_of(tree, SourceMap("the failure policy")).recovery)
+    if roles is None:
+        return with_fields(app, on_failure=on_failure)
+    return _change_roles(with_presets(app), roles, lambda whole, id, old: structs.replace(old, on_failure=on_failure))
+
+
+def _change_roles(app: App, roles: str, change: Callable[[App, RoleId, RoleSpec], RoleSpec]) -> App:
+    """Change the roles of a pattern; `change` gets the expanded application, an id, and the role as it is written."""
     whole = expand(app, seed=0)
     ids = structure.role_ids(whole)
     chosen = set(structure.matching(roles, ids, "role", app.source, ()))
@@ -47,14 +82,10 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
     changed = {key: dict(specs) for key, specs in app.roles.items()}
     for (key, name), all_of_key in written.items():
         if some := [id for id in all_of_key if id in chosen]:
-            spec = _changed(whole, some[0], app.roles[key][name], role, options)
-            final = spec if app.is_expanded else final_role(app, some[0], spec, "replace")
-            checked_alone(whole, some[0], final, "replace")
+            spec = change(whole, some[0], app.roles[key][name])
             for place in [key] if some == all_of_key else [id.home for id in some]:
                 changed.setdefault(place, {})[name] = spec
-    result = with_fields(app, roles=changed)
-    unused = set[str]() if app.is_expanded else _referenced(app) - _referenced(result)
-    return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
+    return with_fields(app, roles=changed)
 
 
 def _referenced(app: App) -> set[str]:

@@ -240,6 +240,7 @@ _STRUCTS = {
     spec.LinkSpec: "a path between nodes",
     spec.Limits: "the limits",
     spec.Containers: "the containers",
+    spec.Recovery: "the recovery settings",
 }
 _DEPRECATED = ("host", "shape")
 _MARKERS = frozenset(("$import", "$object", "$live"))  # each stands for an object
@@ -275,8 +276,9 @@ def tree_of(value: Any) -> Any:
 
 def _is_default(field: msgspec.structs.FieldInfo, value: Any) -> bool:
     if field.default_factory is not NODEFAULT:
-        return isinstance(value, (dict, list, spec.Limits, spec.Containers)) and value == field.default_factory()
-    return value is field.default or (isinstance(value, (str, bool)) and value == field.default)
+        kinds = (dict, list, spec.Limits, spec.Containers, spec.Recovery)
+        return isinstance(value, kinds) and value == field.default_factory()
+    return value is field.default or (type(value) is type(field.default) and value == field.default)
 
 
 def is_form(value: Any) -> bool:

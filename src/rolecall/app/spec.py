@@ -28,7 +28,7 @@ else:  # msgspec, which decodes a `RoleSpec` that another node sends, has no typ
     ClassRef = Annotated[Any, "a class", "It is written module:ClassName"]
     FactoryRef = Annotated[Any, "a callable", "It is written module:name, or the name it was registered under"]
 
-OnFailure: TypeAlias = Literal["fail", "continue"]
+OnFailure: TypeAlias = Literal["fail", "continue", "resign", "rerun", "reassign"]
 Options: TypeAlias = Mapping[str, Any]
 
 
@@ -196,6 +196,26 @@ class Limits(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
     compute_threads: int | None = None
 
 
+class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Settings of the policies "rerun" and "reassign", and of the detection of hung roles.
+
+    - `max_restarts`: how often each role is restarted in a run.
+    - `at_limit`: what a further failure means, "fail" or "resign"; by default what it means without the policy.
+    - `backoff_s`, `max_backoff_s`: the pause before the first restart of a role. It doubles with each further one.
+    - `snapshot_every`: the number of rounds from one snapshot of a role to the next.
+    - `rejoin_s`: how long an attempt waits for a node that the run cannot start itself.
+    - `hung_after_s`: a routine that passes no safe point for so long has failed.
+    """
+
+    max_restarts: int = 5
+    at_limit: Literal["fail", "resign"] | None = None
+    backoff_s: float = 1.0
+    max_backoff_s: float = 30.0
+    snapshot_every: int = 1
+    rejoin_s: float = 60.0
+    hung_after_s: float | None = None
+
+
 class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The containers of the engines `containers` and `swarm`.
 
@@ -261,8 +281,9 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     - `until`: the end of the run: "all-returned" (start calls and main routines), "stopped" (on request), `StopAfter`.
     - `heartbeat_timeout_s`: a node is lost after so many seconds of silence, connected or not; 90 by default. The end
       of a process, and its restart, are noticed at once.
-    - `on_failure`: whether the application goes on without a role that fails or is lost, or fails itself; `None` leaves
-      that to each role's class (`Role.on_failure`).
+    - `on_failure`: the policy for a role that fails or is lost: "fail", "resign" (or "continue"), "rerun" or
+      "reassign"; `None` leaves that to each role's class (`Role.on_failure`).
+    - `recovery`: the limit, the back-off and other settings of these policies.
     - `containers`: those of the engine `containers`.
     - `paths`: links in the network model; the first that matches two nodes counts.
     - `emulate_network`: slow real links down to the network model.
@@ -280,6 +301,7 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     model: str | None = None
     until: Until = "all-returned"
     on_failure: OnFailure | None = None
+    recovery: Recovery = field(default_factory=Recovery)
     seed: int | None = None
     heartbeat_timeout_s: float | None = None
     limits: Limits = field(default_factory=Limits)

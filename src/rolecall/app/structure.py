@@ -199,9 +199,11 @@ def check(app: App) -> None:
         raise app.source.error(("heartbeat_timeout_s",), f"found {timeout_s}, expected at least 1 second")
     least: dict[tuple[str, str], float] = {("limits", name): 1 for name in Limits.__struct_fields__}
     least |= {("containers", "memory_mb"): 6, ("containers", "cpus"): 0.01, ("containers", "gpus"): 0}
+    least |= {("recovery", name): 0 for name in ("max_restarts", "backoff_s", "max_backoff_s", "rejoin_s")}
+    least |= {("recovery", "snapshot_every"): 1, ("recovery", "hung_after_s"): 0.01}
     for (part, name), at_least in least.items():
         value = getattr(getattr(app, part), name)
-        if value is not None and value < at_least:
+        if value is not None and not value >= at_least:
             raise app.source.error((part, name), f"found {value}, expected at least {at_least:g}")
     _check_nodes(app)
     for index, link in enumerate(app.paths):

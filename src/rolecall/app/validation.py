@@ -67,7 +67,7 @@ class _Relations:
             for wanted in declared.relationships.values():
                 if wanted.name in configured:
                     yield from self.configured(wanted, configured, role)
-                elif f"{role.partition('/')[0]}/{wanted.name}" not in self.classes:
+                elif not wanted.optional and f"{role.partition('/')[0]}/{wanted.name}" not in self.classes:
                     example = f"{role.partition('/')[0]}: {{{wanted.name}: node/role}}"
                     yield Problem(
                         ("roles", *role.split("/")),

@@ -203,6 +203,7 @@ class _Session:
         from rolecall.engines.recovery.checkpoints import stateless
         from rolecall.engines.run import run
         from rolecall.observe.events import WriterThread
+        from rolecall.observe.trace_recorder import default_trace_directory
         from rolecall.runtime.hosting.event_loop import run_on_loop
 
         settings = self._settings
@@ -230,6 +231,7 @@ class _Session:
                             tensorboard=settings.tensorboard,
                             mlflow=settings.mlflow,
                             wandb=settings.wandb,
+                            trace=default_trace_directory(directory.path),
                             stop=stop,
                             on_control=log.on_control(begin) if settings.engine != "sim" else None,
                         )

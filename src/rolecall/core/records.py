@@ -100,6 +100,28 @@ class Audited(msgspec.Struct, frozen=True, tag="audit"):
     facts: dict[str, Any]
 
 
+class RoleFailure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A failure of a role that the run has survived, and what was done about it.
+
+    Attributes:
+        node: where the role was.
+        cause: "error" if its routine raised, "lost" if its node died or fell silent, "hung" if it made no progress.
+        action: "rerun", "reassign" or "resign".
+        why: the error, or how the node was lost.
+        restarts: how often the role has been restarted in the run, this time included.
+        to: the node on which it continues, if it does.
+    """
+
+    time_s: float
+    role: RoleId
+    node: str
+    cause: str
+    action: str
+    why: str
+    restarts: int = 0
+    to: str | None = None
+
+
 Record: TypeAlias = Metric | StatusChange | DeadLetter | LogLine | Audited
 Observer: TypeAlias = Callable[[Record], None]
 

@@ -61,7 +61,9 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
     need no locks.
 
     `on_failure` says what it means to the application when the main routine of a role of this class fails, or its node
-    is lost, unless the configuration says so: the application fails, or it goes on ("continue").
+    is lost, unless the configuration says so: the application fails ("fail") or continues without the role ("resign",
+    also written "continue"); or the role is restarted from its last snapshot, on its node ("rerun") or on another
+    ("reassign").
 
     `lockstep` says that the main routines of such roles depend on each other's rounds, so that a checkpoint waits until
     all have made as many. With False no routine waits for this one, and its state is saved at whichever `await` it is.
@@ -73,7 +75,7 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
     an element with `save`, `restore` or `share`.
     """
 
-    on_failure: ClassVar[Literal["fail", "continue"]] = "fail"
+    on_failure: ClassVar[Literal["fail", "continue", "resign", "rerun", "reassign"]] = "fail"
     lockstep: ClassVar[bool] = True
     movable: ClassVar[bool] = True
     activate_on_call: ClassVar[bool] = False

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import anyio.to_thread
 
+from rolecall.app.changing import with_policy
 from rolecall.app.expansion import expand
 from rolecall.app.files import load, written
 from rolecall.app.importing import modules, require_guarded, require_no_import, script, script_line
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import seed_models
-from rolecall.app.spec import App, with_fields
+from rolecall.app.spec import App, OnFailure, with_fields
 from rolecall.app.validation import validate
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, RolecallError, nearest
 from rolecall.core.ids import RoleId
@@ -33,6 +34,7 @@ from rolecall.engines.history import history_of as history_of
 from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
 from rolecall.engines.recovery.resuming import restore_frozen
 from rolecall.observe.failures import causes
+from rolecall.observe.trace_recorder import record_trace
 from rolecall.observe.trackers import tracked
 from rolecall.runtime.hosting.context import check_target
 from rolecall.runtime.hosting.event_loop import Interrupts, run_aside, run_on_loop
@@ -63,6 +65,7 @@ async def run(
     observers: Sequence[Observer] = (),
     verify_messages: bool = False,
     heartbeat_timeout_s: float | None = None,
+    on_failure: OnFailure | None = None,
     stop: anyio.Event | None = None,
     states: Sequence[str] = ("*/*",),
     on_control: OnControl | None = None,
@@ -73,6 +76,7 @@ async def run(
     tensorboard: str | Path | None = None,
     mlflow: str | None = None,
     wandb: str | None = None,
+    trace: str | Path | None = None,
 ) -> History:
     """Run an application to its end and return its history.
 
@@ -90,6 +94,8 @@ async def run(
             sent.
         heartbeat_timeout_s: a node is lost when nothing has been heard of it for so long; replaces the application's,
             which is 90 s by default. The end of a process counts at once.
+        on_failure: replaces the application's policy for roles that fail or are lost: "rerun", "reassign", "resign" or
+            "fail"; see `with_policy`.
         stop: set it to end the run at its next safe points.
         states: patterns of the roles whose states the history has, such as `"client*/trainer"`; by default all. Those
             of roles that were started always come; with `()`, no other state leaves its node.
@@ -106,6 +112,7 @@ async def run(
         tensorboard: a directory for TensorBoard, below which the metrics of the run get one of their own.
         mlflow: the address of an MLflow server, or of a database: "sqlite:///mlflow.db".
         wandb: a project of Weights & Biases.
+        trace: a directory for `trace.jsonl`, the timeline and traffic of the nodes, which `rolecall trace` exports.
 
     Raises:
         ConfigError: the application does not fit together.
@@ -117,11 +124,11 @@ async def run(
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
     if resume is not None and seed is None and not isinstance(app, Deployment):
         seed = await anyio.to_thread.run_sync(seed_of, resume, checkpoints)
-    if isinstance(app, Deployment) and seed is None and heartbeat_timeout_s is None and not overrides:
+    if isinstance(app, Deployment) and seed is None and heartbeat_timeout_s is None and not (overrides or on_failure):
         deployed = app
     else:
         app = app.app if isinstance(app, Deployment) else app
-        deployed = await anyio.to_thread.run_sync(prepare, app, overrides, seed, heartbeat_timeout_s)
+        deployed = await anyio.to_thread.run_sync(prepare, app, overrides, seed, heartbeat_timeout_s, on_failure)
     kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     is_script = deployed is not app  # commands prepare their applications
     if kept is not None:
@@ -147,7 +154,9 @@ async def run(
         is_watched = bool(state.observers) or on_control is not None
         has_deadline = any(role.options.get("deadline_s") for role in deployed.samples())  # a test would use it up
         state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline
-        return await _run(state, engine, on_control, options)
+        earlier_s = kept.earlier_metrics[-1].time_s if kept is not None and kept.earlier_metrics else 0.0
+        async with record_trace(trace, deployed.app, engine, earlier_s) as state.cache.trace:
+            return await _run(state, engine, on_control, options)
 
     return await tracked(deployed.app, places, body)
 
@@ -272,12 +281,18 @@ def _notify(text: str) -> None:
 
 
 def prepare(
-    app: App | str | Path, overrides: Iterable[str], seed: int | None, heartbeat_timeout_s: float | None = None
+    app: App | str | Path,
+    overrides: Iterable[str],
+    seed: int | None,
+    heartbeat_timeout_s: float | None = None,
+    on_failure: OnFailure | None = None,
 ) -> Deployment:
     """Load, expand, validate and import an application; reads files, so not on the event loop."""
     loaded = app if isinstance(app, App) else load(app)
     if heartbeat_timeout_s is not None:
         loaded = with_fields(loaded, heartbeat_timeout_s=heartbeat_timeout_s)
+    if on_failure is not None:
+        loaded = with_policy(loaded, on_failure)
     expanded = expand(loaded, overrides, seed=seed)
     validate(expanded)
     return deployment(seed_models(expanded))

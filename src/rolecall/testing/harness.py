@@ -13,7 +13,7 @@ from typing import Any, Literal, Self, TypeAlias, cast
 import anyio
 
 from rolecall.app.importing import require_no_import
-from rolecall.app.spec import App
+from rolecall.app.spec import App, OnFailure
 from rolecall.app.structure import device_of, first_nodes
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.ids import RoleId
@@ -60,6 +60,7 @@ class Simulation:
         network: NetworkModel | None = None,
         verify_messages: bool = False,
         heartbeat_timeout_s: float | None = None,
+        on_failure: OnFailure | None = None,
         trace: bool = False,
         observers: Sequence[Observer] = (),
         states: Sequence[str] = ("*/*",),
@@ -73,6 +74,7 @@ class Simulation:
         self._network, self._verify_messages, self._observers = network, verify_messages, observers
         self._states = [states] if isinstance(states, str) else states
         self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._on_failure: OnFailure | None = on_failure
         self._log = EventLog(trace=trace)
         self.metrics: list[Metric] = []
         """All metrics in order; `time_s` is virtual."""
@@ -94,7 +96,7 @@ class Simulation:
                 hint="Mark the test `@pytest.mark.simulation`, or run it with `rc.simulate(main)`",
             )  # fmt: skip
         seed = self._seed if self._seed is not None else loop.seed
-        self._deployed = prepare(self._app, self._overrides, seed, self._heartbeat_timeout_s)
+        self._deployed = prepare(self._app, self._overrides, seed, self._heartbeat_timeout_s, self._on_failure)
         catch_up()  # with the modules that the roles have imported
         run = self._run = RunState(
             self._deployed, [self._record, *self._observers], verify_messages=self._verify_messages, stop=self._stop,
@@ -317,6 +319,7 @@ def simulation(app: App | str | Path, **options: Any) -> Simulation:
             network: replaces the network model of the application.
             verify_messages: look for values that change after they were sent, as `rc.run` does.
             heartbeat_timeout_s: replaces the application's; a node that is silent for so long is lost.
+            on_failure: replaces the application's policy for failures; see `with_policy`.
             trace: keep the packets.
             observers: called with every record.
             states: as `rc.run` takes them.

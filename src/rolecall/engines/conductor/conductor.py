@@ -18,6 +18,7 @@ from rolecall.core.declarations import declarations
 from rolecall.core.errors import ApplicationFailed, NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
+from rolecall.core.trace import TraceBatch
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.dormant import add_initial_states
 from rolecall.engines.conductor.final_states import FinalStates
@@ -91,6 +92,7 @@ class Conductor:
         self._working: TaskGroup | None = None
         self._closing = self._worked = False
         self._progress = StartProgress(run)
+        self._handle: ControlHandle | None = None
 
     async def conduct(
         self, start: Phase, *, ready: Callable[[], None] = lambda: None, over: Phase | None = None
@@ -350,6 +352,8 @@ class Conductor:
                 tasks.start_soon(self._start_call, number, call, name, name=f"start {name}")
             await self._call(Agent.start_mains, nodes=dict.fromkeys(self._mains.values()))
             self._at_work.set()
+            for task in self._handle.tasks if self._handle is not None else ():
+                tasks.start_soon(task)
             if self._checkpointer is not None:
                 tasks.start_soon(self._checkpointer.run)
             await self._run.over()
@@ -435,6 +439,8 @@ class Conductor:
         if self._closing:
             return
         self._tell()
+        if self._run.cache.trace is not None:
+            self._run.cache.trace.add_incident(self._run.elapsed_s, "lost", node, why=why)
         self._run.lose(node, why, self.places.lose(node))
         for role in [role for role, home in self._mains.items() if home == node]:
             del self._mains[role]
@@ -460,6 +466,9 @@ class Conductor:
                 self._end_early(error)
         elif isinstance(record, Logged):
             record.replay(node)
+        elif isinstance(record, TraceBatch):
+            if self._run.cache.trace is not None:
+                self._run.cache.trace.received.append(record)
         else:
             self._run.observe(record)
 
@@ -500,8 +509,9 @@ class Conductor:
         self.places.join = join
         self.places.later = {name: node.engine for name, node in self._run.app.nodes.items() if node.join == "later"}
         run = self._run
-        return ControlHandle(
+        self._handle = ControlHandle(
             lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
             stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=run.app.nodes,
-            home=self.places.home, begun=self._at_work,
+            home=self.places.home, begun=self._at_work, app=run.app, places=self.places, workers=run.process_of,
         )  # fmt: skip
+        return self._handle

@@ -19,7 +19,7 @@ from rolecall.core import errors
 from rolecall.core.channels import Unbound
 from rolecall.core.files import script_name
 from rolecall.core.ids import RoleId
-from rolecall.core.records import Audited, LogLine, Observer, Record
+from rolecall.core.records import Audited, LogLine, Observer, Record, RoleFailure
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.handle import CONDUCTOR
@@ -52,6 +52,8 @@ class RunResult(msgspec.Struct):
     final: Tensors | None = None
     best: Tensors | None = None
     best_round: int | None = None
+    lost_nodes: dict[str, str] = {}
+    failures: list[RoleFailure] = []
 
     def release(self) -> None:
         """Drop the models and states, which the engine's reference cycles would keep after the history is gone."""
@@ -160,6 +162,7 @@ class RunState:
             hold_at=self.hold_at,
             is_asynchronous=self.is_asynchronous,
             may_work_ahead=self.may_work_ahead,
+            trace="off" if self.cache.trace is None else self.cache.trace.level,
         )
 
     def objects(self, nodes: Collection[str]) -> Iterator[tuple[int, list[Any], set[str]]]:

@@ -149,6 +149,10 @@ class WorldEngine(LocalEngine):
         world.observers = self._run.observers  # those added later as well
         world.on_crashed, world.on_restarted = self._crashed, self._restarted
         world.failure = self._run.end
+        if (trace := self._run.cache.trace) is not None:
+            world.network.on_transfer = lambda node, size, begin_s, end_s: trace.add_transfer(
+                node, size, begin_s - world.began_s, end_s - world.began_s
+            )
         return world
 
     def _note_sent_bytes(self, record: Record) -> None:

@@ -41,6 +41,8 @@ from rolecall.engines.node.reports import (
     packed,
 )
 from rolecall.engines.node.saving import SavingAgent
+from rolecall.engines.node.tracing import start_tracing, stop_tracing
+from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.runtime.hosting.context import NodeOptions, Target
 from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE
@@ -84,7 +86,7 @@ class ConductorApi(Role):
         """Carry frames from the caller to another node; return when that has them."""
 
 
-class Agent(SavingAgent):
+class Agent(SavingAgent, MonitoredNode):
     """Manages a node for a conductor, which is in its relationship `manager`; `policy` is the node's for imports."""
 
     def __init__(self, conductor: RoleId, policy: ImportPolicy) -> None:
@@ -135,6 +137,7 @@ class Agent(SavingAgent):
     def _host_roles(self, deployed: Deployment, request: DeployRequest) -> None:
         self._app = deployed.app
         self._node.configure(self._options(deployed, request))
+        start_tracing(self._node, request, self._conductor, self.report)
         self._keep_rounds(deployed.app, request)
         with self._node.directory.bulk():
             for hosting in deployed.hostings[self._node.name]:
@@ -354,6 +357,7 @@ class Agent(SavingAgent):
         for instance in reversed(self._roles):
             await instance.stop()
             instance.detach()
+        stop_tracing(self._node, self.report)
         self._node.shared_elements.clear()
         self._node.cache = RunCache()
         self._set_closing(False)

@@ -115,6 +115,8 @@ class PeerLinks:
                 self.sent_bytes += len(segment)
             if self.on_sent is not None:
                 self.on_sent(sum(map(len, segments)))
+            if self.node.tracer is not None:
+                self.node.tracer.count_sent(peer, sum(map(len, segments)), link)
 
     def _send_waiting(self, peer: str, link: Wire) -> None:
         """Send what has waited for a link, as far as it has room; what comes meanwhile goes after that."""

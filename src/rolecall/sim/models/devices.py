@@ -16,6 +16,7 @@ import msgspec
 from rolecall.core.context import Flops
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.ids import RoleId
+from rolecall.runtime.messaging.tracing import COMPUTE_TIMES
 from rolecall.sim.loop.loop import VirtualLoop
 from rolecall.sim.loop.tasks import run_inline
 from rolecall.wire import size_bytes
@@ -202,11 +203,14 @@ class ModelledComputing:
         if not isinstance(cost, Flops) and cost != 0:
             cost = Flops((DEFAULT_COST if cost is None else cost) * self._cost_of_sample(role, function, args))
         core = await self.device.core()
+        began_s = self._loop.time()
         try:
             await self._work(self.device, core, cost)
             return run_inline(partial(function, *args))
         finally:
             self.device.release(core)
+            if (times := COMPUTE_TIMES.get()) is not None:
+                times += (began_s, self._loop.time())
 
     def _cost_of_sample(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...]) -> float:
         """Return the operations of one sample, which are counted when the role first computes with data."""

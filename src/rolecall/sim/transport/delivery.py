@@ -103,6 +103,8 @@ class Direction(Delivery):
         if at_s is None:
             self._hold()
         else:
+            if self._network.on_transfer is not None:
+                self._network.on_transfer(self._pair.src, size_bytes, now_s, at_s)
             self._booked += 1
             self._scheduler.arrive_at(at_s, self)
 
@@ -163,6 +165,8 @@ class SimulatedNetwork:
 
     def __init__(self, model: NetworkModel, loop: VirtualLoop, log: PacketLog | None = None) -> None:
         self.model, self.loop, self.log = model, loop, log
+        self.on_transfer: Callable[[str, int, float, float], None] | None = None
+        """Called with the sender, the bytes, and the times at which a chunk leaves and arrives."""
         self.connections: dict[SimulatedConnection, None] = {}
         """The open connections, oldest first."""
         self.held: dict[Direction, None] = {}
