@@ -16,6 +16,7 @@ PUBLIC_MODULES: Final = (
     "rolecall.comparing",
     "rolecall.config",
     "rolecall.control",
+    "rolecall.engines.placement",
     "rolecall.errors",
     "rolecall.learn",
     "rolecall.learn.codecs",

@@ -29,6 +29,10 @@ class Places(Protocol):
         """The roles on each node that is open."""
 
     @property
+    def mains(self) -> Mapping[RoleId, str]:
+        """The roles whose main routines are running, and their nodes."""
+
+    @property
     def later(self) -> Mapping[str, str | None]:
         """The nodes with `join: later`, and their engines."""
 
@@ -48,6 +52,7 @@ class ControlHandle:
         app: the expanded application of a run; None for a node.
         places: the placement of a run's roles; None for a node.
         workers: for each node in a worker process or container, that worker.
+        lost: the nodes that are lost, and why.
     """
 
     def __init__(
@@ -67,7 +72,9 @@ class ControlHandle:
         app: App | None = None,
         places: Places | None = None,
         workers: Mapping[str, object] | None = None,
+        lost: Mapping[str, str] | None = None,
     ) -> None:
+        self.lost = {} if lost is None else lost
         self.tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.app = app
         self.places = places

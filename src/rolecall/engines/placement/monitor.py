@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import anyio
+import anyio.to_thread
 
 from rolecall.app.node_role import NodeRole
 from rolecall.core.channels import service
@@ -104,9 +105,7 @@ class MonitoredNode(NodeRole):
         if metered.is_modelled:
             host = _model_usage(node.name, metered, sum(sizes.values()))
         else:
-            from rolecall.engines.placement.process_meter import read_process_usage  # psutil, only where it is used
-
-            host = read_process_usage()
+            host = await anyio.to_thread.run_sync(_read_process_usage)
         return NodeUsage(node.name, node.incarnation, host, roles)
 
     @service(allow=MANAGER, concurrent=True)
@@ -127,6 +126,12 @@ class MonitoredNode(NodeRole):
             if instance.id in self._element_bytes:
                 sizes[instance.id] = self._element_bytes[instance.id] + size_bytes(instance.state_value())
         return sizes
+
+
+def _read_process_usage() -> HostUsage:
+    from rolecall.engines.placement.process_meter import read_process_usage  # most runs never need psutil
+
+    return read_process_usage()
 
 
 def _model_usage(name: str, metered: MeteredComputing, memory_bytes: int) -> HostUsage:
@@ -163,14 +168,8 @@ def _estimate_elements(instance: RoleInstance) -> int:
 
 def _estimate_bytes(element: Any) -> int:
     """Return the approximate size of a model's parameters, of a dataset's arrays, or of plain data."""
-    if isinstance(known := getattr(element, "nbytes", None), int):
-        return known
-    if callable(getattr(element, "parameters", None)):
-        try:
-            parameters = element.parameters()
-        except Exception:  # user code, which may mean something else by this name
-            return size_bytes(element)
-        if isinstance(parameters, Iterator):  # of a torch module
-            return sum(getattr(tensor, "nbytes", 0) for tensor in parameters)
-        return size_bytes(parameters)
-    return size_bytes(element) + sum(map(size_bytes, getattr(element, "__dict__", {}).values()))
+    parts = [element, *getattr(element, "__dict__", {}).values()]
+    for part in parts:
+        if hasattr(type(part), "named_buffers"):  # a torch module, possibly in a wrapper; measured without a copy
+            return sum(tensor.numel() * tensor.element_size() for tensor in (*part.parameters(), *part.buffers()))
+    return sum(map(size_bytes, parts))

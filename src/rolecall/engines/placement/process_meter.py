@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import platform
+import threading
 import time
 from contextlib import suppress
 from functools import cache
@@ -40,9 +41,14 @@ class ProcessMeter:
         self._delays_ns: dict[str, int] = {}
         self._stalled_s = 0.0
         self._last: HostUsage | None = None
+        self._lock = threading.Lock()
 
     def read(self) -> HostUsage:
-        """Return the current counters."""
+        """Return the current counters. It reads files, so call it in a worker thread."""
+        with self._lock:
+            return self._read()
+
+    def _read(self) -> HostUsage:
         now_s = time.monotonic()
         if self._last is not None and now_s - self._last.clock_s < REUSE_S:
             return self._last

@@ -54,10 +54,11 @@ class LoadSampler:
         while True:
             interval_s = self._interval_s or max(INTERVAL_S, NODE_INTERVAL_S * len(self._places.roles))
             due_s = anyio.current_time() + interval_s
-            await self._sample(timeout_s=interval_s)
-            await self._publish()
-            on_sample()
             with daemon():  # a simulation in which all roles wait must still be found to be stuck
+                await self._sample(timeout_s=interval_s)
+                await self._publish()
+            on_sample()
+            with daemon():
                 await anyio.sleep_until(due_s)
 
     def restart(self, node: str) -> None:
