@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from rolecall.cli import certs, compare, data, doctor, manage, moving, node, run, shell
+from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, node, run, shell
 from rolecall.cli.options import report_failure
 from rolecall.core.files import open_standard_streams
 from rolecall.observe.events import EventStream, Failure
@@ -27,6 +27,7 @@ app.command("demo")(run.demo)
 app.command("run")(run.run)
 app.command("compare")(compare.compare)
 app.command("replay")(run.replay)
+app.command("dashboard")(dashboard.dashboard)
 app.command("node")(node.node)
 for _command in (
     manage.ps, manage.status, manage.logs, manage.call, manage.assign, moving.pause, moving.resume, manage.relate,

@@ -1,0 +1,129 @@
+"""`rolecall dashboard`, and the option `--dashboard` of the commands that start a run."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypeAlias
+
+import anyio
+import anyio.to_thread
+import typer
+
+from rolecall.cli.options import Debug, FormatOption, command, notify, report_errors
+from rolecall.core.errors import MissingDependency
+from rolecall.core.imports import require_package
+from rolecall.observe.events import EventStream, Format
+
+if TYPE_CHECKING:
+    from rolecall.cli.session import RunSettings
+    from rolecall.dashboard.server import DashboardServer
+
+_IDLE_S = 120.0
+"""How long the dashboard of an ended run waits for a request; browsers wake a background tab once a minute."""
+
+DashboardOption: TypeAlias = Annotated[
+    bool, typer.Option("--dashboard", show_default=False, help="Serve the dashboard of the run, and print its address.")
+]
+
+
+def dashboard(
+    runs: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[RUN]...",
+            help="Run directories, or live runs as rolecall ps names them. A directory of runs stands for its newest; "
+            "the default is runs.",
+        ),
+    ] = None,
+    port: Annotated[
+        int, typer.Option("--port", metavar="N", min=0, max=65535, help="Port on 127.0.0.1; 0 picks a free one.")
+    ] = 0,
+    attached: Annotated[bool, typer.Option("--attached", hidden=True)] = False,
+    format: FormatOption = Format.TEXT,
+    debug: Debug = False,
+) -> None:
+    """Show live or finished runs in the browser, until Ctrl-C.
+
+    The page has the graph of nodes, a timeline and the curves, with several
+    runs overlaid. It can pause and stop a live run, and move its roles.
+    Anyone who has the printed address can do the same from this machine.
+
+    Example:  rolecall dashboard runs/*-fedavg
+    """
+    from rolecall.runtime.hosting.event_loop import run_on_loop
+
+    async def serve(server: DashboardServer) -> None:
+        async with server.listen(port) as url:
+            printer.event("dashboard", {"url": url, "runs": list(map(str, directories))}, f"dashboard: {url}")
+            await (_outlast_run(server) if attached else anyio.sleep_forever())
+
+    with command(format, debug) as printer:
+        with require_package("aiohttp", needed_for="the dashboard", extra="dashboard"):
+            import aiohttp  # noqa: F401
+        from rolecall.dashboard.server import DashboardServer
+        from rolecall.dashboard.watching import find_run
+
+        directories = list(dict.fromkeys(map(find_run, runs or ["runs"])))
+        with suppress(KeyboardInterrupt):
+            run_on_loop(serve, DashboardServer(directories))
+
+
+async def _outlast_run(server: DashboardServer) -> None:
+    """Return when the run has closed this process's input, and no page is open."""
+    await anyio.to_thread.run_sync(sys.stdin.buffer.read, abandon_on_cancel=True)
+    while server.last_request_s is not None:
+        remaining_s = server.last_request_s + _IDLE_S - time.monotonic()
+        if remaining_s <= 0:
+            return
+        await anyio.sleep(remaining_s)
+
+
+@contextmanager
+def attach_dashboard(settings: RunSettings, wanted: bool) -> Iterator[RunSettings]:
+    """Yield settings under which the run starts its dashboard, if that is `wanted`."""
+    if not wanted:
+        yield settings
+        return
+    with report_errors(settings.debug, *([EventStream(sys.stdout).failed] if settings.format is Format.JSONL else [])):
+        if importlib.util.find_spec("aiohttp") is None:
+            raise MissingDependency("aiohttp", needed_for="the dashboard", extra="dashboard")
+    with ExitStack() as stack:
+
+        def on_directory(directory: Path) -> None:
+            # First, because a detached run then redirects its output to a file, where the token must not be.
+            stack.enter_context(_serve_in_background(directory))
+            settings.on_directory(directory)
+
+        yield replace(settings, on_directory=on_directory)
+
+
+@contextmanager
+def _serve_in_background(directory: Path) -> Iterator[None]:
+    """Serve a run from another process, which takes no time from its event loop and survives its Ctrl-C."""
+    arguments = ["dashboard", "--attached", "--format=jsonl", str(directory.resolve())]
+    process = subprocess.Popen(
+        [sys.executable, "-m", "rolecall", *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+    assert process.stdin is not None and process.stdout is not None
+    try:
+        with process.stdin, process.stdout:
+            first = json.loads(process.stdout.readline() or "{}")
+            if "url" in first:
+                notify(f"dashboard: {first['url']}")
+            else:
+                notify(f"warning: the dashboard did not start: {first.get('error', 'its process ended')}")
+            yield
+    finally:
+        process.returncode = 0  # it ends by itself, and nobody waits for it

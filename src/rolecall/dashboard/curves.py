@@ -1,0 +1,155 @@
+"""The curves of a run, with their spread over clients, built up as its metrics arrive.
+
+As in `curve.png`, the line of a metric is the mean over the kind of role with the fewest members that log it. The band
+reaches from the lowest to the highest value of the kind with the most members. If a single role logs the metric, the
+band is one standard deviation to either side, provided that the role logs `NAME_std`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from statistics import fmean
+
+import msgspec
+
+from rolecall.core.records import Metric
+from rolecall.observe.curve import CLOCKS, PREFERRED, clock_of
+
+MAX_POINTS = 600
+_LARGEST = 1e100  # sums and axis ranges of larger values overflow
+
+
+class PlottedCurve(msgspec.Struct):
+    """One metric of one run. `clock` is the unit of `x`; `note` says what is missing, and why."""
+
+    clock: str = ""
+    x: list[float] = []
+    y: list[float | None] = []
+    low: list[float | None] = []
+    high: list[float | None] = []
+    spread: str = ""
+    note: str = ""
+
+
+@dataclass(slots=True)
+class _Point:
+    time_s: float = 0.0
+    total: float = 0.0
+    count: int = 0
+    low: float = math.inf
+    high: float = -math.inf
+
+
+@dataclass(slots=True)
+class _Track:
+    """One metric of one kind of role, by round, step or time."""
+
+    kind: str
+    clock: str
+    roles: set[str] = field(default_factory=set)
+    points: dict[float, _Point] = field(default_factory=dict)
+    not_finite: int = 0
+
+    def add(self, metric: Metric, x: float, value: float) -> None:
+        self.roles.add(metric.role)
+        point = self.points.get(x)
+        if point is None:
+            point = self.points[x] = _Point()
+        point.time_s = max(point.time_s, metric.time_s)
+        if not abs(value) < _LARGEST:
+            self.not_finite += 1
+            return
+        point.total += value
+        point.count += 1
+        point.low = min(point.low, value)
+        point.high = max(point.high, value)
+
+    def mean_at(self, x: float) -> float | None:
+        point = self.points.get(x)
+        return point.total / point.count if point is not None and point.count else None
+
+    def range_at(self, x: float) -> tuple[float, float] | None:
+        point = self.points.get(x)
+        return (point.low, point.high) if point is not None and point.count else None
+
+
+class CurveIndex:
+    """The numbers that the roles of a run have logged, by name."""
+
+    def __init__(self) -> None:
+        self._tracks: dict[str, dict[tuple[str, str], _Track]] = {}
+
+    def add(self, metric: Metric) -> None:
+        """Add the numbers of one record."""
+        clock = clock_of(metric.values)
+        x = float(metric.time_s if clock == "time_s" else metric.values[clock])
+        key = (metric.role.rpartition("/")[2], clock)
+        for name, value in metric.values.items():
+            if name in CLOCKS or isinstance(value, bool) or not isinstance(value, int | float):
+                continue
+            tracks = self._tracks.setdefault(name, {})
+            if key not in tracks:
+                tracks[key] = _Track(*key)
+            tracks[key].add(metric, x, value)
+
+    def names(self) -> list[str]:
+        """Return the names of the metrics, accuracy and loss first."""
+
+        def rank(name: str) -> tuple[bool, bool, bool]:
+            measure = name.rpartition("_")[2]
+            return measure not in PREFERRED, measure != "accuracy", name != measure
+
+        return sorted(self._tracks, key=rank)
+
+    def curve(self, name: str, axis: str, bytes_at: Callable[[float], int | None]) -> PlottedCurve:
+        """Return a metric over the `axis` "round" (or step, as it was logged), "time" or "bytes"."""
+        tracks = list(self._tracks.get(name, {}).values())
+        if not tracks:
+            return PlottedCurve(note="This metric was not logged.")
+        line = min(tracks, key=lambda track: (len(track.roles), track.clock == "time_s"))
+        if axis == "round" and line.clock == "time_s":
+            return PlottedCurve(note="This metric has no rounds. Plot it over time.")
+        if axis == "bytes" and not bytes_at(max(point.time_s for point in line.points.values())):
+            return PlottedCurve(note="No traffic was recorded.")
+        spread, band_at = self._band(name, line)
+        curve = PlottedCurve(clock=line.clock if axis == "round" else axis, spread=spread)
+        if line.not_finite:
+            curve.note = f"Values that are NaN or infinite are not drawn: {line.not_finite:,}."
+
+        def position(x: float) -> float:
+            time_s = line.points[x].time_s
+            return x if axis == "round" else time_s if axis == "time" else bytes_at(time_s) or 0
+
+        for group in _group(sorted(line.points, key=lambda x: x if axis == "round" else line.points[x].time_s)):
+            means = [mean for x in group if (mean := line.mean_at(x)) is not None]
+            bands = [band for x in group if (band := band_at(x)) is not None]
+            curve.x.append(position(group[-1]))
+            curve.y.append(fmean(means) if means else None)
+            curve.low.append(min((low for low, _ in bands), default=None))
+            curve.high.append(max((high for _, high in bands), default=None))
+        return curve
+
+    def _band(self, name: str, line: _Track) -> tuple[str, Callable[[float], tuple[float, float] | None]]:
+        """Return what the band around a line means, and a function that returns its edges."""
+        comparable = (track for track in self._tracks[name].values() if track.clock == line.clock)
+        widest = max(comparable, key=lambda track: len(track.roles))
+        if len(widest.roles) > 1 and (widest is line or line.clock != "time_s"):
+            return f"lowest to highest of {len(widest.roles):,} {widest.kind} roles", widest.range_at
+        deviations = self._tracks.get(f"{name}_std", {}).get((line.kind, line.clock))
+        if deviations is None:
+            return "", lambda x: None
+
+        def around_mean(x: float) -> tuple[float, float] | None:
+            mean, deviation = line.mean_at(x), deviations.mean_at(x)
+            return None if mean is None or deviation is None else (mean - deviation, mean + deviation)
+
+        return "± one standard deviation over clients", around_mean
+
+
+def _group(xs: Sequence[float]) -> list[Sequence[float]]:
+    """Split positions into about `MAX_POINTS` groups of neighbours; the last stays alone, to show the final value."""
+    size = math.ceil(len(xs) / MAX_POINTS)
+    earlier = xs[:-1]
+    return [*(earlier[start : start + size] for start in range(0, len(earlier), size)), xs[-1:]]

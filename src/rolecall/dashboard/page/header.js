@@ -1,0 +1,46 @@
+// The top of the page: the run's name, state and facts, its messages, and the theme.
+
+import { byId, definitions, html, setOptions, setText } from "./dom.js";
+import * as format from "./format.js";
+
+/** Returns what tells a run from the others: its name, else its directory, else its path. */
+export function labelOf(run, runs) {
+  const isUnique = (key) => runs.filter((other) => other[key] === run[key]).length === 1;
+  return run[["name", "directory"].find(isUnique) ?? "path"];
+}
+
+export function drawHeader(run, runs) {
+  document.title = `${run.name} · rolecall`;
+  setText(byId("name"), run.name);
+  byId("name").title = run.path;
+  setText(byId("state"), run.loading ? "loading" : run.state);
+  byId("state").dataset.state = run.state;
+  const facts = [
+    ["engine", run.engine],
+    ["nodes", format.number(run.nodes)],
+    ["round", run.round == null ? null : format.number(run.round)],
+    [run.engine === "sim" ? "virtual time" : "time", format.seconds(run.end_s)],
+    ["traffic", format.bytes(run.bytes || null)],
+  ];
+  byId("facts").replaceChildren(...definitions(facts));
+  byId("run-choice").hidden = runs.length < 2;
+  setOptions(byId("run"), runs.map((one, index) => [String(index), labelOf(one, runs)]));
+  byId("steering").hidden = !run.steerable;
+  setText(byId("pause"), run.state === "running" ? "Pause" : "Continue");
+}
+
+export function drawProblems(messages) {
+  const list = byId("problems");
+  const unique = [...new Set(messages)];
+  if (list.textContent !== unique.join("")) list.replaceChildren(...unique.map((text) => html("li", {}, text)));
+}
+
+export function setUpTheme(onChange) {
+  const select = byId("theme");
+  const apply = () => {
+    document.documentElement.dataset.theme = select.value;
+    onChange();
+  };
+  select.addEventListener("change", apply);
+  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", apply);
+}
