@@ -94,6 +94,18 @@ MLflow: TypeAlias = Annotated[
 WandB: TypeAlias = Annotated[
     str | None, typer.Option("--wandb", metavar="PROJECT", help="Log the metrics to a project of Weights & Biases.")
 ]
+Offload: TypeAlias = Annotated[
+    str | None,
+    typer.Option(
+        "--offload",
+        metavar="POLICY",
+        help="Move roles off overloaded nodes: thresholds, least-loaded, shortest-round, module:Class or off. Settings "
+        "follow after commas, as in thresholds,high=0.5,dry_run=true.",
+    ),
+]
+Monitor: TypeAlias = Annotated[
+    bool, typer.Option("--monitor/--no-monitor", show_default=False, help="Record the load of each node in load.jsonl.")
+]
 Verbose: TypeAlias = Annotated[
     bool, typer.Option("--verbose", "-v", show_default=False, help="Show all log lines, not only warnings.")
 ]
@@ -119,6 +131,8 @@ def run(
     tensorboard: TensorBoard = None,
     mlflow: MLflow = None,
     wandb: WandB = None,
+    offload: Offload = None,
+    monitor: Monitor = False,
     check: Check = False,
     detached: Detached = False,
     verbose: Verbose = False,
@@ -163,6 +177,8 @@ def run(
         mlflow=mlflow,
         wandb=wandb,
         check=check,
+        offload=offload,
+        monitor=monitor,
     )
     file = application or Path()
     if resume is not None:
@@ -192,6 +208,8 @@ def run(
         tensorboard=options.tensorboard or None,
         mlflow=options.mlflow or None,
         wandb=options.wandb or None,
+        offload=options.offload,
+        monitor=options.monitor,
         debug=debug,
         verbose=verbose,
     )
@@ -347,6 +365,8 @@ def replay(
         data_dir=data_dir or _path(before.options.data_dir),
         checkpoint_every=before.summary.get("checkpoint_every"),
         resume=before.resumed,
+        offload=before.options.offload,
+        monitor=before.options.monitor,
         debug=debug,
         on_directory=made.append,
     )

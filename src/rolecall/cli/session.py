@@ -62,6 +62,8 @@ class RunSettings:
     tensorboard: str | None = None
     mlflow: str | None = None
     wandb: str | None = None
+    offload: str | None = None
+    monitor: bool = False  # write `load.jsonl`; `offload` implies it
     debug: bool = False
     verbose: bool = False  # show all log lines, not only warnings
     evaluate: bool = False  # test the final models
@@ -119,6 +121,10 @@ class _Session:
         )
         deployed = prepare(loaded, [*still_applicable(loaded, earlier), *new], seed, settings.heartbeat_timeout_s)
         app = deployed.app
+        if settings.offload is not None:  # before there is a run directory
+            from rolecall.engines.placement.settings import read_offloading
+
+            read_offloading(settings.offload, app)
         directory = self._directory = RunDirectory.create(self._settings.runs_dir, app.name, now=datetime.now())
         directory.save_options(settings.recorded or RunOptions(engine=settings.engine))
         directory.save_app(app)
@@ -209,6 +215,7 @@ class _Session:
         settings = self._settings
         asked = settings.checkpoint_every is not None or settings.resume is not None
         usual = settings.engine != "sim" and stateless(deployed) is None
+        is_monitored = settings.monitor or settings.offload not in (None, "off")
         sinks: list[Observer] = [directory.record, self._collect, self._reporter.record]
         if settings.engine == "sim":  # it runs in virtual time, so that it cannot be controlled from outside
             sinks.append(_at_first(lambda: settings.on_entry(None)))
@@ -231,6 +238,8 @@ class _Session:
                             tensorboard=settings.tensorboard,
                             mlflow=settings.mlflow,
                             wandb=settings.wandb,
+                            offload=settings.offload,
+                            monitor=directory.path / "load.jsonl" if is_monitored else None,
                             trace=default_trace_directory(directory.path),
                             stop=stop,
                             on_control=log.on_control(begin) if settings.engine != "sim" else None,

@@ -9,7 +9,7 @@ import logging
 import signal
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -42,6 +42,7 @@ from rolecall.wire.transport.sockets import is_exhausted, out_of_descriptors
 
 if TYPE_CHECKING:
     from rolecall.engines.handle import OnControl
+    from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 
 _WITH_WORKERS = ("processes", "containers", "swarm", "mixed")
 ENGINES = {
@@ -76,6 +77,8 @@ async def run(
     tensorboard: str | Path | None = None,
     mlflow: str | None = None,
     wandb: str | None = None,
+    offload: Offloading | OffloadPolicy | str | None = None,
+    monitor: str | Path | Callable[[NodeLoad], object] | None = None,
     trace: str | Path | None = None,
 ) -> History:
     """Run an application to its end and return its history.
@@ -112,6 +115,10 @@ async def run(
         tensorboard: a directory for TensorBoard, below which the metrics of the run get one of their own.
         mlflow: the address of an MLflow server, or of a database: "sqlite:///mlflow.db".
         wandb: a project of Weights & Biases.
+        offload: move roles off overloaded nodes automatically: a policy or `Offloading` from
+            `rolecall.engines.placement`, or a text such as "thresholds" or "shortest-round,dry_run=true".
+        monitor: record the load of each node every few seconds: a file to which JSON lines are appended, or a function
+            that is called with each `NodeLoad`.
         trace: a directory for `trace.jsonl`, the timeline and traffic of the nodes, which `rolecall trace` exports.
 
     Raises:
@@ -149,6 +156,12 @@ async def run(
         check_target(pattern, RoleId("run/states"), "states")
     places = {"tensorboard": tensorboard, "mlflow": mlflow, "wandb": wandb}
 
+    controls = on_control
+    if offload is not None or monitor is not None:
+        from rolecall.engines.placement.planner import add_placement
+
+        controls = await anyio.to_thread.run_sync(add_placement, on_control, deployed.app, offload, monitor)
+
     async def body(trackers: list[Observer]) -> History:
         state.observers.extend(trackers)
         is_watched = bool(state.observers) or on_control is not None
@@ -156,7 +169,7 @@ async def run(
         state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline
         earlier_s = kept.earlier_metrics[-1].time_s if kept is not None and kept.earlier_metrics else 0.0
         async with record_trace(trace, deployed.app, engine, earlier_s) as state.cache.trace:
-            return await _run(state, engine, on_control, options)
+            return await _run(state, engine, controls, options)
 
     return await tracked(deployed.app, places, body)
 

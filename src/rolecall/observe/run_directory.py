@@ -63,6 +63,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     mlflow: str | None = None
     wandb: str | None = None
     check: bool = False
+    offload: str | None = None
+    monitor: bool = False
 
 
 class _Manifest(msgspec.Struct):

@@ -22,6 +22,8 @@ from rolecall.core.records import Metric, Observer, Record
 from rolecall.core.role import Role
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.launchers.sim import ConductedWorld, WorldEngine
+from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
+from rolecall.engines.placement.planner import add_placement
 from rolecall.engines.run import History, history_of, prepare
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.endpoints import RoleProxy
@@ -65,6 +67,8 @@ class Simulation:
         observers: Sequence[Observer] = (),
         states: Sequence[str] = ("*/*",),
         conductor: Literal["outside", "node"] = "outside",
+        offload: Offloading | OffloadPolicy | str | None = None,
+        monitor: str | Path | Callable[[NodeLoad], object] | None = None,
     ) -> None:
         if conductor not in ("outside", "node"):
             raise ConfigError("conductor", f"it is {conductor!r}", hint='Give "outside" or "node"')
@@ -74,6 +78,8 @@ class Simulation:
         self._network, self._verify_messages, self._observers = network, verify_messages, observers
         self._states = [states] if isinstance(states, str) else states
         self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._offload = offload
+        self._monitor = monitor
         self._on_failure: OnFailure | None = on_failure
         self._log = EventLog(trace=trace)
         self.metrics: list[Metric] = []
@@ -113,7 +119,8 @@ class Simulation:
         self._require_devices(faults)
         self.schedule = self._forced if self._forced is not None else faults
         self._engine = self._engine_class(
-            run, transport=self._transport, faults=self.schedule, network=self._network, log=self._log, hold=self._hold,
+            run, add_placement(None, self._deployed.app, self._offload, self._monitor),
+            transport=self._transport, faults=self.schedule, network=self._network, log=self._log, hold=self._hold,
         )  # fmt: skip
         self._task = loop.create_task(self._engine.run(), name="simulation")
         self._task.add_done_callback(lambda task: self._engine.ready.set())
@@ -322,7 +329,7 @@ def simulation(app: App | str | Path, **options: Any) -> Simulation:
             on_failure: replaces the application's policy for failures; see `with_policy`.
             trace: keep the packets.
             observers: called with every record.
-            states: as `rc.run` takes them.
+            states, offload, monitor: as `rc.run` takes them.
             conductor: "outside" of the network, or on a "node" of it, which faults hit like others; `schedule` names
                 it `conductor`. It works over links there, as it does for processes.
     """

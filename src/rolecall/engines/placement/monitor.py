@@ -15,6 +15,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
 from rolecall.engines.placement.usage import HostUsage, NodeUsage, RoleUsage
 from rolecall.runtime.hosting.node import MANAGER
+from rolecall.runtime.hosting.pinning import is_pinned
 from rolecall.runtime.hosting.waits import RoleWait
 from rolecall.wire import size_bytes
 
@@ -154,10 +155,8 @@ def _model_usage(name: str, metered: MeteredComputing, memory_bytes: int) -> Hos
 
 def _why_pinned(instance: RoleInstance) -> str:
     """Return why a role cannot be moved automatically, or an empty string."""
-    if not instance.hosting.role_class.movable:
-        return "its class has movable = False"
-    if "data" in instance.declared.elements:
-        return "it is tied to its data"
+    if is_pinned(instance.role):
+        return "it is tied to its data" if instance.hosting.role_class.movable else "its class has movable = False"
     return "" if instance.status is Status.READY else f"it is {instance.status.value}"
 
 

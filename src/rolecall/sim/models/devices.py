@@ -131,12 +131,14 @@ class Core:
 class Device:
     """One device: its cores, the queue for them, and its memory."""
 
-    __slots__ = ("_free", "_waiting", "claimed_bytes", "profile", "slow")
+    __slots__ = ("_free", "_waiting", "claimed_bytes", "profile", "slow", "throttled")
 
     def __init__(self, profile: DeviceProfile) -> None:
         self.profile = profile
         self.slow = 1.0
         """Factor on the time of new computations."""
+        self.throttled = 1.0
+        """Factor by which throttling has prolonged the latest computation."""
         self.claimed_bytes = 0
         """Memory in use."""
         self._free = [Core(profile.throttle) for _ in range(profile.cores)]
@@ -230,7 +232,10 @@ class ModelledComputing:
 
     async def _work(self, device: Device, core: Core, cost: float | None) -> None:
         begin_s = self._loop.now_s()
-        took_s = core.takes_s(device.profile.work_s(cost) * device.slow, begin_s)
+        work_s = device.profile.work_s(cost) * device.slow
+        took_s = core.takes_s(work_s, begin_s)
+        if work_s > 0:
+            device.throttled = took_s / work_s
         over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         timer = self._loop.at(begin_s + took_s, self._node, _end, over)
         try:
