@@ -150,6 +150,12 @@ def smoke(session: nox.Session) -> None:
 
 
 @nox.session
+def docs(session: nox.Session) -> None:
+    """Build the manual in `site/`, or serve it with `nox -s docs -- serve`."""
+    developers(session).run("mkdocs", *(session.posargs or ["build"]))
+
+
+@nox.session
 def lint(session: nox.Session) -> None:
     """Check style and the floors."""
     check_style(developers(session))
@@ -197,7 +203,7 @@ def list_lowest_versions() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = list(project["dependencies"])
     for extra, more in project["optional-dependencies"].items():
-        if extra not in ("test", "dev"):
+        if extra not in ("test", "dev", "docs"):
             requirements += more
     bounds = dict(match.groups() for text in requirements if (match := re.match(r"([\w.-]+)>=([\d.]+)", text)))
     bounds["mlflow-skinny"] = bounds["mlflow"]

@@ -13,6 +13,7 @@ from rolecall import architectures
 
 HERE = Path(architectures.__file__).parent
 TABLE = Path(__file__).parents[2] / "docs" / "algorithms" / "README.md"
+SIZES = TABLE.parents[1] / "coming-from" / "roleml.md"
 BUILDERS = {"app", "peers_app", "tree", "divided", "_organize", "Common"}
 
 
@@ -43,7 +44,7 @@ def docstrings(node: ast.AST) -> set[int]:
 
 
 def in_the_table() -> dict[str, int]:
-    rows = TABLE.read_text().partition("<!-- sizes -->")[2].split("\n\n")[0]
+    rows = SIZES.read_text().partition("<!-- sizes -->")[2].split("\n\n")[0]
     return {name: int(lines) for name, lines in re.findall(r"^\| (\w+) \| (\d+) \|", rows, re.MULTILINE)}
 
 

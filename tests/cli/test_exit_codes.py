@@ -70,8 +70,6 @@ def test_a_ring_of_causes_ends() -> None:
 def test_every_code_is_explained() -> None:
     assert set(SHORT) < set(ExitCode)
     page = PAGE.read_text(encoding="utf-8")
-    sections = {int(code): text for code, text in re.findall(r"^## (\d+): [^\n]+\n(.*?)(?=^## |\Z)", page, re.M | re.S)}
-    assert set(sections) == set(ExitCode)
-    for code, text in sections.items():
-        assert code == ExitCode.OK or "How to resolve:" in text, code
-    assert {int(code) for code in re.findall(r"^\| (\d+) ", page, re.M)} == set(ExitCode)
+    steps = {int(code): step for code, step in re.findall(r"^\| (\d+) \| [^|]+ \|([^|]*)\|$", page, re.M)}
+    assert set(steps) == set(ExitCode)
+    assert [code for code, step in steps.items() if not step.strip()] == [ExitCode.OK]
