@@ -32,7 +32,7 @@ from typing import Any, Literal, Protocol, TextIO
 import msgspec
 
 from rolecall.core.ids import RoleId
-from rolecall.core.records import Audited, Metric, Observer, Record
+from rolecall.core.records import Audited, Metric, Observer, Record, RoleFailure
 
 _RESERVED = ("event", "role", "time_s", "terminal")
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -106,7 +106,7 @@ class EventStream:
 
     def failed(self, failure: Failure) -> None:
         """Write the terminal event of a run without a result."""
-        facts = msgspec.structs.asdict(failure)
+        facts = msgspec.to_builtins(failure)
         del facts["traceback"], facts["user_traceback"]
         self._write({"event": "failed", "terminal": True, **facts}, last=True)
 
@@ -293,6 +293,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     `returned` has the result of each start call as JSON, by its name (`server/coordinator.run`). After a
     run without a server, `consensus`, `local_only` and `accuracy` are those of `rolecall.comparing.measuring.outcome`.
     `left_out` has the roles that were absent from rounds; `best_round` is that of `best-model.safetensors`.
+    `lost_nodes` has the reason for each node that was lost, and `failures` what was done about each role that failed.
     """
 
     status: Status
@@ -312,6 +313,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     returned: dict[str, Any] = {}
     left_out: dict[str, Absence] = {}
     best_round: int | None = None
+    lost_nodes: dict[str, str] = {}
+    failures: list[RoleFailure] = []
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
@@ -330,6 +333,8 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     model: str | None = None
     traceback: str = ""
     user_traceback: str = ""
+    lost_nodes: dict[str, str] = {}
+    failures: list[RoleFailure] = []
 
 
 # ------------------------------------------------------------------------------------------------------------ reporter
