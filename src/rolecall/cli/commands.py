@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, node, run, shell
+from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, new, node, run, shell, trace
 from rolecall.cli.options import report_failure
 from rolecall.core.files import open_standard_streams
 from rolecall.observe.events import EventStream, Failure
@@ -24,10 +24,12 @@ app = typer.Typer(
     epilog="Exit codes: " + "; ".join(f"{code} {SHORT[code]}" for code in SHORT),
 )
 app.command("demo")(run.demo)
+app.command("new")(new.new)
 app.command("run")(run.run)
 app.command("compare")(compare.compare)
 app.command("replay")(run.replay)
 app.command("dashboard")(dashboard.dashboard)
+app.command("trace")(trace.trace)
 app.command("node")(node.node)
 for _command in (
     manage.ps, manage.status, manage.logs, manage.call, manage.assign, moving.pause, moving.resume, manage.relate,

@@ -18,6 +18,7 @@ from rolecall.comparing.runs import ComparedRun, align_seeds, read_runs
 from rolecall.core.errors import CallerError, ConfigError, DataError, nearest
 from rolecall.core.files import write_whole
 from rolecall.observe.events import aligned
+from rolecall.observe.notebook import render_block, render_figure, render_table, render_text
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -185,6 +186,20 @@ class Comparison:
     def __repr__(self) -> str:
         rows = [format_row(row) for row in self.summary()]
         return aligned([list(rows[0]), *(list(row.values()) for row in rows)]).rstrip() if rows else "no runs"
+
+    def _repr_html_(self) -> str:
+        """Return the summary table and the curves, for notebooks."""
+        rows = [format_row(row) for row in self.summary()]
+        if not rows:
+            return render_block(render_text("The comparison has no runs."))
+        table = render_table(list(rows[0]), [list(row.values()) for row in rows])
+        has_accuracy = any(point.accuracy is not None for run in self.runs for point in run.points)
+        metric = "accuracy" if has_accuracy else "loss"
+        try:
+            plot = render_figure(self.plot(metric=metric), f"test {metric} by samples, time and bytes")
+        except CallerError as error:  # no run has finished, or matplotlib is missing
+            plot = render_text(str(error))
+        return render_block(table, plot)
 
 
 class _Stored(msgspec.Struct):

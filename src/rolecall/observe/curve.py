@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import isfinite
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, BinaryIO, TypeGuard
 
 from rolecall.core.ids import RoleId
 from rolecall.core.imports import require_package
@@ -24,6 +24,7 @@ from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 CLOCKS = ("round", "step", "epoch", "iteration")
 """Names of values that can be the x axis of a metric, best first; without any, it is the time in seconds."""
@@ -220,9 +221,9 @@ def draw(
 ) -> str:
     """Return the curve through `points` as text without colour codes, at most `width` characters a line.
 
-    `height` counts the rows between title and axis. With `unicode=False` only ASCII is used. The x axis goes
-    on to `x_until` at least, to leave room for later points. Points that are not finite are left out;
-    without any point left the text says so. The last value is written beside its end of the curve.
+    `height` counts the rows between title and axis. With `unicode=False` only ASCII is used. The x axis
+    extends at least to `x_until`, to leave room for later points. Points that are not finite are skipped;
+    if none remains, the text says so. The last value is written beside its end of the curve.
     """
     finite = drawable(points)
     if not finite:
@@ -347,10 +348,18 @@ def save_curves(path: Path, series: Series, *, title: str) -> bool:
     Return False, and write nothing, when there is no point to draw. Raise `MissingDependency` without
     matplotlib, and `OSError` when the file cannot be written. Nothing of matplotlib's global state is used.
     """
+    figure = plot_series(series, title=title, needed_for=f"the plot {path.name}")
+    if figure is not None:
+        save_png(figure, path, dpi=120)
+    return figure is not None
+
+
+def plot_series(series: Series, *, title: str, needed_for: str = "a plot") -> Figure | None:
+    """Return the figure that `save_curves` writes, or None if there is no point to draw."""
     curves = {name: points for name in _panels(series) if (points := drawable(series.points(name)))}
     if not curves:
-        return False
-    with require_package("matplotlib", needed_for=f"the plot {path.name}", extra="plots"):
+        return None
+    with require_package("matplotlib", needed_for=needed_for, extra="plots"):
         import matplotlib.figure
 
     figure = matplotlib.figure.Figure(figsize=(7.0, 2.0 + 2.2 * len(curves)), dpi=120, layout="constrained")
@@ -359,10 +368,14 @@ def save_curves(path: Path, series: Series, *, title: str) -> bool:
         _draw(axes, points, name, colour)
     panels[-1].set_xlabel("seconds" if series.clock == "time_s" else series.clock)
     panels[0].set_title(title, loc="left", parse_math=False)
-    with warnings.catch_warnings():  # a name in a script that the font lacks is drawn as boxes, which says it all
+    return figure
+
+
+def save_png(figure: Figure, file: Path | BinaryIO, *, dpi: int) -> None:
+    """Write a figure as a PNG image. Characters that the font lacks are drawn as boxes, without a warning."""
+    with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")
-        figure.savefig(path, format="png")
-    return True
+        figure.savefig(file, format="png", dpi=dpi)
 
 
 def _panels(series: Series) -> list[str]:

@@ -32,13 +32,28 @@ Participation: TypeAlias = Literal["selected", "late", "excluded"]
 
 READ_BYTES: Final = 16 << 20
 """How much of `metrics.jsonl` or `log.txt` one call reads."""
-_FILES: Final = (TRACE_FILE, "metrics.jsonl", "log.txt", "run.json", "app.yaml", "summary.json")
+_FILES: Final = (TRACE_FILE, "metrics.jsonl", "log.txt", "run.json", "summary.json")
 _PREFIX_BYTES: Final = 40  # of the trace: up to and including its generation
 _METRIC: Final = msgspec.json.Decoder(dict[str, bool | int | float | str | None])
 _BATCH: Final = msgspec.json.Decoder(TraceBatch)
 _DAMAGE: Final = (ValueError, KeyError, TypeError, OverflowError, RecursionError)
 _LOGGED_STATUS: Final = re.compile(r" *(\d+\.\d+)  status   (([^/\s]+)/\S+) is (failed|moved)$")
 _LOGGED_LOSS: Final = re.compile(r" *(\d+\.\d+)  error    (\S+): the node is lost: (.*)")
+
+
+def find_run(path: Path) -> Path:
+    """Return the newest run in a directory of runs such as `runs`; return any other path as it is."""
+    try:
+        if _is_run(path):
+            return path
+        runs = [found for found in path.iterdir() if _is_run(found)]
+        return max(runs, key=lambda run: (run.name[:15], run.stat().st_mtime), default=path)  # names begin with a time
+    except (OSError, ValueError):  # `RunReader` explains it
+        return path
+
+
+def _is_run(path: Path) -> bool:
+    return any((path / name).is_file() for name in _FILES)
 
 
 class _GrowingFile:
@@ -98,7 +113,7 @@ class RunReader:
     def __init__(self, path: str | Path) -> None:
         self.path = Path(path)
         try:
-            is_run = any((self.path / name).is_file() for name in _FILES)
+            is_run = _is_run(self.path)
         except (OSError, ValueError) as error:
             raise DataError(path, f"the directory cannot be read ({error})") from error
         if not is_run:
@@ -347,8 +362,9 @@ class RunReader:
         incidents = self._trace.incidents or ([] if self._header else self._logged_incidents)
         self.incidents = sorted(incidents, key=lambda incident: incident.time_s)
         places = {role: node for node, roles in graph.nodes.items() for role in roles}
-        for role in self._roles:
-            places.setdefault(role, role.partition("/")[0])
+        for role in self._roles.values():
+            if role.home.rstrip("_") != "conductor" or role.home in graph.nodes:  # it logs failures, but is no node
+                places.setdefault(role, role.home)
         self.nodes = {node: [] for node in graph.nodes}
         for incident in self.incidents:
             self.nodes.setdefault(incident.node, [])

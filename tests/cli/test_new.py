@@ -1,0 +1,78 @@
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from rolecall import templates
+from tests.conftest import SOAK
+
+KINDS = ("fedavg", "dpsgd", "ssp")
+ALL_PROJECTS = [(kind, library) for kind in KINDS for library in ("numpy", "torch")]
+SOME_PROJECTS = [("fedavg", "torch"), ("dpsgd", "numpy"), ("ssp", "numpy")]
+FILES = ["README.md", "app.py", "data.py", "model.py", "pytest.ini", "roles.py", "test_app.py"]
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.may_block("it waits for another process")
+@pytest.mark.parametrize(("like", "library"), ALL_PROJECTS if SOAK else SOME_PROJECTS)
+def test_a_new_project_passes_its_own_tests(rolecall, tmp_path, monkeypatch, like, library):
+    if library == "torch":
+        pytest.importorskip("torch")
+    else:
+        monkeypatch.setattr(templates, "find_spec", lambda name: None)
+    project = tmp_path / "my idea"
+    assert rolecall("new", project, "--like", like, "--format", "jsonl").of("project")[0]["files"] == FILES
+    assert ("nn.Sequential" in (project / "model.py").read_text()) == (library == "torch")
+    assert (project / "README.md").read_text().startswith("# my-idea\n")
+    plugins = ["-p", "pytest_asyncio.plugin", "-p", "rolecall.testing.pytest_plugin"]  # others take seconds to import
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", *plugins]
+    done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "3 passed" in done.stdout
+
+
+def test_nothing_is_overwritten(rolecall, tmp_path):
+    (tmp_path / "app.py").write_text("mine")
+    for name, message in ((tmp_path, "not empty"), (tmp_path / "app.py", "a file of this name exists")):
+        done = rolecall("new", name)
+        assert done.code == 2
+        assert message in done.err
+    assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("app.py", "mine")]
+
+
+def test_the_empty_working_directory_can_become_a_project(rolecall, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert rolecall("new", ".").code == 0
+    assert sorted(path.name for path in tmp_path.iterdir()) == FILES
+
+
+def test_a_name_does_not_become_code(rolecall, tmp_path):
+    project = tmp_path / "a'{b} ${c}"
+    assert rolecall("new", project, "--like", "ssp").code == 0
+    assert '    "a-b-c",\n' in (project / "app.py").read_text()
+
+
+def test_a_failure_leaves_no_files(rolecall, tmp_path, monkeypatch):
+    original = Path.open
+
+    def open_until_full(path, *arguments, **options):
+        if path.name == "model.py":
+            raise OSError(28, "No space left on device")
+        return original(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", open_until_full)
+    done = rolecall("new", tmp_path)
+    assert done.code == 2
+    assert "No space left" in done.err
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_unknown_kind_names_the_known_ones(rolecall, tmp_path):
+    done = rolecall("new", tmp_path / "a", "--like", "fedprox")
+    assert done.code == 2
+    assert all(kind in done.err for kind in KINDS)

@@ -1,0 +1,73 @@
+from __future__ import annotations
+
+import base64
+import sys
+from html.parser import HTMLParser
+
+import pytest
+
+import rolecall as rc
+from rolecall.comparing.meter import Point
+from rolecall.comparing.results import Comparison
+from rolecall.comparing.runs import ComparedRun
+from rolecall.core.records import Metric
+from rolecall.observe.notebook import render_history
+
+MARKUP = '"><script>alert(1)</script> $\\frac$'
+
+
+class Page(HTMLParser):
+    def __init__(self, text):
+        super().__init__()
+        self.tags = {}
+        self.texts = []
+        self.feed(text)
+
+    def handle_starttag(self, tag, attributes):
+        self.tags[tag] = dict(attributes)
+
+    def handle_data(self, data):
+        self.texts.append(data)
+
+    @property
+    def image(self):
+        return base64.b64decode(self.tags["img"]["src"].removeprefix("data:image/png;base64,"))
+
+
+def metrics(name, rounds):
+    return [Metric(r, rc.RoleId("server/a"), {"round": r, name: r / 8}) for r in range(1, rounds + 1)]
+
+
+def test_a_history_is_a_table_and_a_plot_and_text_stays_text():
+    pytest.importorskip("matplotlib")
+    page = Page(render_history(MARKUP, metrics(MARKUP, 100)))
+    assert "script" not in page.tags
+    assert page.texts[:5] == [MARKUP, "round", MARKUP, "1", "0.125"]
+    assert page.texts[-2:] == ["100", "12.5"]
+    assert len(page.texts) == 3 + 2 * 11
+    assert page.image.startswith(b"\x89PNG")
+
+
+def test_without_matplotlib_the_curve_is_text(monkeypatch):
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
+    page = Page(render_history("run", metrics(MARKUP, 3)))
+    assert {"table", "pre"} <= set(page.tags)
+    assert not {"img", "script"} & set(page.tags)
+
+
+def test_a_history_without_numbers_says_so():
+    assert Page(render_history("run", [])).texts == ["run", "No numeric metrics were logged."]
+
+
+def test_a_comparison_is_a_table_and_a_plot():
+    pytest.importorskip("matplotlib")
+    points = [Point(10, 1.0, 100, 2, 0.5), Point(20, 2.0, 200, 4, 0.75)]
+    run = ComparedRun(name=MARKUP, contender=MARKUP, seed=0, points=points)
+    page = Page(Comparison([run])._repr_html_())
+    assert "script" not in page.tags
+    assert page.texts[page.texts.index(MARKUP) :][:3] == [MARKUP, "1", "0.7500"]
+    assert page.image.startswith(b"\x89PNG")
+    failed = Page(Comparison([ComparedRun(name="a", contender="a", seed=0, points=[])])._repr_html_())
+    assert "0 (1 failed)" in failed.texts
+    assert "no runs" in Comparison([])._repr_html_()
