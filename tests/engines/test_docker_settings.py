@@ -17,6 +17,9 @@ import rolecall as rc
 from rolecall.app.spec import Containers
 from rolecall.cli import main
 from rolecall.engines.launchers.docker.client import get_engine_host
+from rolecall.engines.launchers.docker.settings import ContainerSettings
+from rolecall.engines.launchers.docker.statistics import parse_usage
+from rolecall.engines.placement.usage import ContainerUsage
 
 
 class Idle(rc.Role):
@@ -152,3 +155,48 @@ async def test_the_host_of_an_engine(address, host):
 
 def test_the_default_image_has_this_python():
     assert Containers().base == "python:{}.{}-slim".format(*sys.version_info)
+
+
+def test_containers_and_tasks_get_the_same_settings():
+    spec = Containers(user="7:8", env={"A": "b=c"}, mounts=["/x:/y:rw"], memory_mb=300, cpus=1.5)
+    settings = ContainerSettings.from_spec(spec, "some", {"run": "1"})
+    container = settings.as_container(["a", "b"], "network", {})
+    task = settings.as_task(["a", "b"], {}, [])
+    host, inner = container["HostConfig"], task["ContainerSpec"]
+    assert container["User"] == inner["User"] == "7:8"
+    assert dict(pair.split("=", 1) for pair in container["Env"]) == inner["Env"] and inner["Env"]["A"] == "b=c"
+    assert container["Labels"] == inner["Labels"] == {"run": "1", "rolecall.nodes": "a,b"}
+    assert (
+        host["Mounts"] == inner["Mounts"][2:] == [{"Type": "bind", "Source": "/x", "Target": "/y", "ReadOnly": False}]
+    )
+    assert (host["Memory"], host["NanoCpus"]) == (*task["Resources"]["Limits"].values(),) == (300 << 20, 1_500_000_000)
+    assert host["ShmSize"] == inner["Mounts"][1]["TmpfsOptions"]["SizeBytes"] == 300 << 20
+
+
+@pytest.mark.parametrize(
+    ("memory", "limits", "cores", "memory_limit"),
+    [
+        ({"total_inactive_file": 30, "inactive_file": 1}, {"NanoCpus": 250_000_000, "Memory": 500}, 0.25, 500),
+        ({"inactive_file": 30}, {"NanoCpus": 0, "CpuQuota": 25_000, "CpuPeriod": 50_000, "Memory": 0}, 0.5, None),
+        ({"inactive_file": 30}, {"CpuQuota": -1}, None, None),
+    ],
+    ids=["cgroups v1", "cgroups v2 with a quota", "no limits"],
+)
+def test_statistics_are_read_as_docker_stats_shows_them(memory, limits, cores, memory_limit):
+    cpu = {"cpu_usage": {"total_usage": 3_000_000_000}, "throttling_data": {"throttled_time": 500_000_000}}
+    sample = {"cpu_stats": cpu, "memory_stats": {"usage": 100, "limit": 1 << 40, "stats": memory}}
+    expected = ContainerUsage(cpu_s=3, throttled_s=0.5, memory_bytes=70, cores=cores, memory_limit_bytes=memory_limit)
+    assert parse_usage(sample, limits) == expected
+
+
+def test_a_stopped_container_has_no_statistics():
+    assert parse_usage({"cpu_stats": {"cpu_usage": {"total_usage": 0}}, "memory_stats": {}}, {}) is None
+
+
+@pytest.mark.parametrize(
+    ("text", "target", "is_read_only"),
+    [("/x", "/x", True), ("/x:rw", "/x", False), ("/x:/y", "/y", True), ("/x:/y:ro", "/y", True)],
+)
+def test_mounts_may_be_added_to_an_expanded_application(text, target, is_read_only):
+    [mount] = ContainerSettings.from_spec(Containers(mounts=[text]), "some", {}).mounts
+    assert (mount["Source"], mount["Target"], mount["ReadOnly"]) == ("/x", target, is_read_only)

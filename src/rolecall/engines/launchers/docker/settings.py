@@ -126,6 +126,8 @@ def _tmpfs(target: str, **options: Any) -> dict[str, Any]:
 
 
 def mounted(text: str) -> dict[str, Any]:
-    """Return Docker's description of a mount that is written in full, as `/from:/to:ro`."""
-    source, target, mode = text.rsplit(":", 2)
+    """Return Docker's description of a mount such as `/data`, `/data:/there` or `/data:/there:rw`."""
+    # Expansion writes mounts in full, but they may have been added to an expanded application.
+    paths, mode = text.rsplit(":", 1) if text.endswith((":ro", ":rw")) else (text, "ro")
+    source, target = paths.rsplit(":", 1) if ":" in paths else (paths, paths)
     return {"Type": "bind", "Source": source, "Target": target, "ReadOnly": mode == "ro"}
