@@ -32,6 +32,7 @@ plugins:
         python:
           paths: [src]
           options:
+            docstring_options: {warnings: false} # docstrings group parameters, and describe those of `**options`
             filters: ["!^_"]
             members_order: source
             merge_init_into_class: true
