@@ -66,7 +66,7 @@ def options_of(name):
             found += typing.get_type_hints(unpacked[0])
         else:
             found += options_of("fedavg")
-    return list(dict.fromkeys(found))
+    return [option for option in dict.fromkeys(found) if not option.startswith("min_clients")]  # they need a loss
 
 
 CHANGED = {

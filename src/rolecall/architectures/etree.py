@@ -9,6 +9,7 @@ tree runs: so that every cluster's labels are mixed like those of all, which is 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, Unpack
 
 import msgspec
@@ -26,12 +27,14 @@ from rolecall.architectures.base import (
     Trainer,
 )
 from rolecall.architectures.base.compression import AnyCodec, CompressingClient, CompressingRelay, with_codecs
+from rolecall.architectures.base.min_clients import LeafMinimumGuard, with_min_clients
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
+from rolecall.architectures.base.tolerance import answered
+from rolecall.architectures.base.trees import TreeKeeper, derive_deadline
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
     Federated,
-    clients_test,
     coordinator,
     federated_data,
     model_element,
@@ -78,8 +81,8 @@ class Cluster(LayeredCollectiveAggregator):
         return own
 
 
-class ETreeCoordinator(RoundCoordinator):
-    """Lets the root of the tree train, round after round.
+class ETreeCoordinator(RoundCoordinator, TreeKeeper):
+    """Lets the root of the tree train, round after round; the children of a lost cluster are adopted by others.
 
     The other options are for extensions: `cluster` are those of clusters that they assign.
     """
@@ -93,7 +96,9 @@ class ETreeCoordinator(RoundCoordinator):
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         await self.before_round(round)
-        update = await self.root.train(params, round)
+        await self.repair_tree(round)
+        with nullcontext() if self.head_deadline_s is None else rc.deadline(self.head_deadline_s):
+            update = await self.root.train(params, round)
         self.log_means(round, "train", [update])
         await self.after_round(round, update.params)
         return update.params
@@ -120,8 +125,11 @@ class Reorganized(ETreeCoordinator):
 
     async def rebuild(self, groups: list[list[rc.RoleId]]) -> None:
         """Let the present clusters adopt the groups, one each."""
-        plan = dict(zip(self.clusters, groups, strict=True))
-        await self.clusters.call_each(lambda cluster: Cluster.adopt.bind(plan[cluster]))
+        plan = dict(zip(self.clusters, groups, strict=False))  # a cluster may have come or gone meanwhile
+        clusters = self.clusters.only(plan).within(quorum=0, deadline_s=self.head_deadline_s)
+        replies = await answered(self, clusters.call_each(lambda cluster: Cluster.adopt.bind(plan[cluster])))
+        if replies.failures:
+            self._whole_tree = None
 
 
 class Relocated(Reorganized):
@@ -175,7 +183,7 @@ def app(
         organize_every: an organizer rebuilds the lowest layer all so many rounds.
         relocate: its clusters then move to a device of their new group; for trees of two levels.
         common: `quorum` is how many of its children a round of a cluster needs, `deadline_s` how long a cluster of the
-            lowest layer waits for its leaves.
+            lowest layer waits for its leaves; the deadlines of higher layers are derived from it.
     """
     organized, top = organize_every is not None, len(clusters) + 1
     if len(steps) != len(clusters):
@@ -202,13 +210,23 @@ def app(
     leaf = rc.RoleSpec(Trainer, training, {"model": model_element(model), "data": share}, [DataReporter])
     first = coordinator(ETreeCoordinator, own, model, tested, tester=LeafTester, extensions=extensions)
     first = with_test_limits(with_validation(first, share, common, in_tree=True), limits)
+
+    def wait_for_layer(layer: int) -> dict[str, rc.ElementSpec]:
+        options = {"deadline_s": limits["deadline_s"], "steps": [*steps, 1][:layer]}
+        return {"head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=options)}
+
+    first = msgspec.structs.replace(first, elements={**first.elements, **wait_for_layer(top)})
+    first = with_min_clients(first, common, count, parameters, LeafMinimumGuard)
     first = with_early_stopping(first, EarlyStopper, common, parameters)
     roles = {f"node[1-{count}]": {"leaf": leaf}, "node1": {"coordinator": first}}
-    below = {"root": f"node1/cluster{top}"} | ({"leaves": "node*/leaf"} if clients_test(first) else {})
+    below = {"root": f"node1/cluster{top}", "heads": "node*/cluster*", "leaves": "node*/leaf"}
     relationships: dict[str, dict[str, Any]] = {"node1/coordinator": below}
     for node, layer, children in tree(count, clusters):
         higher = {"steps": (*steps, 1)[layer - 1], "layer": layer, "quorum": limits["quorum"]}
-        roles.setdefault(node, {})[f"cluster{layer}"] = rc.RoleSpec(Cluster, lowest if layer == 1 else higher)
+        cluster = (
+            rc.RoleSpec(Cluster, lowest) if layer == 1 else rc.RoleSpec(Cluster, higher, wait_for_layer(layer - 1))
+        )
+        roles.setdefault(node, {})[f"cluster{layer}"] = cluster
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
     if organized:

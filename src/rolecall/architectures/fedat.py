@@ -131,7 +131,7 @@ class FedATServer(ParameterServer):
         self.log(round=self.state.round + 1, merged_tier=number + 1)
 
     def _is_active(self, tier: Tier) -> bool:
-        return any(who in self.clocks for who in tier.members)
+        return any(who in self.clocks and who not in self.progress.excluded for who in tier.members)
 
     def _warn_of_silent_tiers(self) -> None:
         tiers = enumerate(self.tiering.tiers, 1)

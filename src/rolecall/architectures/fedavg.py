@@ -59,8 +59,8 @@ from rolecall.architectures.base.workloads import (
     AnyModel,
     AnyRole,
     Devices,
+    Federated,
     Networks,
-    Settings,
     coordinator,
     federated_data,
     federation,
@@ -137,6 +137,8 @@ def app(
     partition: Partition = "iid",
     quorum: int | float = 0.5,
     deadline_s: float | None = None,
+    min_clients: int | float | None = None,
+    min_clients_wait_s: float = 0.0,
     rule: Rule | None = None,
     optimizer: ServerOptimizer | None = None,
     upload: AnyCodec | None = None,
@@ -169,6 +171,9 @@ def app(
         quorum: how many of those chosen a round needs: a share (0.8), or an int for a number; those that fail are
             left out of it.
         deadline_s: how long a round waits for those chosen, None for as long as they take.
+        min_clients: the run fails with `TooFewClients` when fewer clients are alive at the start of a round: a number,
+            or a float for a fraction of all. The error's `history` has the rounds so far.
+        min_clients_wait_s: how long such a round first waits for clients to return or join.
         rule: what makes one model of many, such as `Median()`; the mean weighted by samples by default.
         optimizer: what the server makes of that, such as `FedAdam()`; by default it is the next model.
         upload, download: codecs for the clients' updates and for the server's model, such as `Half()` or
@@ -182,9 +187,10 @@ def app(
     """
     if keep_optimizer:
         require_kept_optimizer(model)
-    common: Settings = {"partition": partition, "test": test, "seed": seed, "early_stopping": early_stopping}
+    common: Federated = {"partition": partition, "test": test, "seed": seed, "early_stopping": early_stopping}
     common |= {"trainer": trainer, "aggregator": aggregator, "selector": selector}
     common |= {"devices": devices, "network": network, "test_every": test_every}
+    common |= {"min_clients": min_clients, "min_clients_wait_s": min_clients_wait_s}
     parameters = BuilderParameters("fedavg")
     share, count, tested = federated_data(model, data, clients, common, parameters)
     given = {"rule": instance("rule", rule), "optimizer": server_optimizer(optimizer)}

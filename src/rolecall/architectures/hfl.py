@@ -12,6 +12,7 @@ from itertools import pairwise
 from typing import Unpack
 
 import anyio
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base import (
@@ -23,6 +24,7 @@ from rolecall.architectures.base import (
     Learner,
     LocalTester,
     RandomSelector,
+    RoundCoordinator,
     TrainingReport,
 )
 from rolecall.architectures.base.aggregators import STEP_HOOKS, GradientStepper
@@ -33,8 +35,10 @@ from rolecall.architectures.base.compression import (
     CompressingServer,
     with_codecs,
 )
+from rolecall.architectures.base.min_clients import LeafMinimumGuard, with_min_clients
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Tolerant, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
+from rolecall.architectures.base.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
 from rolecall.architectures.base.workloads import (
     AnyData,
     AnyModel,
@@ -54,10 +58,10 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Gradient, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
 
-__all__ = ("Cell", "CompressingCell", "app", "divided", "lr_of_step")
+__all__ = ("Cell", "CellKeeper", "CompressingCell", "app", "divided", "lr_of_step")
 
 
-class Cell(Learner, Tolerant, GradientStepper):
+class Cell(Learner, TreeHead, GradientStepper):
     """The aggregator of a cell: makes `steps` steps along the plain mean of its devices' gradients.
 
     `quorum` is how many of its devices a step needs, `deadline_s` how long it waits for them; see `Tolerant`.
@@ -84,15 +88,26 @@ class Cell(Learner, Tolerant, GradientStepper):
         await self.trained.emit(report)  # for selectors; the devices have logged their samples
         return Update(params, samples, means.get("loss"))
 
+    def describe_head(self) -> HeadReport:
+        return HeadReport(1, list(self.devices))
+
     async def _train_step(self, params: Tensors, step: int, round: int) -> tuple[Tensors, dict[rc.RoleId, Gradient]]:
         """Return the model after a step, and the devices' results; their tensors are kept only for overridden hooks."""
         params = await self.prepare_download(params, step)
-        call = self.call_round(self.devices, GradientTrainer.gradient, params, step)
+        call = self.call_round(self.with_assigned(self.devices), GradientTrainer.gradient, params, step)
         if overrides(self, Cell, (*STEP_HOOKS, *UPDATE_HOOKS)):
             gradients = await self.usable(call, params, round)
             return await self.stepped(gradients, params, round, equal=True), gradients
         mean, gradients = await self.average_gradients(call, params, round, equal=True)
         return await self.stepped({self.id: mean}, params, round, equal=True), gradients
+
+
+class CellKeeper(rc.Extension, TreeKeeper, RoundCoordinator):
+    """Extends the coordinator of the macro cell: the other cells adopt the devices of a cell while that is lost."""
+
+    async def round(self, round: int, params: Tensors) -> Tensors:
+        await self.repair_tree(round)
+        return await super().round(round, params)  # type: ignore[safe-super]
 
 
 class CompressingCell(CompressingRelay):
@@ -117,19 +132,13 @@ def app(
     The clients are devices of `cells` cells, in order and as evenly as can be. `steps` is the number of steps in a cell
     between two averages over all cells (the paper's H), `batch_size` that of a device's gradient (None: all it has).
     `quorum` holds for the devices in a step of a cell, and for the cells in a round. `deadline_s` is how long a step
-    waits for the devices, None for as long as they take.
+    waits for the devices, None for as long as they take; the deadline for a cell is derived from it.
     """
     parameters = BuilderParameters("hfl", rounds=50, lr=0.1, quorum=0.5, deadline_s=None)
     share, count, tested = federated_data(model, data, None, common, parameters)
     limits = parameters.refer_to(common, "quorum", "deadline_s")
     first = coordinator(Coordinator, parameters.refer_to(common, "rounds", "quorum"), model, tested, tester=LeafTester)
     first = with_test_limits(with_validation(first, share, common, in_tree=True), limits)
-    equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
-    macro = {
-        "coordinator": with_early_stopping(first, EarlyStopper, common, parameters),
-        "selector": rc.RoleSpec(RandomSelector),
-        "aggregator": rc.RoleSpec(CollectiveAggregator, elements={"rule": equal}),
-    }
     own = parameters.refer_to(common, "lr") | limits
     training = refer_to_batch_size(batch_size, share, parameters) | {"lr": own["lr"]}
     if callable(
@@ -139,13 +148,26 @@ def app(
         own["steps"] = steps
     else:
         own |= parameters.refer(steps=steps)
+    deadline = rc.ElementSpec(
+        factory=derive_deadline, options={"deadline_s": own["deadline_s"], "steps": [own["steps"]]}
+    )
+    first = structs.replace(
+        first, elements={**first.elements, "head_deadline_s": deadline}, extensions=[*first.extensions, CellKeeper]
+    )
+    first = with_min_clients(first, common, count, parameters, LeafMinimumGuard)
+    equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
+    macro = {
+        "coordinator": with_early_stopping(first, EarlyStopper, common, parameters),
+        "selector": rc.RoleSpec(RandomSelector),
+        "aggregator": rc.RoleSpec(CollectiveAggregator, elements={"rule": equal}),
+    }
     elements = {"model": model_element(model), "data": share}
     device = rc.RoleSpec(GradientTrainer, training, elements, [LocalTester] if clients_test(first) else [])
     members = {
         f"cell{number}": {"devices": f"device[{first}-{last}]/trainer"}
         for number, (first, last) in enumerate(divided(count, cells), 1)
     }
-    below = {"trainers": "cell*/cell"} | ({"leaves": "device*/trainer"} if clients_test(first) else {})
+    below = {"trainers": "cell*/cell", "heads": "cell*/cell", "leaves": "device*/trainer"}
     app = rc.App(
         name="hfl",
         parameters=parameters.values,

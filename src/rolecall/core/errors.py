@@ -352,6 +352,10 @@ class QuorumMissed(RolecallError):
         return found
 
 
+class TooFewClients(RolecallError):
+    """Raised when a run has fewer clients left than its option `min_clients` demands."""
+
+
 class ApplicationFailed(RolecallError):
     """Raised when a role's failure ended the application; the role's error is its cause."""
 

@@ -12,7 +12,7 @@ import msgspec
 from rolecall.app.spec import App
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import RoleId, matches
-from rolecall.core.records import Metric
+from rolecall.core.records import Metric, RoleFailure
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
@@ -37,6 +37,8 @@ class History(msgspec.Struct, kw_only=True):
         digest: a hash of all parameters in the states of all roles; equal digests mean equal bits.
         sent_bytes: for each metric, the bytes that all roles had sent to other nodes by then. Only the engine `sim`
             counts them, and only in a run that was not resumed.
+        lost_nodes: each node that was lost during the run, and why; also if it came back.
+        failures: the failures of roles that the run survived, with what was done about each.
     """
 
     app: App
@@ -51,6 +53,8 @@ class History(msgspec.Struct, kw_only=True):
     best_round: int | None = None
     resumed_round: int | None = None
     sent_bytes: list[int] | None = None
+    lost_nodes: dict[str, str] = {}
+    failures: list[RoleFailure] = []
 
     @property
     def models(self) -> dict[str, Tensors]:
@@ -64,14 +68,30 @@ class History(msgspec.Struct, kw_only=True):
     def last(self, name: str, role: str | None = None) -> float | int | str | None:
         """Return the last value logged under a name, or None; of numbers of several roles, the mean of their last.
 
-        Whose value it is, is as for `curve`.
+        Whose value it is, is as for `curve`. The mean excludes roles that dropped out before the last round.
         """
         logged = self._logged(role, name)
+        if dropped := self._find_dropped(logged):
+            logged = [m for m in logged if m.role not in dropped]
         found = {m.role: m.values[name] for m in logged}
         numbers = [value for value in found.values() if not isinstance(value, str)]
         if len(set(numbers)) > 1 and len(numbers) == len(found):
             return fmean(numbers)
         return logged[-1].values[name] if logged else None
+
+    def _find_dropped(self, logged: Sequence[Metric]) -> set[RoleId]:
+        """Return the roles whose last value is of an earlier round than another's, since they were lost or hung."""
+        rounds = {m.role: round for m in logged if isinstance(round := m.values.get("round"), int)}
+        newest = max(rounds.values(), default=0)
+        missing = {*self.lost_nodes, *(failure.role.home for failure in self.failures)}
+        is_missing: dict[str, bool] = {}
+        for metric in self.metrics:
+            if "trained" in metric.values:
+                is_missing[RoleId(metric.role).home] = False
+            elif "left_out" in metric.values:
+                is_missing[str(metric.values["left_out"]).partition("/")[0]] = True
+        missing.update(node for node, is_out in is_missing.items() if is_out)
+        return {role for role, round in rounds.items() if round < newest and RoleId(role).home in missing}
 
     def curve(self, name: str, over: str = "round", role: str | None = None) -> list[tuple[float, float]]:
         """Return the points of a metric over another that was logged with it; of several roles, the means by point.
@@ -165,6 +185,12 @@ class History(msgspec.Struct, kw_only=True):
         rarest = min(kinds, key=lambda kind: len(kinds[kind]), default=None)
         return [m for m in found if RoleId(m.role).name == rarest]
 
+    def _repr_html_(self) -> str:
+        """Return a table and a plot of the main metrics, for notebooks."""
+        from rolecall.observe.notebook import render_history
+
+        return render_history(f"{self.app.name}: {self.status} after {self.wall_s:.1f} s", self.metrics)
+
     def __repr__(self) -> str:
         return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest})"
 
@@ -190,4 +216,6 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
         best_round=result.best_round,
         digest=hashed.hexdigest(),
         wall_s=wall_s,
+        lost_nodes=dict(result.lost_nodes),
+        failures=list(result.failures),
     )

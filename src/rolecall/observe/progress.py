@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
 from rolecall.core.ids import RoleId, natural_key
-from rolecall.core.records import DEPLOYMENT, SIMULATION, DeadLetter, LogLine, Metric, Record
+from rolecall.core.records import DEPLOYMENT, SIMULATION, DeadLetter, LogLine, Metric, Record, RoleFailure
 from rolecall.observe.curve import PREFERRED, Series, draw
 from rolecall.observe.events import Failure, RunInfo, Summary, printable
 
@@ -116,6 +116,10 @@ class PlainProgress:
             self.log(f"warning: {absence.told(role, summary.rounds)}")
         if len(summary.left_out) > _ROLES_SHOWN:
             self.log(f"... and {_count(len(summary.left_out) - _ROLES_SHOWN, 'role')} more; summary.json has every one")
+        if summary.lost_nodes:
+            self.log(f"warning: lost nodes: {_join_some(sorted(summary.lost_nodes, key=natural_key), ', ')}")
+        if summary.failures:
+            self.log(f"warning: failures: {_join_some(_describe_failures(summary.failures), '; ')}")
         if self._dead_letters > _DEAD_LETTERS_SHOWN:
             self.log(f"warning: {self._dead_letters} dead letters in all; log.txt has every one")
         self.log(_result(summary))
@@ -287,6 +291,21 @@ def _result(summary: Summary) -> str:
     rounds = "" if summary.rounds is None else f" after {_count(summary.rounds, 'round')}"
     alone = "" if summary.local_only is None else f"; the same nodes alone: {summary.local_only:.4f}"
     return f"{summary.name or summary.architecture} {how}{accuracy}{rounds} in {summary.wall_s:.1f} s{alone}"
+
+
+def _describe_failures(failures: Sequence[RoleFailure]) -> list[str]:
+    """Return for each role that has failed what was done last, why, and how often it was restarted."""
+    lines = []
+    for role, last in {failure.role: failure for failure in failures}.items():
+        action = {"rerun": "rerun", "reassign": f"reassigned to {last.to}"}.get(last.action, "resigned")
+        restarts = f", {_count(last.restarts, 'restart')}" if last.restarts else ""
+        lines.append(f"{role} {action} ({last.cause}{restarts})")
+    return lines
+
+
+def _join_some(items: Sequence[str], separator: str) -> str:
+    more = f" and {len(items) - _ROLES_SHOWN} more; summary.json has every one" if len(items) > _ROLES_SHOWN else ""
+    return separator.join(items[:_ROLES_SHOWN]) + more
 
 
 def _count(number: int, what: str) -> str:

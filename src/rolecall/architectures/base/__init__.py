@@ -28,6 +28,7 @@ from rolecall.architectures.base.coordinators import ClientCoordinator, Coordina
 from rolecall.architectures.base.exchange import PeerCaller, RoundExchange
 from rolecall.architectures.base.graphs import GraphPeer
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
+from rolecall.architectures.base.min_clients import ClientMinimum, LeafMinimumGuard, MinimumGuard, make_client_minimum
 from rolecall.architectures.base.parameter_server import ParameterServer, blend_statistics
 from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
 from rolecall.architectures.base.parameter_server_clocks import Clocks
@@ -86,6 +87,7 @@ from rolecall.architectures.base.trainers import (
     Worker,
     WorkerStatus,
 )
+from rolecall.architectures.base.trees import TreeHead, TreeKeeper, derive_deadline
 from rolecall.architectures.base.workloads import made_model, own_data, validated_shard
 
 __all__ = (
@@ -96,6 +98,7 @@ __all__ = (
     "ChangingGraph",
     "ClientConfigurator",
     "ClientCoordinator",
+    "ClientMinimum",
     "ClientSelector",
     "ClientTester",
     "ClientValidator",
@@ -126,6 +129,7 @@ __all__ = (
     "JoinRequest",
     "LayeredCollectiveAggregator",
     "LayeredPlannedTrainer",
+    "LeafMinimumGuard",
     "LeafTester",
     "LeafValidator",
     "Learner",
@@ -133,6 +137,7 @@ __all__ = (
     "LocalTraining",
     "LossSelector",
     "Matchmaker",
+    "MinimumGuard",
     "Monitor",
     "OnDemandValidator",
     "Organizer",
@@ -172,14 +177,18 @@ __all__ = (
     "Trainer",
     "TrainingReport",
     "TrainingTimeProber",
+    "TreeHead",
+    "TreeKeeper",
     "UpdateAggregator",
     "Worker",
     "WorkerStatus",
     "balanced",
     "blend_statistics",
+    "derive_deadline",
     "invert",
     "limit_tests",
     "made_model",
+    "make_client_minimum",
     "make_dense_codec",
     "make_graph",
     "make_model_codec",

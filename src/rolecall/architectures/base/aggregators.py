@@ -10,8 +10,9 @@ import msgspec
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.options import check_ranges
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Tolerant, merging, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, merging, overrides
 from rolecall.architectures.base.trainers import Learner
+from rolecall.architectures.base.trees import HeadReport, TreeHead
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import InvalidUpdate, Weighting, update_fault
 from rolecall.learn.metrics import mean_metrics
@@ -80,7 +81,7 @@ class CollectiveAggregator(UpdateAggregator):
         return None if rule is None else rule.weighting
 
 
-class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
+class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
     """A node of a tree: makes one update of its children's, and is a learner like them to the node above it.
 
     Args:
@@ -116,13 +117,22 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, Tolerant):
         rule = self._streamed_rule()
         if rule is None or overrides(self, LayeredCollectiveAggregator, ("gathered", *UPDATE_HOOKS)):
             return await self.gathered(params, round)
-        call = self.call_round(self.own, Learner.train, params, round)
+        call = self.call_round(self._current_children(), Learner.train, params, round)
         mean, _ = await self.average_updates(call, params, round, rule)
         return {self.id: mean}
 
     async def gathered(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
         """Return the updates of the children, without those that fail."""
-        return await self.usable(self.call_round(self.own, Learner.train, params, round), params, round)
+        return await self.usable(self.call_round(self._current_children(), Learner.train, params, round), params, round)
+
+    def describe_head(self) -> HeadReport:
+        try:
+            return HeadReport(self.layer, list(self.own))
+        except rc.errors.RelationshipError:  # all of them are lost
+            return HeadReport(self.layer, [])
+
+    def _current_children(self) -> rc.Group[Learner]:
+        return self.with_assigned(self.children) if self._assigned else self.own
 
     @property
     def own(self) -> rc.Group[Learner]:

@@ -22,7 +22,7 @@ from rolecall.architectures.base.encoding import (
     require_model_codec,
 )
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.tolerance import Sent, Tolerant, merging
+from rolecall.architectures.base.tolerance import Sent, Tolerant, merging, regroup
 from rolecall.architectures.base.trainers import Worker
 from rolecall.core.channels import Unbound
 from rolecall.core.endpoints import GroupCall
@@ -189,7 +189,7 @@ class CompressingServer(Tolerant, _Codecs):
                 Sent, await merging(self, params, decode_result, self.upload_codec or Uncompressed(), sent, params)
             )
 
-        return _DecodedCall(self.patient(self.compressing_clients.only(members)).call_each(bind), decode)
+        return _DecodedCall(self.patient(regroup(self.compressing_clients, members)).call_each(bind), decode)
 
     def _plan_download(self, who: rc.RoleId, params: Tensors, buffers: Tensors) -> Download:
         state = self.downlink

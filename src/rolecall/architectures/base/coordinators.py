@@ -49,11 +49,15 @@ class RoundCoordinator(RoundHooks):
             if self._deferred is not None and not self._host.may_work_ahead():
                 await self._deferred.finish()  # before a checkpoint, a pause or a move
             await self.safe_point()
-            next_round = self.round(self.state.round + 1, params)
+            next_round = self._run_round(self.state.round + 1, params)
             params = await (next_round if self._deferred is None else self._deferred.beside(next_round))
             self.state = msgspec.structs.replace(self.state, round=self.state.round + 1, params=params)
         if self._deferred is not None:
             await self._deferred.finish()
+
+    async def _run_round(self, round: int, params: Tensors) -> Tensors:
+        """Run a round; packaged extensions wrap this to act outside of all overrides of `round`."""
+        return await self.round(round, params)
 
     def _is_packaged(self) -> bool:
         """Return whether the role has no class of the user's, and none that reads what it logs."""

@@ -276,6 +276,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def _admit_workers(self) -> None:
         """Add new and returning workers at the slowest clock, so that they hold nobody back."""
         known, excluded = self.progress.clocks, self.progress.excluded
+        for worker, exclusion in excluded.items():
+            if worker not in self.trainers:  # a worker that has been restarted is tried at once
+                excluded[worker] = Exclusion(exclusion.why, 0, 0)
         absent = [worker for worker in self.trainers if worker not in self.clocks]
         for worker in absent:
             if worker in known and worker not in excluded:  # the run has been resumed

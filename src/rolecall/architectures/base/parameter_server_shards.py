@@ -6,6 +6,7 @@ of additions and steps, so a worker pulls one version from all of them, and a pu
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar
 
@@ -19,7 +20,8 @@ from rolecall.architectures.base.parameter_server_gradients import GradientMean,
 from rolecall.architectures.base.parameter_server_links import PulledModel, ServerLink, join_tensors
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
 from rolecall.architectures.base.tolerance import merging
-from rolecall.core.errors import ConfigError
+from rolecall.architectures.base.trees import derive_deadline
+from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
@@ -28,10 +30,14 @@ __all__ = ("ParameterShard", "ShardClient", "ShardCoordinator")
 
 
 class ShardState(msgspec.Struct):
-    """The optimizer's state for a shard's tensors; `params` says that the model is in the coordinator's state."""
+    """The optimizer's state for a shard's tensors; `params` says that the model is in the coordinator's state.
+
+    `names` are those of the tensors that `memory` belongs to.
+    """
 
     params: None = None
     memory: Tensors | None = None
+    names: list[str] | None = None
 
 
 class _Reservation(msgspec.Struct):
@@ -43,7 +49,10 @@ class _Reservation(msgspec.Struct):
 
 
 class ParameterShard(ServerLink):
-    """Holds some tensors of the model, and their optimizer state. It cannot migrate, and the run fails without it."""
+    """Holds some tensors of the model, and their optimizer state.
+
+    It cannot migrate. The run fails without it, unless a failure policy says otherwise; see `ShardCoordinator`.
+    """
 
     model: learn.Differentiable = rc.element()
     state = rc.State(ShardState)
@@ -53,6 +62,7 @@ class ParameterShard(ServerLink):
         self._tensors = NO_TENSORS
         self._mean = GradientMean()
         self._reserved: dict[rc.RoleId, _Reservation] = {}
+        self._is_loaded = False
 
     async def setup(self) -> None:
         require_shardable(self.model)
@@ -60,6 +70,11 @@ class ParameterShard(ServerLink):
     @rc.service
     async def load(self, tensors: Tensors) -> None:
         """Start from these tensors, and forget all unfinished jobs."""
+        if self.state.memory and self.state.names not in (None, list(tensors)):
+            self.logger.warning("it holds other tensors from now on, so its optimizer starts anew")
+            self.state.memory = None
+        self.state.names = list(tensors)
+        self._is_loaded = True
         self._tensors = tensors
         self._mean = GradientMean()
         self._reserved.clear()
@@ -68,34 +83,40 @@ class ParameterShard(ServerLink):
     @rc.service
     async def read(self) -> Tensors:
         """Return the current tensors."""
+        self._require_loaded()
         return self._tensors
 
     @rc.service
     async def reserve(self, clocks: dict[rc.RoleId, int], version: int) -> None:
         """Keep the current tensors for the jobs that these workers are about to start."""
+        self._require_loaded()
         pulled = await self._encode_model(self._tensors, version)
         self._reserved |= {worker: _Reservation(clock, pulled) for worker, clock in clocks.items()}
 
     @rc.service
     async def release(self, workers: list[rc.RoleId]) -> None:
         """Forget the jobs of excluded workers."""
+        self._require_loaded()
         for worker in workers:
             self._reserved.pop(worker, None)
 
     @rc.service
     async def pull(self, clock: int) -> PulledModel:
-        """Return the tensors for the caller's job."""
-        return self._find_reservation(clock).pulled
+        """Return the tensors for the caller's job; none if the shard has been restarted, and not loaded yet."""
+        return self._find_reservation(clock).pulled if self._is_loaded else PulledModel()
 
     @rc.service
     async def push(self, clock: int, push: Push) -> None:
         """Keep the caller's gradient until `add`; raise `InvalidUpdate` if it cannot be applied."""
+        if not self._is_loaded:
+            return
         reservation = self._find_reservation(clock)
         reservation.push = await merging(self, self._tensors, self._accept_push, rc.caller(), push, self._tensors)
 
     @rc.service
     async def add(self, worker: rc.RoleId, weight: float) -> None:
         """Add the gradient of a worker to the running mean."""
+        self._require_loaded()
         push = self._reserved.pop(worker).push
         if push is None:
             raise rc.Refused(f"{worker} has pushed nothing to {self.id}.")
@@ -104,11 +125,16 @@ class ParameterShard(ServerLink):
     @rc.service
     async def step(self, lr: float, staleness: int) -> None:
         """Make a step along the running mean."""
+        self._require_loaded()
         gradient = await merging(self, self._tensors, self._mean.gradient_for, self._tensors, staleness)
         self._mean = GradientMean()
         found = await self.compute(_step_part, self.model, self._tensors, gradient, lr, self.state.memory, cost=0)
         self._tensors = found.update.params
         self.state.memory = found.memory
+
+    def _require_loaded(self) -> None:
+        if not self._is_loaded:
+            raise RoleLost(self.id, "it has been restarted, and has no tensors", "none")
 
     def _find_reservation(self, clock: int) -> _Reservation:
         reservation = self._reserved.get(rc.caller())
@@ -117,11 +143,45 @@ class ParameterShard(ServerLink):
         return reservation
 
 
+class _ShardsChanged(Exception):
+    """Raised between two rounds when a shard has left or joined."""
+
+
 class ShardCoordinator(rc.Extension, GradientServer):
-    """Extends a `GradientServer`: leaves the gradients to the shards, and collects the model after each round."""
+    """Extends a `GradientServer`: leaves the gradients to the shards, and collects the model after each round.
+
+    When a shard is lost, returns or joins, the model of the last round is divided among the shards that there are, and
+    the round starts again. A shard keeps its optimizer state only if it gets the same tensors as before.
+    """
 
     shards: rc.Group[ParameterShard] = rc.many()
     _excluded: tuple[rc.RoleId, ...] = ()
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        self._progress_before = copy.deepcopy(self.progress)
+        while True:
+            try:
+                return await super().run()
+            except _ShardsChanged:
+                why = "the shards have changed"
+            except QuorumMissed as missed:
+                failures = missed.failures.items()
+                lost = [error for who, error in failures if who in self._all_shards and isinstance(error, RoleLost)]
+                if not lost and self.shards.ids == self._all_shards.ids:
+                    raise
+                why = summary_of(lost[0]) if lost else "the shards have changed"
+                self.progress = copy.deepcopy(self._progress_before)  # also forgives those who failed for the shard
+            self.logger.warning("round %d starts again from the last model: %s", self.state.round + 1, why)
+            self._excluded = ()
+            self._stalenesses = []
+
+    async def round(self, round: int, params: Tensors) -> Tensors:
+        if self.shards.ids != self._all_shards.ids:
+            raise _ShardsChanged
+        params = await super().round(round, params)
+        self._progress_before = copy.deepcopy(self.progress)
+        return params
 
     def fault(self, sent: Push, like: Tensors) -> str | None:
         return None  # the shards have checked the gradient
@@ -143,7 +203,10 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     async def _prepare(self) -> None:
         await super()._prepare()
-        self._all_shards = self.shards  # a shard that is lost must fail the calls, not just leave the group
+        # A shard that is lost must fail the calls, not just leave the group.
+        self._all_shards = self.shards.within(quorum=1.0, deadline_s=derive_deadline(self.deadline_s, [1]))
+        if not self._all_shards:
+            raise RelationshipError(self.id, "shards", "has no member left", hint='Give them on_failure="rerun"')
         names = assign_keys(self.params.spec, self._all_shards.ids)
         parts = await merging(self, self.params, split_tensors, self.params, names)
         await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
@@ -183,7 +246,7 @@ class ShardClient(rc.Extension, PushWorker):
         for shard in values:
             part = Push(values=values[shard], buffers=buffers[shard], samples=push.samples)
             parts[shard] = await self._encode_push(part, job, shard)
-        await self.shards.call_each(lambda shard: ParameterShard.push.bind(job.clock, parts[shard]))
+        await self.shards.only(parts).call_each(lambda shard: ParameterShard.push.bind(job.clock, parts[shard]))
         return structs.replace(push, values=NO_TENSORS, buffers=NO_TENSORS)
 
 

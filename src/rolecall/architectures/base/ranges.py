@@ -27,6 +27,7 @@ _RANGES: dict[str, _Range] = {
     "fraction": _FRACTION,
     "local_steps": _POSITIVE,
     "lr": _FINITE,
+    "min_clients_wait_s": _FINITE,
     "mixing": _FRACTION,
     "most": _POSITIVE,
     "mu": _FINITE,

@@ -230,6 +230,11 @@ async def merging(role: rc.Role, like: Tensors | Array, function: Callable[[*Ts]
         return await role.compute(function, *args, cost=0)
 
 
+def regroup(group: rc.Group[Member], ids: Iterable[rc.RoleId]) -> rc.Group[Member]:
+    """Return a group of the same class of roles with these members, which its relationship need not name."""
+    return group._with(tuple(ids))  # pyright: ignore[reportPrivateUsage]
+
+
 async def ask_optional(call: Callable[[], Awaitable[T]]) -> T | None:
     """Return the answer to a call, or None if the called role is of a class that has no such channel."""
     try:

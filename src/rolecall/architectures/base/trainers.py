@@ -52,7 +52,7 @@ class Worker(rc.Role):
     An application goes on without a worker that is lost; roles that call it get the error.
     """
 
-    on_failure: ClassVar[Literal["fail", "continue"]] = "continue"
+    on_failure: ClassVar[Literal["fail", "continue", "resign", "rerun", "reassign"]] = "continue"
     trained = rc.Topic(TrainingReport)
     layer = 0
     _done = 0

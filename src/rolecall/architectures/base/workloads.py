@@ -18,6 +18,7 @@ from rolecall.app.hardware import Devices as Devices
 from rolecall.app.hardware import Networks as Networks
 from rolecall.app.hardware import with_hardware
 from rolecall.app.spec import with_fields
+from rolecall.architectures.base.min_clients import with_min_clients
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.stoppers import EarlyStopper
 from rolecall.architectures.base.testers import (
@@ -261,6 +262,8 @@ class Federated(Settings, total=False):
 
     quorum: int | float
     deadline_s: float | None
+    min_clients: int | float | None
+    min_clients_wait_s: float
 
 
 def check_options(given: Mapping[str, Any], declared: Any, builder: str = "app()") -> None:
@@ -455,7 +458,7 @@ def federation(
     """Return an application of a node `server`, with a coordinator, and a node with a trainer for each client."""
     parameters = parameters or BuilderParameters(name)
     parameters.refer(rounds=rounds)
-    first = server["coordinator"]
+    first = with_min_clients(server["coordinator"], common, clients, parameters)
     if "data" in trainer.elements:
         first = with_validation(first, trainer.elements["data"], common)
     if clients_test(first) and issubclass(role_class(trainer), GradientTrainer):

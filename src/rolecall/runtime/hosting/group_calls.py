@@ -181,12 +181,13 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         return OpenWait(self._host, self._channel, self._find_round, self._pending.values)
 
     def _find_round(self) -> int | None:
-        """Return the argument `round` of the calls, if their channel has one."""
+        """Return the round of the calls, if their channel has an argument `round`, or a `job` with one."""
         bound = next(iter(self._calls.values()))
         channel = self._declared.channels.get(bound.name)
         parameters = () if channel is None else channel.signature(self._declared.role_class).parameters
         arguments = {parameter.name: value for parameter, value in zip(parameters, bound.args, strict=False)}
-        round = (arguments | bound.kwargs).get("round")
+        arguments |= bound.kwargs
+        round = arguments.get("round", getattr(arguments.get("job"), "round", None))
         return round if isinstance(round, int) else None
 
     async def _arrivals(self) -> AsyncIterator[RoleId]:

@@ -1,0 +1,143 @@
+"""Trees of aggregators that repair themselves: the children of a head that is lost are adopted by other heads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+
+import rolecall as rc
+from rolecall.architectures.base.tolerance import Tolerant, answered, regroup
+
+__all__ = ("TreeHead", "TreeKeeper", "derive_deadline")
+
+Member = TypeVar("Member")
+
+GRACE_S: Final = 60.0
+"""Added to a derived deadline, for transfers and aggregation, which the deadline of the clients says nothing about."""
+
+
+def derive_deadline(deadline_s: float | None = None, steps: Sequence[int] = ()) -> float | None:
+    """Return how long to wait for a head; `steps` are those of each layer from the lowest up to its own."""
+    if deadline_s is None:
+        return None
+    for count in steps:
+        deadline_s = 2 * count * deadline_s + GRACE_S
+    return deadline_s
+
+
+class _TreeParent(Tolerant):
+    head_deadline_s: float | None = rc.element(optional=True)
+    """How long a round waits for children that are heads themselves, unless the role has a `deadline_s`."""
+
+    def patient(self, members: rc.Group[Member]) -> rc.Group[Member]:
+        if self.deadline_s is None and self.head_deadline_s is not None:
+            return members.within(quorum=self.quorum, deadline_s=self.head_deadline_s)
+        return super().patient(members)
+
+
+class HeadReport(msgspec.Struct, frozen=True):
+    """The layer of a head, from 1, and its own living children."""
+
+    layer: int
+    children: list[rc.RoleId]
+
+
+class TreeHead(_TreeParent):
+    """Base of the inner nodes of a tree, which can be given other children while a head is missing."""
+
+    _assigned: Sequence[rc.RoleId] | None = None  # no state: it is sent again in each round
+
+    def describe_head(self) -> HeadReport:
+        """Return the layer and the children that the head has of its own."""
+        raise NotImplementedError
+
+    @rc.service(concurrent=True)
+    async def report_children(self) -> HeadReport:
+        """Return `describe_head()` at once."""
+        return self.describe_head()
+
+    @rc.service(concurrent=True)
+    async def assign_children(self, children: list[rc.RoleId] | None) -> list[rc.RoleId]:
+        """Train with these children from the next step on, or with None its own; return those that are not lost."""
+        self._assigned = children
+        return self._list_assigned()
+
+    def with_assigned(self, own: rc.Group[Member]) -> rc.Group[Member]:
+        """Return the children to train with."""
+        return own if self._assigned is None else regroup(own, self._list_assigned())
+
+    def _list_assigned(self) -> list[rc.RoleId]:
+        directory = cast(Any, self._host).node.directory  # no relationship of the head names the orphans
+        return [child for child in self._assigned or () if directory.loss(child) is None]
+
+
+class TreeKeeper(_TreeParent):
+    """Base of coordinators that keep every living member of their tree under exactly one head.
+
+    The relationship `heads` names all inner nodes and `leaves` all clients; without them nothing is adopted. No message
+    is sent until their members change. Each adoption is logged with the metrics `adopted` and `by`.
+    """
+
+    tree_heads: rc.Group[TreeHead] = rc.many("heads", optional=True)
+    tree_leaves: rc.Group[rc.Role] = rc.many("leaves", optional=True)
+    _whole_tree: tuple[Any, ...] | None = None
+    """The members when every head last had just its own children."""
+    _adopters: Mapping[rc.RoleId, rc.RoleId] = {}
+
+    async def repair_tree(self, round: int) -> None:
+        """Before a round, give orphans to living heads, and give them back to a head that has returned."""
+        members = (self.tree_heads.ids, self.tree_leaves.ids)
+        if round == 1:
+            self._whole_tree = members
+        if members == self._whole_tree or not self.tree_heads:
+            return
+        self._whole_tree = None
+        reports = await answered(self, self._reach_heads(self.tree_heads).call(TreeHead.report_children))
+        if any(head in self.tree_heads for head in reports.failures):
+            return  # that head may still train with its children, which would then count twice
+        plan = plan_children(reports, self.tree_leaves)
+        changed = {head: children for head, children in plan.items() if children != reports[head].children}
+        told = self._reach_heads(plan).call_each(lambda head: TreeHead.assign_children.bind(changed.get(head)))
+        accepted = await answered(self, told)
+        if not accepted.failures and not changed:
+            self._whole_tree = members
+        self._log_adoptions(accepted, reports, round)
+
+    def _reach_heads(self, heads: Iterable[rc.RoleId]) -> rc.Group[TreeHead]:
+        return regroup(self.tree_heads, heads).within(quorum=0, deadline_s=self.head_deadline_s)
+
+    def _log_adoptions(
+        self, assigned: Mapping[rc.RoleId, list[rc.RoleId]], reports: Mapping[rc.RoleId, HeadReport], round: int
+    ) -> None:
+        adopters: dict[rc.RoleId, rc.RoleId] = {}
+        for head, children in assigned.items():
+            own = set(reports[head].children)
+            adopters |= {child: head for child in children if child not in own}
+        for child, head in adopters.items():
+            if self._adopters.get(child) != head:
+                self.log(round=round, adopted=child, by=head)
+                self.logger.info("%s has no head, and is adopted by %s from round %d on", child, head, round)
+        self._adopters = adopters
+
+
+def plan_children(
+    heads: Mapping[rc.RoleId, HeadReport], leaves: Iterable[rc.RoleId]
+) -> dict[rc.RoleId, list[rc.RoleId]]:
+    """Return the children of each head: its own, and orphans, each of which goes to the head that has the fewest.
+
+    A child that two heads claim stays with the smaller one. A head without children is taken from its parent.
+    """
+    plan: dict[rc.RoleId, list[rc.RoleId]] = {}
+    unplaced = dict.fromkeys(leaves)
+    for layer in sorted({report.layer for report in heads.values()}):
+        peers = [head for head, report in heads.items() if report.layer == layer]
+        for head in sorted(peers, key=lambda head: len(heads[head].children)):
+            plan[head] = [child for child in heads[head].children if child in unplaced]
+            for child in plan[head]:
+                del unplaced[child]
+        for orphan in unplaced:
+            plan[min(peers, key=lambda head: len(plan[head]))].append(orphan)
+        unplaced = dict.fromkeys(head for head in peers if plan[head])
+    return plan
