@@ -69,9 +69,9 @@ def dashboard(
         with require_package("aiohttp", needed_for="the dashboard", extra="dashboard"):
             import aiohttp  # noqa: F401
         from rolecall.dashboard.server import DashboardServer
-        from rolecall.dashboard.watching import find_run
+        from rolecall.dashboard.watching import locate_run
 
-        directories = list(dict.fromkeys(map(find_run, runs or ["runs"])))
+        directories = list(dict.fromkeys(map(locate_run, runs or ["runs"])))
         with suppress(KeyboardInterrupt):
             run_on_loop(serve, DashboardServer(directories))
 
@@ -87,8 +87,11 @@ async def _outlast_run(server: DashboardServer) -> None:
 
 
 @contextmanager
-def attach_dashboard(settings: RunSettings, wanted: bool) -> Iterator[RunSettings]:
-    """Yield settings under which the run starts its dashboard, if that is `wanted`."""
+def attach_dashboard(settings: RunSettings, wanted: bool, *, may_monitor: bool = True) -> Iterator[RunSettings]:
+    """Yield settings under which the run starts its dashboard, if that is `wanted`.
+
+    The load of the nodes is recorded for it too, except in a simulation, whose events the monitor would change.
+    """
     if not wanted:
         yield settings
         return
@@ -102,7 +105,8 @@ def attach_dashboard(settings: RunSettings, wanted: bool) -> Iterator[RunSetting
             stack.enter_context(_serve_in_background(directory))
             settings.on_directory(directory)
 
-        yield replace(settings, on_directory=on_directory)
+        monitor = settings.monitor or (may_monitor and settings.engine != "sim")
+        yield replace(settings, on_directory=on_directory, monitor=monitor)
 
 
 @contextmanager

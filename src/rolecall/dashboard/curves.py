@@ -136,7 +136,7 @@ class CurveIndex:
         comparable = (track for track in self._tracks[name].values() if track.clock == line.clock)
         widest = max(comparable, key=lambda track: len(track.roles))
         if len(widest.roles) > 1 and (widest is line or line.clock != "time_s"):
-            return f"lowest to highest of {len(widest.roles):,} {widest.kind} roles", widest.range_at
+            return f"lowest to highest {widest.kind}", widest.range_at
         deviations = self._tracks.get(f"{name}_std", {}).get((line.kind, line.clock))
         if deviations is None:
             return "", lambda x: None

@@ -12,7 +12,7 @@ from rolecall.core.ids import is_pattern, matches
 from rolecall.dashboard.watching import WatchedRun
 from rolecall.observe.run_reader import RunReader
 
-PAGE_SIZE = 100
+PAGE_SIZE = 110  # a hundred clients and a few other nodes
 OTHERS = "*"
 """Stands for all nodes that are not on the page; no node can have this name."""
 _MAX_HUBS = 16

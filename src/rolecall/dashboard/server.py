@@ -25,7 +25,7 @@ from rolecall.core.errors import ConfigError, RolecallError, summary_of
 from rolecall.dashboard.access import add_security_headers, refusal, require_access
 from rolecall.dashboard.details import node_view
 from rolecall.dashboard.graph import graph_view
-from rolecall.dashboard.steering import Steering
+from rolecall.dashboard.steering import RunSteering
 from rolecall.dashboard.timeline import timeline_view
 from rolecall.dashboard.watching import WatchedRun
 
@@ -51,7 +51,7 @@ class DashboardServer:
         self.last_request_s: float | None = None
         """When a page last asked for news, on the clock of `time.monotonic`."""
         self._runs = [WatchedRun(directory) for directory in directories]
-        self._steering = [Steering(run) for run in self._runs]
+        self._steering = [RunSteering(run) for run in self._runs]
         files = (file for file in PAGE.rglob("*") if file.suffix in _CONTENT_TYPES)
         self._files = {f"/{file.relative_to(PAGE).as_posix()}": (file.read_bytes(), file.suffix) for file in files}
         self._files["/"] = self._files["/index.html"]
@@ -81,7 +81,7 @@ class DashboardServer:
             finally:
                 await runner.cleanup()
                 for steering in self._steering:
-                    await steering.cancel_pause()
+                    await steering.cancel()
 
     async def _file(self, request: web.Request) -> web.Response:
         content, suffix = self._files[request.path]
@@ -89,7 +89,10 @@ class DashboardServer:
 
     async def _describe(self, request: web.Request) -> web.Response:
         self.last_request_s = time.monotonic()
-        return await self._respond(self._refresh)
+        response = await self._respond(self._refresh)
+        for steering in self._steering:
+            steering.watch()
+        return response
 
     def _refresh(self) -> list[dict[str, Any]]:
         live: dict[str | None, RunEntry] = {}
@@ -100,7 +103,7 @@ class DashboardServer:
             run.refresh(live)
             description = run.describe()
             if description["steerable"]:
-                description["state"] = steering.state or description["state"]
+                description["state"] = steering.state
                 description["problems"] += [steering.problem] if steering.problem else []
             descriptions.append(description)
         return descriptions

@@ -13,38 +13,23 @@ from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.records import Metric
 from rolecall.dashboard.curves import CurveIndex
 from rolecall.dashboard.load import LoadIndex
-from rolecall.observe.run_reader import RunReader
+from rolecall.observe.run_reader import RunReader, find_run
 
-_RUN_FILES = ("run.json", "app.yaml", "metrics.jsonl", "log.txt", "summary.json")
 _QUIET_S = 30.0
 """A run that is not in the registry, such as a simulation, counts as running until it writes nothing for this long."""
 _MAX_PROBLEMS = 8
 
 
-def find_run(given: str) -> Path:
+def locate_run(given: str) -> Path:
     """Return the directory of a run, given itself, a directory of runs for the newest, or a name of `rolecall ps`."""
-    path = Path(given)
-    if path.is_dir():
-        runs = [path] if _holds_run(path) else sorted(filter(_holds_run, path.iterdir()), key=_age)
-        if not runs:
-            hint = "Name a run directory, such as runs/20250101-120000-fedavg"
-            raise ConfigError(given, "this directory holds no run", hint=hint)
-        return runs[-1].resolve()
+    if Path(given).is_dir():
+        return find_run(Path(given)).resolve()
     live = [entry for entry in entries() if entry.run_dir is not None]
     for entry in reversed(live):
         if given in (entry.id, entry.name) and entry.run_dir is not None:
             return Path(entry.run_dir)
     problem = f"this is neither a run directory nor a live run.{nearest(given, [entry.id for entry in live])}"
     raise ConfigError(given, problem, hint="Start a run with `rolecall demo`, or name the directory of an earlier one")
-
-
-def _holds_run(path: Path) -> bool:
-    return any((path / name).exists() for name in _RUN_FILES)
-
-
-def _age(run: Path) -> tuple[str, float]:
-    """Order runs by the date and time in their names, then by their last change."""
-    return run.name[:15] if run.name[:8].isdecimal() else "", run.stat().st_mtime
 
 
 class WatchedRun:
@@ -99,6 +84,8 @@ class WatchedRun:
             problems[_MAX_PROBLEMS:] = [f"There are {len(problems) - _MAX_PROBLEMS:,} more problems."]
         if state == "unfinished":
             problems.append("This run has no readable summary.json: it was killed, or it is running elsewhere.")
+        if not self.path.is_dir():
+            problems = [f"{self.path} has been moved or deleted. This is what was read before."]
         if reader.summary is not None and reader.summary.get("error"):
             problems.insert(0, f"The run ended with an error: {reader.summary['error']}")
         return {

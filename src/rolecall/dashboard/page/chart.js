@@ -4,7 +4,8 @@ import { html, setOptions, setText, svg } from "./dom.js";
 import * as format from "./format.js";
 import { legendItem } from "./symbols.js";
 
-const HEIGHT = 176;
+const HEIGHT = 196;
+const LABEL_LENGTH = 25; // characters that fit along the vertical axis
 const COLOURS = ["blue", "orange", "green", "purple", "red", "text", "link"];
 const DASHES = [[], [7, 4], [2, 3], [10, 3, 2, 3], [14, 4]];
 const FONT = "12px system-ui, sans-serif";
@@ -17,6 +18,7 @@ export class Chart {
   #plot = null;
   #layout = "";
   #curves = [];
+  #xUnit;
   #isChosen = false;
 
   /** `position` is the chart's place on the page, from 0. */
@@ -51,7 +53,9 @@ export class Chart {
 
     const [byteName, byteSize] = format.byteUnit(Math.max(...this.#curves.map((curve) => curve.x.at(-1))));
     const xLabel = { time: timeLabel, bytes: `sent by all nodes (${byteName})` }[clock] ?? `${clock} (number)`;
-    const yLabel = `${format.shorten(metric, 16)} (${format.unitOf(metric)})`;
+    const unit = ` (${format.unitOf(metric)})`;
+    const yLabel = format.shorten(metric, LABEL_LENGTH - unit.length) + unit;
+    this.#xUnit = { time: "s", bytes: byteName }[clock];
     const xSize = clock === "bytes" ? byteSize : 1;
     const data = uPlot.join(this.#curves.map(({ x, y, low, high }) => [x.map((at) => at / xSize), y, low, high]));
     const width = this.#area.clientWidth;
@@ -73,9 +77,8 @@ export class Chart {
     const items = this.#curves.map((curve, run) => {
       const [y, low, high] = data.slice(1 + 3 * run);
       const index = y.findLastIndex((value, at) => value !== undefined && at <= (cursor.idx ?? Infinity));
-      const unit = { time: "s", bytes: "" }[curve.clock];
-      const x = data[0][index];
-      const where = unit == null ? `${curve.clock} ${format.number(x)}` : `${format.number(x)} ${unit}`.trim();
+      const x = format.number(data[0][index]);
+      const where = this.#xUnit ? `${x} ${this.#xUnit}` : `${curve.clock} ${x}`;
       const band = low[index] == null ? "" : ` (${format.number(low[index])} to ${format.number(high[index])})`;
       const value = index < 0 ? "no value" : `${format.number(y[index])}${band} at ${where}`;
       const style = { stroke: curve.colour, "stroke-width": 2, "stroke-dasharray": curve.dash.join(" ") };

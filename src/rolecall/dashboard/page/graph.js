@@ -116,18 +116,21 @@ function drawLoad(fraction, radius) {
 }
 
 function levelLabel({ node, radius, angle = Math.PI / 2 }) {
-  const roles = node.roles.map((role) => format.roleName(role, node.name));
+  const roles = node.roles.map((role) => role.split("/").at(-1));
   const most = node.hub ? 3 : 2;
   const listed = roles.length > most ? [...roles.slice(0, most - 1), `${roles.length - most + 1} more`] : roles;
   const lines = [format.shorten(node.label ?? node.name, 12), ...listed.map((role) => format.shorten(role, 15))];
   const [cos, sin] = [Math.cos(angle), Math.sin(angle)];
   const anchor = Math.abs(cos) < 0.1 ? "middle" : cos > 0 ? "start" : "end";
-  const middle = sin * (radius + 5 + 6.5 * lines.length);
-  return lines.map((line, index) => {
-    const y = middle + 13 * (index - (lines.length - 1) / 2) + 4;
-    const style = index ? "halo muted" : "halo name";
-    return svg("text", { class: style, x: cos * (radius + 5), y, "text-anchor": anchor }, line);
+  const middle = sin * (radius + 6 + 7 * lines.length);
+  const texts = lines.map((line, index) => {
+    const y = middle + 14 * (index - (lines.length - 1) / 2) + 4;
+    return svg("text", { class: index ? "muted" : "name", x: cos * (radius + 5), y, "text-anchor": anchor }, line);
   });
+  if (!node.hub) return texts;
+  const width = 8 + Math.max(...lines.map((line, index) => line.length * (index ? 6.2 : 8)));
+  const height = 14 * lines.length + 4;
+  return [svg("rect", { class: "plate", x: -width / 2, y: middle - height / 2, width, height, rx: 5 }), ...texts];
 }
 
 function radialLabel({ node, radius, angle }) {
@@ -146,8 +149,8 @@ const degrees = (angle) => (angle * 180) / Math.PI;
 function drawLegend(loadName, busiest, widest) {
   const line = (style, width) => svg("path", { class: style, d: "M-9 0H9", "stroke-width": width });
   byId("graph-legend").replaceChildren(
-    legendItem(`${loadName} (full: 100 %)`, [svg("circle", { class: "disc", r: 6 }), drawLoad(0.35, 6)]),
-    legendItem(busiest ? `${format.bytes(busiest)} of traffic` : "related", line("link", busiest ? widest : 1), 24),
+    legendItem(loadName, [svg("circle", { class: "disc", r: 6 }), drawLoad(0.35, 6)]),
+    legendItem(busiest ? `${format.bytes(busiest)} sent` : "related", line("link", busiest ? widest : 1), 24),
     legendItem("move", line("move", 2), 20),
     legendItem("lost", mark("lost", 0, 0)),
     legendItem("role failed", mark("failed", 0, 0)),

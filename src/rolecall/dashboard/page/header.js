@@ -3,10 +3,12 @@
 import { byId, definitions, html, setOptions, setText } from "./dom.js";
 import * as format from "./format.js";
 
-/** Returns what tells a run from the others: its name, else its directory, else its path. */
+const LABELS = [(run) => run.name, (run) => run.directory, (run) => run.path.split(/[\\/]/).slice(-2).join("/")];
+
+/** Returns the shortest label that tells a run from the others. */
 export function labelOf(run, runs) {
-  const isUnique = (key) => runs.filter((other) => other[key] === run[key]).length === 1;
-  return run[["name", "directory"].find(isUnique) ?? "path"];
+  const isUnique = (label) => runs.filter((other) => label(other) === label(run)).length === 1;
+  return LABELS.find(isUnique)?.(run) ?? run.path;
 }
 
 export function drawHeader(run, runs) {
