@@ -8,11 +8,11 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import CATALOGUE, etree, fedavg, hfl, ps
-from rolecall.architectures.base import Trainer
+from rolecall.architectures.base import GradientTrainer, Learner, RoundCoordinator, Trainer
 from rolecall.comparing.contenders import find_contender
 from rolecall.core.records import Metric
 from rolecall.errors import ApplicationFailed, ConfigError, TooFewClients
-from rolecall.learn import ArrayDataset
+from rolecall.learn import ArrayDataset, Update
 from rolecall.sim import Crash, Pause
 from tests.conftest import SOAK
 
@@ -156,6 +156,30 @@ def test_the_model_of_a_repaired_tree_is_the_mean_of_the_living_leaves():
     flat = run(build(etree.app, 8, clusters=(1,), steps=(1,), **options), {2: [crash("node5")]})
     assert logged(tree, "left_out", "round") == [("node5/cluster2", 3)]
     np.testing.assert_allclose(tree.final.flat, flat.final.flat, rtol=1e-9)
+
+
+class OwnCell(Learner):
+    devices: rc.Group[GradientTrainer] = rc.many()
+
+    @rc.task
+    async def train(self, params: rc.Tensors, round: int) -> Update:
+        return Update(params, 1, 0.0)
+
+
+class OwnCoordinator(RoundCoordinator):
+    root: etree.Cluster = rc.one()
+
+    async def round(self, round, params):
+        params = (await self.root.train(params, round)).params
+        await self.after_round(round, params)
+        return params
+
+
+def test_trees_run_with_classes_that_know_nothing_of_adoption():
+    cells = rc.replace(build(hfl.app, rounds=4, steps=1, devices=[0.02]), "cell2/cell", OwnCell)
+    assert not logged(run(cells, {1: [crash("device1")]}), "adopted")
+    tree = build(etree.app, rounds=2)
+    assert run(rc.replace(tree, "node1/coordinator", OwnCoordinator)).digest == run(tree).digest
 
 
 class HangingCell(hfl.Cell):

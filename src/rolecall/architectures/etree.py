@@ -202,7 +202,8 @@ def app(
     share, count, tested = federated_data(model, data, nodes, common, parameters)
     limits = parameters.refer_to(common, "quorum", "deadline_s")
     lowest = {"steps": (*steps, 1)[0], **limits}
-    extensions = [Relocated if relocate else Reorganized] if organized else []
+    extensions: list[type[rc.Role]] = [Relocated if relocate else Reorganized] if organized else []
+    extensions.append(TreeKeeper)  # so that a user's class of coordinator takes its relationships too
     own = parameters.refer_to(common, "rounds") | {"cluster": lowest}
     own |= parameters.refer(organize_every=organize_every) if organized else {}
     training = parameters.refer(epochs=epochs) | refer_to_batch_size(batch_size, share, parameters)

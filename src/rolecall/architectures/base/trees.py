@@ -80,7 +80,9 @@ class TreeKeeper(_TreeParent):
     is sent until their members change. Each adoption is logged with the metrics `adopted` and `by`.
     """
 
-    tree_heads: rc.Group[TreeHead] = rc.many("heads", optional=True)
+    tree_heads: rc.Group[rc.Role] = rc.many("heads", optional=True)
+    callable_heads: rc.Group[TreeHead] = rc.many(optional=True)
+    """Never configured: it only types the calls, so that a user's head need not be a `TreeHead`."""
     tree_leaves: rc.Group[rc.Role] = rc.many("leaves", optional=True)
     _whole_tree: tuple[Any, ...] | None = None
     """The members when every head last had just its own children."""
@@ -106,7 +108,7 @@ class TreeKeeper(_TreeParent):
         self._log_adoptions(accepted, reports, round)
 
     def _reach_heads(self, heads: Iterable[rc.RoleId]) -> rc.Group[TreeHead]:
-        return regroup(self.tree_heads, heads).within(quorum=0, deadline_s=self.head_deadline_s)
+        return regroup(self.callable_heads, heads).within(quorum=0, deadline_s=self.head_deadline_s)
 
     def _log_adoptions(
         self, assigned: Mapping[rc.RoleId, list[rc.RoleId]], reports: Mapping[rc.RoleId, HeadReport], round: int
