@@ -22,7 +22,21 @@ from .conftest import Rolecall
 HERE = Path(__file__).parent
 
 
-COMMANDS = ("ps", "status", "logs", "call", "assign", "pause", "resume", "relate", "move", "drain", "offload", "stop")
+COMMANDS = (
+    "ps",
+    "status",
+    "top",
+    "logs",
+    "call",
+    "assign",
+    "pause",
+    "resume",
+    "relate",
+    "move",
+    "drain",
+    "offload",
+    "stop",
+)
 
 
 def application(directory: Path, class_: str = "Adder", name: str = "adding", **nodes: Any) -> Path:
@@ -221,8 +235,10 @@ def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Role
     run = detached(state, application(state, name="offloading", spare={"join": "later", "engine": "local"}))
     try:
         chosen = ("--run", "offloading")
-        assert "n1/adder is on spare; calls" in rolecall("offload", "n1", "--into", "local", *chosen).out
-        assert "n2/adder is on spare; calls" in rolecall("offload", "n2/adder", "--into", "local", *chosen).out
+        assert "n1/adder moved to spare; it was paused" in rolecall("offload", "n1", "--into", "local", *chosen).out
+        assert (
+            "n2/adder moved to spare; it was paused" in rolecall("offload", "n2/adder", "--into", "local", *chosen).out
+        )
         refused = rolecall("offload", "n1/adder", "--into", "containers", *chosen)
         assert "node 'containers': there is no such node" in refused.err
     finally:

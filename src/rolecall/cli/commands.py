@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, new, node, run, shell, trace
+from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, new, node, run, shell, top, trace
 from rolecall.cli.options import report_failure
 from rolecall.core.files import open_standard_streams
 from rolecall.observe.events import EventStream, Failure
@@ -36,6 +36,7 @@ for _command in (
     moving.move, moving.drain, moving.offload, manage.stop,
 ):  # fmt: skip
     app.command(_command.__name__)(_command)
+app.command("top")(top.top)
 app.command("shell")(shell.shell)
 app.add_typer(data.app, name="data")
 app.add_typer(certs.app, name="certs")

@@ -1,4 +1,4 @@
-"""`rolecall run -d`: a run in a session of its own, which goes on when the terminal is closed."""
+"""`rolecall run -d`: a run in a session of its own, which continues when the terminal is closed."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def detach(arguments: Sequence[str], format: Format) -> None:
     if not hasattr(os, "setsid"):
         with command(format, debug=False):
             problem = "this system cannot detach a process from its terminal"
-            raise ConfigError("--detach", problem, hint="Run the command without it, in a terminal of its own")
+            raise ConfigError("--detach", problem, hint="Run the command without it, in a separate terminal")
     sys.stdout.flush()
     sys.stderr.flush()
     reading, writing = os.pipe()
@@ -124,9 +124,9 @@ def _show(begun: Mapping[str, Any], format: Format) -> None:
         sys.stdout.write(line_of({"event": "finished", "terminal": True, "status": "ok"}))
         return
     if name is None:
-        sys.stdout.write(f"It runs in process {pid}; {output} shows how it goes, kill {pid} ends it.\n")
+        sys.stdout.write(f"Running in process {pid}. Follow it in {output}; stop it with kill {pid}.\n")
     else:
-        sys.stdout.write(f"{name} runs; rolecall logs -f {name} shows how it goes, rolecall stop {name} ends it.\n")
+        sys.stdout.write(f"{name} is running. Follow it: rolecall logs -f {name}. Stop it: rolecall stop {name}\n")
     sys.stdout.write(f"run directory: {run_dir}\n")
 
 

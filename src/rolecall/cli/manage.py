@@ -5,14 +5,15 @@ All but `ps` and `logs` call services of roles: a node is managed by its own rol
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import json
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec, TypeAlias, TypeVar
 
 import anyio
 import msgspec
@@ -35,14 +36,17 @@ from rolecall.core.ids import RoleId, is_pattern, matches
 from rolecall.observe.events import Format, Printer, aligned
 
 if TYPE_CHECKING:
+    from rolecall.control.client import Client
     from rolecall.control.registry import RunEntry
 
 P = ParamSpec("P")
+T = TypeVar("T")
 
 _HELLO_S: Final = 3.0
 """Timeout of `ps` for each run."""
 _POLL_S: Final = 0.05
 _ENDED_SHOWN: Final = 10
+_CONCURRENT_CALLS: Final = 32
 
 Roles: TypeAlias = Annotated[
     str,
@@ -86,7 +90,7 @@ def targeted(
 
 def ps(
     with_left: Annotated[
-        bool, typer.Option("--all", "-a", show_default=False, help="Also the containers that killed runs have left.")
+        bool, typer.Option("--all", "-a", show_default=False, help="Also list containers left by killed runs.")
     ] = False,
     docker_host: DockerAt = None,
     format: FormatOption = Format.TEXT,
@@ -94,8 +98,9 @@ def ps(
 ) -> None:
     """List the runs and nodes of this machine that can be controlled.
 
-    A run is listed until it ends, a node while rolecall node serves it; only
-    those of this user. rolecall clean removes what killed runs have left.
+    Only this user's runs and nodes are listed. A run that a script started is
+    listed if it passes on_control=accept_commands. rolecall clean removes the
+    containers that killed runs have left.
 
     Example:  rolecall ps
     """
@@ -120,7 +125,7 @@ def ps(
             if target.entry is not None:
                 _show_entry(printer, target.entry, applications[target.id])
         if not (await _show_left(printer, docker_host) if with_left else 0) and not targets:
-            printer.event("nothing", {}, "No run and no node can be controlled here.")
+            printer.event("nothing", {}, "No runs or nodes were found on this machine.")
 
     with command(format, debug) as printer:
         run_on_loop(list_all)
@@ -168,8 +173,14 @@ async def status(
             help="A node, or a run as rolecall ps names it; all by default.",
         ),
     ] = None,
+    timeout_s: Annotated[
+        float, typer.Option("--timeout", metavar="SECONDS", min=0.001, help="Time for each node to answer.")
+    ] = 5.0,
 ) -> None:
-    """Show the roles of nodes with their status, and the nodes' links.
+    """Show the roles and links of nodes, and whom each round is waiting for.
+
+    A node that does not answer is reported as hung, and one whose process has
+    ended or whose heartbeat has timed out as dead.
 
     Example:  rolecall status client1
     """
@@ -178,10 +189,46 @@ async def status(
         async with target.connected() as client:
             wanted = name if name is not None and run is None else "*"
             nodes = await client.nodes_to_ask() if wanted == "*" else client.nodes
-            for node in [node for node in nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]:
-                _show_node(printer, await client.call(f"{node}/node", "status"))
+            lost = {node: why for node, why in (await client.overview()).lost.items() if matches(wanted, node)}
+            asked = [node for node in nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]
+            asked = [node for node in asked if node not in lost]
+            for node, answer in (await ask_nodes(asked, functools.partial(_read_status, client), timeout_s)).items():
+                if answer is None:
+                    text = f"{node}: hung or unreachable: no answer within {timeout_s:g} s, but not known to be dead"
+                    printer.event("unresponsive", {"node": node, "timeout_s": timeout_s}, text)
+                else:
+                    _show_node(printer, answer)
+            for node, why in lost.items():
+                printer.event("lost", {"node": node, "why": why}, f"{node}: dead: {why}")
             if dormant := len(client.nodes) - len(nodes):
                 printer.event("dormant", {"nodes": dormant}, f"{dormant:,} more nodes are dormant; name one to see it.")
+
+
+async def ask_nodes(nodes: Sequence[str], ask: Callable[[str], Awaitable[T]], timeout_s: float) -> dict[str, T | None]:
+    """Ask nodes concurrently, so that a hung one delays no other; its answer is None. Raise the first error."""
+    limit = asyncio.Semaphore(_CONCURRENT_CALLS)
+
+    async def ask_one(node: str) -> T | None:
+        async with limit:
+            with anyio.move_on_after(timeout_s):
+                return await ask(node)
+        return None
+
+    answers: dict[str, T | None] = {}
+    for node, answer in zip(nodes, await asyncio.gather(*map(ask_one, nodes), return_exceptions=True), strict=True):
+        if isinstance(answer, BaseException):
+            raise answer
+        answers[node] = answer
+    return answers
+
+
+async def _read_status(client: Client, node: str) -> dict[str, Any]:
+    found = await client.call(f"{node}/node", "status")
+    try:
+        waits = await client.call(f"{node}/node", "waits")
+    except ConfigError:  # a node of an earlier release
+        waits = []
+    return {**found, "waits": waits}
 
 
 def _status_of(role: dict[str, Any]) -> str:
@@ -201,7 +248,15 @@ def _show_node(printer: Printer, status: dict[str, Any]) -> None:
         for role in (*status["roles"], *status["ended"][-_ENDED_SHOWN:])
     ]
     text = f"{node}: {', '.join(facts)}\n{aligned(rows) if rows else ''}"
+    for wait in status["waits"]:
+        text += f"  {wait['role']}: {_describe_wait(wait)}\n"
     printer.event("node", {"node": node, **status}, text.removesuffix("\n"))
+
+
+def _describe_wait(wait: dict[str, Any]) -> str:
+    from rolecall.runtime.hosting.waits import RoleWait
+
+    return RoleWait(**wait).describe()
 
 
 def _duration(seconds: float) -> str:
@@ -221,14 +276,14 @@ async def logs(
         typer.Argument(
             metavar="ROLE|NODE|RUN",
             autocompletion=complete_names,
-            help="Whose lines; also a pattern such as client*/trainer.",
+            help="The source of the lines, or a pattern such as client*/trainer.",
         ),
     ] = None,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", show_default=False, help="Show new lines as they come, until Ctrl-C.")
+        bool, typer.Option("--follow", "-f", show_default=False, help="Keep showing new lines until Ctrl-C.")
     ] = False,
     past: Annotated[int, typer.Option("--lines", "-n", metavar="N", min=0, help="Number of past lines.")] = 100,
-    level: Annotated[str, typer.Option("--level", help="The least level: debug, info, warning or error.")] = "info",
+    level: Annotated[str, typer.Option("--level", help="Lowest level shown: debug, info, warning or error.")] = "info",
 ) -> None:
     """Show the log of a run or a node: metrics, changes of status, messages.
 
@@ -266,10 +321,10 @@ async def call(
         float | None, typer.Option("--timeout", metavar="SECONDS", min=0.001, help="Timeout of the call.")
     ] = None,
 ) -> None:
-    """Call a role, and print what it returns as JSON: of a stream, each item.
+    """Call a role and print the result, or each item of a stream, as JSON.
 
-    The role's node makes the call, in its own name: a channel that is open to
-    a relationship only is closed to it, unless the node is in it.
+    The caller is the role's node. A channel that is restricted to a
+    relationship accepts the call only if that node is a member.
 
     Example:  rolecall call server/counter add 'numbers=[1, 2]'
     """
@@ -289,7 +344,7 @@ async def assign(
     printer: Printer,
     targets: ControlTargets,
     node: Annotated[str, typer.Argument(metavar="NODE", autocompletion=complete_names, help="The node of the role.")],
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the role there.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the new role.")],
     class_: Annotated[str, typer.Argument(metavar="CLASS", help="Its class, as module:QualName.")],
     options: Annotated[
         list[str] | None,
@@ -348,10 +403,7 @@ async def relate(
     printer: Printer,
     targets: ControlTargets,
     of: Annotated[
-        str,
-        typer.Argument(
-            metavar="ROLE|NODE", autocompletion=complete_roles, help="A role, or a node for all roles there."
-        ),
+        str, typer.Argument(metavar="ROLE|NODE", autocompletion=complete_roles, help="A role, or all roles of a node.")
     ],
     name: Annotated[str, typer.Argument(metavar="NAME", help="The relationship.")],
     roles: Annotated[
@@ -364,7 +416,7 @@ async def relate(
         str | None, typer.Option("--alias", metavar="OTHER", help="Make it an alias of another relationship instead.")
     ] = None,
 ) -> None:
-    """Change the members of a relationship; without roles, it has none.
+    """Change the members of a relationship. Without roles, it is emptied.
 
     Example:  rolecall relate server/coordinator trainers "client*/trainer" --add
     """
@@ -376,22 +428,22 @@ async def relate(
         if alias is not None:
             await client.call(there, "alias", {"relationship": name, "of": alias, "role": role})
             facts = {"of": of, "name": name, "alias": alias}
-            printer.event("related", facts, f"{name} of {of} stands for {alias}.")
+            printer.event("related", facts, f"{name} of {of} is now an alias of {alias}.")
             return
         await client.call(there, "relate", {"relationship": name, "targets": roles or [], "role": role, "how": how})
-    changes = {"replace": "is now", "add": "has more:", "remove": "has no more:"}
-    text = f"{name} of {of} {changes[how]} {', '.join(roles or []) or 'nobody'}."
+    changes = {"replace": "is now", "add": "now includes", "remove": "no longer includes"}
+    text = f"{name} of {of} {changes[how]} {', '.join(roles or []) or 'empty'}."
     printer.event("related", {"of": of, "name": name, "how": how, "roles": roles or []}, text)
 
 
 def _how(roles: Sequence[str], *, add: bool, remove: bool, alias: str | None) -> str:
     """Return the argument `how` of the service `relate`; raise `ConfigError` for options that exclude each other."""
     if add and remove:
-        raise ConfigError("relate", "it cannot --add and --remove the same roles", hint="Choose one")
+        raise ConfigError("relate", "--add and --remove cannot be combined", hint="Choose one")
     if alias is not None and (roles or add or remove):
-        raise ConfigError("--alias", "it stands for another relationship, and names no roles itself")
+        raise ConfigError("--alias", "it cannot be combined with roles, --add or --remove")
     if (add or remove) and not roles:
-        raise ConfigError("relate", "there are no roles to --add or --remove", hint="Name them, or patterns")
+        raise ConfigError("relate", "there are no roles to --add or --remove", hint="Give role ids or patterns")
     return "add" if add else "remove" if remove else "replace"
 
 
@@ -411,13 +463,13 @@ async def stop(
         ),
     ],
     timeout_s: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Timeout for the end of a run or node.")
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Time to wait for the run or node to end.")
     ] = 60.0,
 ) -> None:
-    """Stop a run or a node in good order, or some roles.
+    """Stop a run, a node or some roles gracefully.
 
-    A run ends as by Ctrl-C: its results so far are kept. A node stops its
-    roles, and ends.
+    A run ends as with Ctrl-C and keeps its results so far. A node stops its
+    roles and exits.
 
     Example:  rolecall stop fedavg-4711
     """
@@ -429,7 +481,9 @@ async def stop(
     entry = target.entry
     if run is None and entry is not None and entry.kind == "run":
         hint = f"Stop the run (rolecall stop {entry.id}), or the roles of the node (rolecall stop '{name}/*')"
-        raise ConfigError(f"node {name!r}", f"it lives as long as the run {entry.id}", hint=hint)
+        raise ConfigError(
+            f"node {name!r}", f"it belongs to the run {entry.id} and cannot be stopped separately", hint=hint
+        )
     async with target.connected() as client:
         await client.stop("rolecall stop")
     if entry is None:
@@ -437,14 +491,15 @@ async def stop(
     elif await _has_ended(entry, timeout_s):
         printer.event("stopped", {"name": entry.id}, f"{entry.id} has ended.")
     else:
-        hint = f"Process {entry.pid}: wait longer, or end it with kill"
+        hint = f"Wait longer, or run kill {entry.pid}"
         raise RolecallError(f"{entry.id} is stopping, and has not ended within {timeout_s:g} s. {hint}.")
 
 
 async def _has_ended(entry: RunEntry, timeout_s: float) -> bool:
-    """Wait for the end of a run's process, or of a node, which may be one of several in its process."""
+    """Wait until the process of a run has ended; the process of a node or of a script may outlive it."""
+    owns_process = entry.kind == "run" and entry.engine != "script"
     with anyio.move_on_after(timeout_s):
-        while entry.is_published if entry.kind == "node" else entry.is_alive:  # noqa: ASYNC110 - a process has no event
+        while entry.is_alive if owns_process else entry.is_published:  # noqa: ASYNC110 - a process has no event
             await anyio.sleep(_POLL_S)
         return True
     return False

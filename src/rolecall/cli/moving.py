@@ -1,4 +1,4 @@
-"""Whether and where roles work: `rolecall pause` and `resume`, `move` and `drain`."""
+"""The commands that pause and move roles: `rolecall pause`, `resume`, `move`, `drain` and `offload`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,14 @@ if TYPE_CHECKING:
 
 Timeout = Annotated[
     float | None,
-    typer.Option(
-        "--timeout", metavar="SECONDS", min=0.001, help="How long each role may take to end its work and move."
+    typer.Option("--timeout", metavar="SECONDS", min=0.001, help="Time for each role to finish its work and move."),
+]
+RunOrRoles = Annotated[
+    str,
+    typer.Argument(
+        metavar="RUN|ROLE",
+        autocompletion=complete_names,
+        help="A run as rolecall ps names it, a role, or a pattern such as client*/trainer.",
     ),
 ]
 
@@ -28,7 +34,7 @@ async def _move(printer: Printer, client: Client, role: RoleId, source: str, to:
     moved = await client.call(f"{source}/node", "move", {"role": role, "to": to, "timeout_s": timeout_s})
     pause_s, to = moved["pause_s"], moved["node"]
     facts = {"role": role, "from": source, "to": to, "pause_s": pause_s}
-    printer.event("moved", facts, f"{role} is on {to}; calls have waited {pause_s * 1000:,.0f} ms at most.")
+    printer.event("moved", facts, f"{role} moved to {to}; it was paused for {pause_s * 1000:,.0f} ms.")
     return str(to)
 
 
@@ -37,15 +43,13 @@ async def move(
     printer: Printer,
     targets: ControlTargets,
     roles: Roles,
-    to: Annotated[
-        str, typer.Option("--to", metavar="NODE", autocompletion=complete_names, help="The node to go on on.")
-    ],
+    to: Annotated[str, typer.Option("--to", metavar="NODE", autocompletion=complete_names, help="The target node.")],
     timeout_s: Timeout = None,
 ) -> None:
-    """Move roles to another node, where they go on with their state.
+    """Move roles, with their state, to another node.
 
-    Others reach them as before, by the same names, and no message is lost. A
-    role leaves when it has ended what it does, or at its next safe point.
+    They keep their names, and no message is lost. A role leaves when it has
+    finished its current work, or at its next safe point.
 
     Example:  rolecall move server/aggregator --to edge2
     """
@@ -62,12 +66,12 @@ async def drain(
     to: Annotated[
         list[str] | None,
         typer.Option(
-            "--to", metavar="NODE", autocompletion=complete_names, help="Where to; by default any not drained."
+            "--to", metavar="NODE", autocompletion=complete_names, help="A target; default: all undrained nodes."
         ),
     ] = None,
     timeout_s: Timeout = None,
 ) -> None:
-    """Move all roles of a node away, each to the node that has the fewest.
+    """Move all roles off a node, each to the node with the fewest roles.
 
     Example:  rolecall drain edge1 --to edge2 --to edge3
     """
@@ -80,7 +84,7 @@ async def drain(
             homes = {role.home for roles in (leaving, *there.values()) for role in roles if role.name != "node"}
             there = {n: roles for n, roles in there.items() if n not in homes or any(r.name != "node" for r in roles)}
         if not there:
-            problem = "there is no other node that its roles could go to, among those known here and not drained"
+            problem = "there is no other node for its roles that has not been drained"
             raise ConfigError(f"node {node!r}", problem, hint="Name one with --to")
         counts = {name: len(found) for name, found in there.items()}
         for role in leaving:
@@ -95,15 +99,16 @@ async def offload(
     printer: Printer,
     targets: ControlTargets,
     what: Annotated[
-        str, typer.Argument(metavar="ROLE|NODE", autocompletion=complete_names, help="A role, or a node for all there.")
+        str, typer.Argument(metavar="ROLE|NODE", autocompletion=complete_names, help="A role, or all roles of a node.")
     ],
-    into: Annotated[str, typer.Option("--into", metavar="ENGINE", help="Such as containers.")] = "containers",
+    into: Annotated[str, typer.Option("--into", metavar="ENGINE", help="The engine of the new node.")] = "containers",
     timeout_s: Timeout = None,
 ) -> None:
-    """Move a role, or all of a node, into a container that is started for it.
+    """Move a role, or all roles of a node, into a new container.
 
-    The application says which nodes may join there, such as
-    `spare: {engine: containers, join: later}`.
+    The application must declare a spare node, such as
+    `spare: {engine: containers, join: later}`. To move roles automatically,
+    use rolecall run --offload.
 
     Example:  rolecall offload edge1 --into containers
     """
@@ -115,20 +120,39 @@ async def offload(
 
 
 @targeted
-async def pause(printer: Printer, targets: ControlTargets, roles: Roles) -> None:
-    """Pause roles: they finish their calls, and begin none until they are resumed.
+async def pause(printer: Printer, targets: ControlTargets, roles: RunOrRoles) -> None:
+    """Pause a run between two rounds, or pause some roles.
 
-    Messages for them wait.
+    A paused role finishes its current calls. New messages wait until it is
+    resumed.
 
     Example:  rolecall pause "client*/trainer"
     """
-    await each_role(printer, targets, roles, "pause", "paused", "is paused")
+    if (run := targets.called(roles)) is None:
+        await each_role(printer, targets, roles, "pause", "paused", "is paused")
+        return
+    async with run.connected() as client:
+        _show_changed(printer, run.id, await client.pause_run(), "paused")
 
 
 @targeted
-async def resume(printer: Printer, targets: ControlTargets, roles: Roles) -> None:
-    """Resume paused roles.
+async def resume(printer: Printer, targets: ControlTargets, roles: RunOrRoles) -> None:
+    """Resume a paused run, or paused roles.
+
+    To continue from a checkpoint, use rolecall run --resume.
 
     Example:  rolecall resume "client*/trainer"
     """
-    await each_role(printer, targets, roles, "resume", "resumed", "goes on")
+    if (run := targets.called(roles)) is None:
+        await each_role(printer, targets, roles, "resume", "resumed", "is resumed")
+        return
+    async with run.connected() as client:
+        _show_changed(printer, run.id, await client.resume_run(), "resumed")
+
+
+def _show_changed(printer: Printer, run: str, roles: list[str], event: str) -> None:
+    if not roles:
+        problem = f"no role with a start call or a main routine can be {event}"
+        raise ConfigError(run, problem, hint="See rolecall status, or name roles as NODE/ROLE")
+    for role in roles:
+        printer.event(event, {"role": role}, f"{role} is {event}.")

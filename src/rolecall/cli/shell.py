@@ -15,7 +15,21 @@ from rolecall.cli.options import Certs, Debug, SecretFile, notify, report_failur
 from rolecall.cli.targets import At, ControlTargets, RunOption, complete_names
 from rolecall.observe.failures import failure_of
 
-_COMMANDS = ("ps", "status", "logs", "call", "assign", "pause", "resume", "relate", "move", "drain", "offload", "stop")
+_COMMANDS = (
+    "ps",
+    "status",
+    "top",
+    "logs",
+    "call",
+    "assign",
+    "pause",
+    "resume",
+    "relate",
+    "move",
+    "drain",
+    "offload",
+    "stop",
+)
 _HELP = (
     f"Commands: {', '.join(_COMMANDS)}; `help COMMAND` describes one. `exit` or Ctrl-D leaves.\n"
     'Any other line is Python: await call("NODE/ROLE", "channel", name=value). `_` is the last result.'

@@ -14,12 +14,14 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import Any, Final
 
+import anyio
+import msgspec
 from grpclib.client import Channel
 from grpclib.const import Status
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from rolecall.control.registry import RunEntry
-from rolecall.control.service import ADMINISTRATORS, PROOF_KEY, client_proof, node_proof
+from rolecall.control.service import ADMINISTRATORS, DESCRIBE, PROOF_KEY, client_proof, node_proof
 from rolecall.core.errors import ConfigError, DeadlineExceeded, RolecallError, nearest
 from rolecall.core.ids import RoleId, is_pattern, matches
 from rolecall.core.records import LogLine
@@ -38,10 +40,19 @@ _REQUEST_ERRORS: Final = frozenset(
 
 _FEW_NODES = 100
 """Up to so many nodes are all asked, dormant or not."""
+_PEER_PAUSE_S: Final = 10.0
+
+
+class RunOverview(msgspec.Struct, frozen=True):
+    """The lost nodes of a run with the reasons, and the nodes of its roles with start calls and main routines."""
+
+    lost: dict[str, str] = {}
+    started: dict[str, str] = {}
+    mains: dict[str, str] = {}
 
 
 class Client:
-    """A connection to the control service of a node, or of a run with all its nodes.
+    """A connection to the control service of a run or a node.
 
     Its methods raise `ConfigError` for a request that the service refuses, `DeadlineExceeded`, `Unreachable` when the
     connection ends, and `RolecallError` for any other error that a role raised.
@@ -74,7 +85,7 @@ class Client:
                 yield json.loads(reply.result)
 
     async def nodes_to_ask(self, pattern: str | None = None) -> list[str]:
-        """Return the nodes, but of a large run only those dormant ones that match a pattern: asking one opens it."""
+        """Return the nodes. A large run's dormant nodes are included only if they match: a call would open them."""
         opened = await self.call(f"{self.nodes[0]}/node", "open_nodes") if len(self.nodes) > _FEW_NODES else None
         if opened is None:
             return self.nodes
@@ -82,10 +93,10 @@ class Client:
         return [node for node in self.nodes if node in known or (pattern is not None and matches(pattern, node))]
 
     async def roles(self, pattern: str) -> dict[RoleId, str]:
-        """Return the roles that match a pattern, without the nodes' own, and the node that each is on.
+        """Return the node of each role that matches a pattern, excluding the management roles `<node>/node`.
 
         Raises:
-            ConfigError: there are none that match.
+            ConfigError: no role matches.
         """
         there: dict[RoleId, str] = {}
         if not is_pattern(pattern):
@@ -100,12 +111,74 @@ class Client:
             there.update(await self.roles_on(node))
         found = {role: node for role, node in there.items() if role.name != "node" and matches(pattern, role)}
         if not found:
-            raise ConfigError(f"roles {pattern!r}", f"there are none.{nearest(pattern, there)}")
+            raise ConfigError(f"roles {pattern!r}", f"no role matches.{nearest(pattern, there)}")
         return found
 
     async def roles_on(self, node: str) -> dict[RoleId, str]:
-        """Return the roles that are on a node, its own among them, each with the node."""
+        """Return the roles on a node, including its management role, each mapped to the node."""
         return {RoleId(info["role"]): node for info in await self.call(f"{node}/node", "roles")}
+
+    async def overview(self) -> RunOverview:
+        """Return the lost nodes of the run and the roles that drive it. Empty for a node of `rolecall node`."""
+        try:
+            return msgspec.convert(await self.call("", DESCRIBE), RunOverview)
+        except (RolecallError, msgspec.ValidationError) as error:
+            if isinstance(error, Unreachable):
+                raise
+            return RunOverview()  # an earlier release
+
+    async def move(self, role: str, to: str, timeout_s: float | None = None) -> dict[str, Any]:
+        """Move a role to another node. Return `role`, its new `node`, and `pause_s`, the time it accepted no calls."""
+        source = (await self.roles(role)).get(RoleId(role))
+        if source is None:
+            raise ConfigError(f"role {role!r}", "this is a pattern", hint="Name one role")
+        return dict(await self.call(f"{source}/node", "move", {"role": role, "to": to, "timeout_s": timeout_s}))
+
+    async def pause_run(self) -> list[str]:
+        """Pause the roles that have a start call or a main routine, each at its next safe point; return them.
+
+        The other roles only answer calls, so they become idle. Pausing them too would block a round halfway.
+        """
+        overview, statuses = await self._read_drivers()
+        paused = []
+
+        async def pause(role: str, node: str, timeout_s: float | None) -> None:
+            # A peer's handler may be waiting for a peer that is already paused, which holds it just as well.
+            with anyio.move_on_after(timeout_s):
+                await self.call(f"{node}/node", "pause", {"role": role})
+                paused.append(role)
+
+        # First the start calls: their current round may need the roles with main routines.
+        for drivers, timeout_s in ((overview.started, None), (overview.mains, _PEER_PAUSE_S)):
+            ready = {role: node for role, node in drivers.items() if statuses.pop(role, None) == "ready"}
+            outcomes = await asyncio.gather(
+                *(pause(*place, timeout_s) for place in ready.items()), return_exceptions=True
+            )
+            for error in filter(None, outcomes):
+                raise error
+        return sorted(paused)
+
+    async def resume_run(self) -> list[str]:
+        """Resume the roles that `pause_run` has paused; return them."""
+        overview, statuses = await self._read_drivers()
+        paused = {
+            role: node for role, node in (overview.mains | overview.started).items() if statuses.get(role) == "paused"
+        }
+        for role, node in paused.items():
+            await self.call(f"{node}/node", "resume", {"role": role})
+        return sorted(paused)
+
+    async def is_paused(self) -> bool:
+        """Return whether a role that has a start call or a main routine is paused."""
+        _, statuses = await self._read_drivers()
+        return "paused" in statuses.values()
+
+    async def _read_drivers(self) -> tuple[RunOverview, dict[str, str]]:
+        """Return the overview, and the status of each role that has a start call or a main routine."""
+        overview = await self.overview()
+        drivers = overview.mains | overview.started
+        listed = [info for node in set(drivers.values()) for info in await self.call(f"{node}/node", "roles")]
+        return overview, {info["role"]: info["status"] for info in listed if info["role"] in drivers}
 
     async def stop(self, reason: str = "") -> None:
         """Stop the node or run."""
@@ -157,7 +230,7 @@ async def connect(
         if tls is not None:
             certificate = peer_certificate(channel)
             if certificate is None or certified_name(certificate) != hello.node:
-                problem = f"its certificate is not that of node {hello.node!r}, which it says it is"
+                problem = f"it claims to be node {hello.node!r}, but its certificate has another name"
                 raise LinkRefused(address, "certificate", problem)
         metadata = {}
         if secret is not None:
@@ -194,8 +267,8 @@ async def connect_to_node(address: str, credentials: Credentials) -> AsyncIterat
     secret = await asyncio.to_thread(credentials.secret)
     tls = await asyncio.to_thread(_tls_context, credentials) if credentials.certs is not None else None
     if secret is None and tls is None:
-        hint = "Say --certs DIR, where manager.pem or conductor.pem is, or --secret-file FILE"
-        raise ConfigError(address, "the node there asks for a certificate or a secret", hint=hint)
+        hint = "Pass --certs DIR (with manager.pem or conductor.pem) or --secret-file FILE"
+        raise ConfigError(address, "this node requires a certificate or a secret", hint=hint)
     async with connect(address, secret=secret, tls=tls) as client:
         yield client
 
@@ -207,7 +280,9 @@ def _tls_context(credentials: Credentials) -> ssl.SSLContext:
     present = [name for name in reversed(ADMINISTRATORS) if (credentials.certs / f"{name}.pem").exists()]
     if not present:
         missing = " nor ".join(f"{name}.pem" for name in ADMINISTRATORS)
-        raise ConfigError(str(credentials.certs), f"there is neither {missing}", hint="`rolecall certs issue manager`")
+        raise ConfigError(
+            str(credentials.certs), f"there is neither {missing}", hint="Run `rolecall certs issue manager`"
+        )
     files = TlsFiles.in_directory(credentials.certs, present[0])
     check_own_certificate(files, present[0])
     return tls_context(files)

@@ -58,7 +58,9 @@ class LogBuffer:
             lost, fresh = first - seen, list(itertools.islice(self._kept, max(seen - first, 0), None))
             seen = self._count
             if lost > 0:
-                yield LogLine(self._clock(), "warning", "log", f"{lost:,} lines came too fast to be shown")
+                yield LogLine(
+                    self._clock(), "warning", "log", f"{lost:,} lines were skipped because they arrived too fast"
+                )
             for line in selected(fresh):
                 yield line
 

@@ -137,7 +137,7 @@ def private_directory(directory: Path) -> Path:
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid():
         raise ConfigError(str(directory), "it belongs to another user", hint=f"Set {STATE} to a directory of yours")
     if status.st_mode & 0o077:
-        raise ConfigError(str(directory), "other users may look into it, or write to it", hint=f"chmod 700 {directory}")
+        raise ConfigError(str(directory), "other users can read it or write to it", hint=f"chmod 700 {directory}")
     return directory
 
 

@@ -13,6 +13,7 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+import anyio
 import msgspec
 
 from rolecall.control.log import LogBuffer
@@ -65,9 +66,10 @@ class ControlServer:
                 yield format_address(*listening.getsockname()[:2])
             finally:
                 serving.cancel()
-                await asyncio.gather(serving, return_exceptions=True)
-                if self._listener is not None:
-                    await self._listener.close()
+                with anyio.CancelScope(shield=True):
+                    await asyncio.gather(serving, return_exceptions=True)
+                    if self._listener is not None:
+                        await self._listener.close()
 
     async def serve(self, entry: Callable[..., RunEntry], on_entry: OnEntry = lambda entry: None) -> None:
         """Serve until cancelled, and publish `entry(address=..., secret=...)`.
@@ -79,7 +81,8 @@ class ControlServer:
             async with self.open() as address:
                 made = entry(address=address, secret=self.secret)
                 with ExitStack() as stack:
-                    await asyncio.to_thread(stack.enter_context, publish(made))
+                    with anyio.CancelScope(shield=True):  # or the thread might write the file after the stack is closed
+                        await asyncio.to_thread(stack.enter_context, publish(made))
                     await self._at_work(on_entry, made)
                     await asyncio.get_running_loop().create_future()
         except (ConfigError, OSError) as error:
@@ -113,7 +116,7 @@ class ControlServer:
                 logger.warning("control server: no connection could be accepted: %s", error)
                 await asyncio.sleep(_PAUSE_S)
             except Exception:
-                logger.exception("control server: it has failed, and the commands no longer reach %s", self._name)
+                logger.exception("the control server failed, so commands no longer reach %s", self._name)
                 raise
 
     def _make_listener(self) -> Listener:
@@ -150,23 +153,46 @@ async def control_server(
 ) -> AsyncIterator[OnControl]:
     """Let the commands control a run while the body runs; pass what is yielded to `run` as `on_control`.
 
-    `on_entry` is called with the entry once the commands find the run and all its roles are at work. Where they cannot,
-    the run goes on, with a warning in its log, and `on_entry` is called with None.
+    `on_entry` is called with the entry once the commands find the run and all its roles are at work. If they cannot,
+    the run continues with a warning in its log, and `on_entry` is called with None.
     """
     tasks: list[asyncio.Task[None]] = []
 
     def begin(handle: ControlHandle) -> None:
-        log = LogBuffer()
-        handle.observers.append(log.record)
-        nodes = tuple(dict.fromkeys((*handle.names, *handle.expected)))
-        entry = partial(RunEntry, kind="run", name=name, nodes=nodes, engine=engine, run_dir=run_dir)
-        serving = ControlServer(name, lambda: handle, log).serve(entry, on_entry)
-        tasks.append(asyncio.get_running_loop().create_task(serving))
+        serve = _prepare_server(handle, name, engine, run_dir)
+        tasks.append(asyncio.get_running_loop().create_task(serve(on_entry)))
 
     try:
         yield begin
     finally:
         await _cancel(tasks)
+
+
+def accept_commands(handle: ControlHandle) -> None:
+    """Let `rolecall ps`, `status`, `top`, `move`, `pause`, `stop` and the other commands reach a script's run.
+
+    Use it as `rc.run(app, on_control=accept_commands)`. The run listens on a loopback port, for this user only.
+
+    Raises:
+        ConfigError: the run is a simulation.
+    """
+    from rolecall.sim.loop.loop import virtual_loop
+
+    if virtual_loop() is not None:
+        problem = "a simulation runs in virtual time, so commands cannot reach it"
+        raise ConfigError("on_control=accept_commands", problem, hint="Remove it, or use another engine")
+    handle.tasks.append(_prepare_server(handle, handle.application or "run", "script", None))
+
+
+def _prepare_server(
+    handle: ControlHandle, name: str, engine: str, run_dir: str | None
+) -> Callable[..., Coroutine[Any, Any, None]]:
+    """Start keeping the log of a run, and return the function that serves it until cancelled."""
+    log = LogBuffer()
+    handle.observers.append(log.record)
+    nodes = tuple(dict.fromkeys((*handle.names, *handle.expected)))
+    entry = partial(RunEntry, kind="run", name=name, nodes=nodes, engine=engine, run_dir=run_dir)
+    return partial(ControlServer(name, lambda: handle, log).serve, entry)
 
 
 class NodeControlServer:
@@ -212,7 +238,7 @@ class NodeControlServer:
 
     def _current_handle(self) -> ControlHandle:
         if self._handle is None:
-            raise LifecycleError(f"node {self._name!r} has not begun yet.")
+            raise LifecycleError(f"node {self._name!r} has not started yet.")
         return self._handle
 
 

@@ -18,6 +18,7 @@ from grpclib.const import Status
 from grpclib.events import RecvRequest
 from grpclib.exceptions import GRPCError
 
+from rolecall.app.structure import calls
 from rolecall.control.log import LogBuffer
 from rolecall.core import errors
 from rolecall.core.ids import RoleId
@@ -33,6 +34,7 @@ logger = logging.getLogger(__name__)
 PROOF_KEY: Final = "rolecall-proof"
 ADMINISTRATORS: Final = ("conductor", "manager")
 """Owners of the certificates that open the service."""
+DESCRIBE: Final = "describe"
 _PREFIX: Final = "/rolecall.v1.Admin/"
 _HELLO: Final = f"{_PREFIX}Hello"
 _NONCE_BYTES_MAX: Final = 64
@@ -84,8 +86,8 @@ class Admission:
             return
         certificate = request.peer.cert()
         if certificate is not None and (name := certified_name(certificate)) not in ADMINISTRATORS:
-            allowed = " and ".join(ADMINISTRATORS)
-            why = f"The certificate of {name!r} does not open this service, only those of {allowed}."
+            allowed = " or ".join(ADMINISTRATORS)
+            why = f"The certificate of {name!r} is not accepted by this service; use that of {allowed}."
             self._refuse(request, Status.PERMISSION_DENIED, why)
         given = request.metadata.get(PROOF_KEY, "")
         if self.secret is not None and not any(self.is_proof(given, nonce) for nonce in self.nonces):
@@ -119,8 +121,11 @@ class ControlService(proto.AdminBase):
         )
 
     async def call(self, call_request: proto.CallRequest) -> AsyncIterator[proto.CallReply]:
-        """Call a channel of a role, and send its result, or its items."""
+        """Call a channel of a role, and send its result or its items. Without a role, describe the run."""
         with _errors_as_statuses():
+            if not call_request.role and call_request.channel == DESCRIBE:
+                yield proto.CallReply(result=json.dumps(_describe(self._handle())))
+                return
             role, arguments = RoleId(call_request.role), _arguments(call_request.arguments)
             home = self._handle().home(role)
             async with aclosing(home.read(role, call_request.channel, arguments)) as items:
@@ -147,6 +152,15 @@ class ControlService(proto.AdminBase):
         return proto.StopReply()
 
 
+def _describe(handle: ControlHandle) -> dict[str, Any]:
+    """Return the lost nodes with the reasons, and the node of each role that has a start call or a main routine."""
+    if handle.app is None or handle.places is None:
+        return {"lost": {}, "started": {}, "mains": {}}
+    called = {call.role for call in calls(handle.app)}
+    started = {role: node for node, roles in handle.places.roles.items() for role in roles if role in called}
+    return {"lost": dict(handle.lost), "started": started, "mains": dict(handle.places.mains)}
+
+
 @contextmanager
 def _errors_as_statuses() -> Iterator[None]:
     try:
@@ -163,7 +177,7 @@ def _arguments(text: str) -> dict[str, Any]:
     try:
         found = json.loads(text) if text else {}
     except ValueError as error:
-        raise errors.CallerError(f"The arguments are no JSON: {error}.") from None
+        raise errors.CallerError(f"The arguments are not valid JSON: {error}.") from None
     if not isinstance(found, dict):
-        raise errors.CallerError(f"The arguments are {type(found).__name__}, and should be an object, by name.")
+        raise errors.CallerError(f"The arguments must be a JSON object, but they are a {type(found).__name__}.")
     return found

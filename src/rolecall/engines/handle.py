@@ -89,21 +89,21 @@ class ControlHandle:
 
     @property
     def time_s(self) -> float:
-        """The time of a record that is made now."""
+        """Seconds since the run or the node started."""
         return self._clock()
 
     @property
     def application(self) -> str | None:
-        """The name of the application that runs, if one does."""
+        """The name of the running application, if there is one."""
         return self._application()
 
     @property
     def names(self) -> list[str]:
-        """The nodes there are now."""
+        """The names of the current nodes."""
         return list(self._names())
 
     def node(self, name: str) -> NodeRole:
-        """Return the native role of a node, to call its services.
+        """Return the management role of a node, to call its services.
 
         Raises:
             ConfigError: there is no such node.
@@ -118,14 +118,14 @@ class ControlHandle:
         return self._native(name)
 
     def home(self, role: str) -> NodeRole:
-        """Return the native role of the node that a role is on; raises as `node` does."""
+        """Return the management role of the node that a role is on; raises as `node` does."""
         return self.node(self._home(RoleId(role)))
 
     async def join(self, name: str) -> None:
         """Start a node that the application has as `join: later`; return when its roles are ready.
 
         Raises:
-            ConfigError: there is no such node, it is there already, or who operates it has to start it.
+            ConfigError: there is no such node, it has already joined, or it must be started with `rolecall node`.
         """
         if self._join is None:
             raise not_ours(name)
@@ -134,7 +134,7 @@ class ControlHandle:
 
 def not_ours(name: str) -> ConfigError:
     """Return the error for a node that the run does not start."""
-    return ConfigError(f"node {name!r}", "it is not started from here", hint="Start it with `rolecall node`")
+    return ConfigError(f"node {name!r}", "this run cannot start it", hint="Start it with `rolecall node`")
 
 
 def require_joiner(app: App, name: str, there: Container[str]) -> None:
@@ -144,10 +144,10 @@ def require_joiner(app: App, name: str, there: Container[str]) -> None:
         raise ConfigError(
             f"node {name!r}",
             f"the application has no such node.{nearest(name, app.nodes)}",
-            hint=f"Those that may join are: {', '.join(later) or 'none'}",
+            hint=f"Nodes that can join later: {', '.join(later) or 'none'}",
         )
     if name in there:
-        raise ConfigError(f"node {name!r}", "it is there already")
+        raise ConfigError(f"node {name!r}", "it has already joined")
 
 
 OnControl = Callable[[ControlHandle], None]
@@ -169,10 +169,12 @@ _SECRET_FILE_BYTES = 4096
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """What lets a node link with others.
+    """The credentials with which a node connects to other nodes.
 
-    `certs` is a directory that `rolecall certs` has filled, `secret_file` holds what all nodes of this machine know
-    who may link with each other, `listen` is where the conductor waits for nodes that join it (`host:port`).
+    Attributes:
+        certs: a directory of certificates, created by `rolecall certs`.
+        secret_file: a file with the secret that the nodes on this machine share.
+        listen: the `host:port` at which the conductor waits for nodes to join.
     """
 
     certs: Path | None = None
@@ -181,7 +183,7 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, environment: Mapping[str, str] | None = None) -> Credentials:
-        """Return what the environment says, by default that of this process."""
+        """Read the credentials from environment variables, by default those of this process."""
         environment = os.environ if environment is None else environment
         certs, secret_file = environment.get(CERTS), environment.get(SECRET_FILE)
         return cls(
@@ -198,7 +200,7 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
         """Return the secret, None where there is none; reads the file.
 
         Raises:
-            ConfigError: the file cannot be read, others can read it too, or what it holds is no secret.
+            ConfigError: the file cannot be read, others can read it too, or it does not contain a valid secret.
         """
         return _secret_in(self.secret_file) if self.secret_file is not None else None
 
@@ -210,13 +212,15 @@ def _secret_in(path: Path) -> bytes:
     except OSError as error:
         raise ConfigError(str(path), f"the secret cannot be read ({error.strerror})") from None
     if mode & 0o077:
-        raise ConfigError(str(path), "other users may read the secret, or change it", hint=f"chmod 600 {path}")
+        raise ConfigError(str(path), "other users can read or change the secret", hint=f"chmod 600 {path}")
     secret = content.strip()
     if len(content) > _SECRET_FILE_BYTES:
-        raise ConfigError(str(path), f"this is no secret: it has more than {_SECRET_FILE_BYTES:,} bytes")
+        raise ConfigError(
+            str(path), f"the file is too large for a secret: it has more than {_SECRET_FILE_BYTES:,} bytes"
+        )
     try:
         check_secret(secret)
     except ConfigError as error:
-        hint = f"(umask 077; head -c 32 /dev/urandom | base64 > {path}) makes a secret"
+        hint = f"(umask 077; head -c 32 /dev/urandom | base64 > {path}) creates a secret"
         raise ConfigError(str(path), str(error).partition(": ")[2].partition(".")[0], hint=hint) from None
     return secret
