@@ -31,10 +31,10 @@ def script(tmp_path, monkeypatch):
 
 
 def until(condition):
-    for _ in range(600):
+    for _ in range(100):
         if found := condition():
             return found
-        time.sleep(0.05)
+        time.sleep(0.3)
     pytest.fail("the condition never held")
 
 

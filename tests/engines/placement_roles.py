@@ -15,7 +15,6 @@ from rolecall.learn.models import MLP
 
 class Done(msgspec.Struct):
     count: int = 0
-    ballast: np.ndarray | None = None
 
 
 def spin(cpu_s: float) -> None:
@@ -29,12 +28,10 @@ class Worker(rc.Role):
 
     state = rc.State(Done)
 
-    def __init__(self, flops: float = 3e8, cpu_s: float = 0.0, rest_s: float = 0.0, megabytes: int = 0) -> None:
-        self.flops, self.cpu_s, self.rest_s, self.megabytes = flops, cpu_s, rest_s, megabytes
-
-    async def setup(self) -> None:
-        if self.megabytes and self.state.ballast is None:
-            self.state.ballast = np.zeros(self.megabytes << 20, np.uint8)
+    def __init__(self, flops: float = 3e8, cpu_s: float = 0.0, rest_s: float = 0.0) -> None:
+        self.flops = flops
+        self.cpu_s = cpu_s
+        self.rest_s = rest_s
 
     async def main(self) -> None:
         while True:
@@ -50,6 +47,19 @@ class Fixed(Worker):
 
 class WithData(Worker):
     data: list[int] = rc.element()
+
+
+class Ballast:
+    def __init__(self, megabytes: int) -> None:
+        self.array = np.zeros(megabytes << 20, np.uint8)
+
+
+class Large(Worker):
+    ballast: Ballast = rc.element()
+
+
+def large(megabytes: int) -> rc.RoleSpec:
+    return rc.RoleSpec(Large, {"flops": 1e7}, {"ballast": rc.ElementSpec(Ballast, options={"megabytes": megabytes})})
 
 
 class Stubborn(Worker):

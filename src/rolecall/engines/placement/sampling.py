@@ -128,7 +128,7 @@ async def _call_with_each(function: Callable[[NodeLoad], object], loads: Sequenc
 
 async def _write(path: Path, loads: Sequence[NodeLoad]) -> None:
     if loads:
-        await anyio.to_thread.run_sync(_append, path, msgspec.json.Encoder().encode_lines(loads))
+        await anyio.to_thread.run_sync(_append, path, msgspec.json.Encoder(enc_hook=str).encode_lines(loads))
 
 
 def _append(path: Path, lines: bytes) -> None:
