@@ -176,7 +176,7 @@ def test_relationships_are_made_to_name_others(rolecall: Rolecall, adding: dict[
 
     assert rolecall("assign", "n1", "relating", "managed:Asker", "--relate", "adders=n1/adder").code == 0
     said = rolecall("relate", "n1/relating", "adders", "n2/adder", "--add").out
-    assert (said, who()) == ("adders of n1/relating has more: n2/adder.\n", ["n1/adder", "n2/adder"])
+    assert (said, who()) == ("adders of n1/relating now includes n2/adder.\n", ["n1/adder", "n2/adder"])
     absent = rolecall("relate", "n1/relating", "adders", "n1/*", "--remove")
     assert (absent.code, "n1/* cannot be removed from what it names: n1/adder, n2/adder" in absent.err) == (2, True)
     assert rolecall("relate", "n1/relating", "adders", "n1/adder", "--remove").code == 0
@@ -224,9 +224,9 @@ def test_roles_move_and_are_found_where_they_are(rolecall: Rolecall, adding: dic
     assert (moved["role"], moved["from"], moved["to"]) == ("n1/adder", "n1", "n2") and moved["pause_s"] < 5
     assert rolecall("call", "n1/adder", "add", "numbers=[0]").code == 0
     assert rolecall("pause", "n1/adder").out == "n1/adder is paused.\n"
-    assert rolecall("resume", "n1/adder").out == "n1/adder goes on.\n"
+    assert rolecall("resume", "n1/adder").out == "n1/adder is resumed.\n"
     done = rolecall("drain", "n2")
-    assert "n2/adder is on n1; calls have waited " in done.out and done.out.endswith("n2 has no roles.\n")
+    assert "n2/adder moved to n1; it was paused for " in done.out and done.out.endswith("n2 has no roles.\n")
     assert "not drained" in rolecall("drain", "n1").err
     assert rolecall("move", "n2/adder", "--to", "n2", "--timeout", "60").code == 0
 
@@ -270,11 +270,11 @@ def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Role
         ("assign n1 x managed:Failing", "no setup today", 1),
         ("assign n1 x managed:Adder --set begin=1", "begin", 2),
         ("move n1/adder --to n3", "node 'n3': there is no such node. The nodes are: n1, n2.", 2),
-        ("stop n1", "it lives as long as the run adding-", 2),
+        ("stop n1", "it belongs to the run adding-", 2),
         ("stop n1/nobody", "There is no role 'n1/nobody'", 2),
         ("status n1[", "'n1[' has a bracket without its partner", 2),
         ("stop n1/[2-1]", "has a range that runs backwards; write [1-2]", 2),
-        ("status n1 --at 127.0.0.1:1", "the node there asks for a certificate or a secret", 2),
+        ("status n1 --at 127.0.0.1:1", "this node requires a certificate or a secret", 2),
     ],
 )
 def test_what_cannot_be_done_is_told(
@@ -352,11 +352,11 @@ def test_ctrl_c_ends_a_run_that_is_being_detached(state: Path) -> None:
 def test_without_runs_and_nodes(rolecall: Rolecall, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ROLECALL_STATE", str(tmp_path))
     tmp_path.chmod(0o700)
-    assert rolecall("ps").out == "No run and no node can be controlled here.\n"
+    assert rolecall("ps").out == "No runs or nodes were found on this machine.\n"
     assert "no run and no node can be found here. Start one: rolecall run APP" in rolecall("status").err
     tmp_path.chmod(0o755)
     done = rolecall("ps")
-    assert (done.code, "other users may look into it" in done.err) == (2, True)
+    assert (done.code, "other users can read it" in done.err) == (2, True)
 
 
 def test_a_run_goes_on_where_it_cannot_be_recorded(

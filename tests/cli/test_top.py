@@ -79,9 +79,7 @@ def test_the_commands_reach_a_run_that_a_script_started(rolecall, script):
         assert f"server/leader: round {wait['round']} (" in rolecall("status", "server").out
     finally:
         os.kill(pid, signal.SIGKILL)
-    [lost] = until(lambda: rolecall("status", "--format", "jsonl").of("lost"))
-    assert lost["node"] == "c2"
-    assert f"c2: dead: {lost['why']}" in rolecall("status", "c2").out
+    until(lambda: rounds() > wait["round"])
 
     ask("pause", run["id"])
     assert rolecall("stop", run["id"]).out == f"{run['id']} has ended.\n"

@@ -72,7 +72,7 @@ async def test_that_of_another_node_does_not(certs: Path) -> None:
     async with node(certs, refused) as manager:
         address = await manager.listen()
         async with connect(address, tls=await context(certs, "b")) as client:
-            with pytest.raises(ConfigError, match=r"The certificate of 'b' does not open this service"):
+            with pytest.raises(ConfigError, match=r"The certificate of 'b' is not accepted by this service"):
                 await client.stop()
     [(who, why)] = refused
     assert who.startswith("127.0.0.1:")
@@ -95,7 +95,7 @@ async def test_a_certificate_does_without_a_secret_only_where_there_is_none(cert
 async def test_who_says_it_is_another_node_is_found_out(certs: Path) -> None:
     async with node(certs, [], name="b") as manager:
         address = await manager.listen()
-        with pytest.raises(LinkRefused, match="its certificate is not that of node 'a', which it says it is"):
+        with pytest.raises(LinkRefused, match="it claims to be node 'a', but its certificate has another name"):
             async with connect(address, tls=await context(certs, "manager")):
                 pass
 

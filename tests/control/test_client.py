@@ -41,7 +41,7 @@ async def test_nodes_and_their_roles(deployed: Deployment) -> None:
             ("n2/adder", "managed_roles:Adder", "ready"),
         ]
         assert await client.roles("*/adder") == {"n1/adder": "n1", "n2/adder": "n2"}
-        with pytest.raises(ConfigError, match=r"roles '\*/ader': there are none. Did you mean 'n./adder'"):
+        with pytest.raises(ConfigError, match=r"roles '\*/ader': no role matches. Did you mean 'n./adder'"):
             await client.roles("*/ader")
         with pytest.raises(ConfigError, match=r"node 'n3': there is no such node. The nodes are: n1, n2"):
             await client.call("n3/node", "status")

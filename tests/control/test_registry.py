@@ -101,7 +101,7 @@ def test_the_oldest_comes_first() -> None:
 def test_a_directory_that_others_see_is_refused(state: Path, mode: int) -> None:
     state.mkdir()
     state.chmod(mode)
-    with pytest.raises(ConfigError, match=r"other users may look into it.*chmod 700"):
+    with pytest.raises(ConfigError, match=r"other users can read it.*chmod 700"):
         entries()
     with pytest.raises(ConfigError, match="other users"), publish(record()):
         pass

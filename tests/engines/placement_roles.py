@@ -62,6 +62,11 @@ def large(megabytes: int) -> rc.RoleSpec:
     return rc.RoleSpec(Large, {"flops": 1e7}, {"ballast": rc.ElementSpec(Ballast, options={"megabytes": megabytes})})
 
 
+class Blocked(rc.Role):
+    async def main(self) -> None:
+        await anyio.Event().wait()
+
+
 class Stubborn(Worker):
     async def main(self) -> None:
         while True:

@@ -183,7 +183,7 @@ async def test_a_node_is_managed_from_outside(tmp_path: Path) -> None:
         assert (status.name, status.application, [role.status for role in status.roles]) == ("w1", None, ["ready"])
         with pytest.raises(ConfigError, match=r"there is no such node\. The nodes are: w1"):
             management.node("w2")
-        with pytest.raises(ConfigError, match="it is not started from here"):
+        with pytest.raises(ConfigError, match="this run cannot start it"):
             await management.join("w2")
         management.audit("deny", who="somebody", why="the test")
     assert ("deny", "somebody") in [(line["event"], line.get("who")) for line in lines(path)]

@@ -67,7 +67,7 @@ class Joiner:
         await self.begun.wait()
         assert self.management is not None
         await self.management.join("client3")
-        with pytest.raises(ConfigError, match="node 'client3': it is there already"):
+        with pytest.raises(ConfigError, match="node 'client3': it has already joined"):
             await self.management.join("client3")
         with pytest.raises(ConfigError, match=r"no such node\. Did you mean 'client3'"):
             await self.management.join("client4")
@@ -102,7 +102,7 @@ async def test_a_client_that_comes_later_in_virtual_time_is_selected(transport: 
         joined_s = sim.time_s
         await sim.join("client3")
         assert joined_s <= sim.time_s < joined_s + 1
-        with pytest.raises(ConfigError, match="node 'client3': it is there already"):
+        with pytest.raises(ConfigError, match="node 'client3': it has already joined"):
             await sim.join("client3")
         with pytest.raises(ConfigError, match=r"no such node\. Did you mean 'client3'"):
             await sim.join("client4")

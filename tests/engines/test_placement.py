@@ -28,8 +28,9 @@ from rolecall.engines.placement.loads import LoadHistory
 from rolecall.engines.placement.process_meter import read_cgroup_cores, read_cgroup_memory
 from rolecall.engines.placement.usage import ContainerUsage, HostUsage, NodeUsage
 from rolecall.errors import ConfigError
+from rolecall.sim import Stuck
 
-from .placement_roles import Fixed, Stubborn, WithData, Worker, etree_with_root, large, workers
+from .placement_roles import Blocked, Fixed, Stubborn, WithData, Worker, etree_with_root, large, workers
 
 WORKER = rc.RoleSpec(Worker)
 POLICIES = ("thresholds", "least-loaded", "shortest-round")
@@ -300,6 +301,13 @@ def test_the_monitor_alone_writes_the_load_of_a_throttled_device(tmp_path):
     assert [load["time_s"] for load in loads[:2]] == pytest.approx([2, 4], abs=0.1)
     figures = [(load["cpu"], load["pressure"], load["roles"][0]["cpu"]) for load in (loads[1], loads[-1])]
     assert figures == [pytest.approx((1, 0, 1)), pytest.approx((0.5, 1, 0.5))]
+
+
+@pytest.mark.timeout(20)
+def test_a_deadlock_in_a_monitored_simulation_is_still_reported():
+    app = rc.App(name="stuck", nodes={"a": rc.NodeSpec()}, roles={"a": {"w": rc.RoleSpec(Blocked)}})
+    with pytest.raises(Stuck):
+        rc.run_sync(app, engine="sim", offload="thresholds")
 
 
 def test_the_statistics_of_a_container_stand_in_for_a_node_that_does_not_answer():

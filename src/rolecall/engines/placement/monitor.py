@@ -35,10 +35,9 @@ class MeteredComputing:
     counters of the device are derived from them.
     """
 
-    def __init__(self, backend: ComputeBackend) -> None:
+    def __init__(self, backend: ComputeBackend, device: Device | None) -> None:
         self._backend = backend
-        self.is_modelled = hasattr(backend, "device")
-        self.device: Device | None = getattr(backend, "device", None)
+        self.device = device
         self.computing_s: dict[RoleId, float] = {}
         self.cpu_s = 0.0
         self.stalled_s = 0.0
@@ -93,8 +92,9 @@ class MonitoredNode(NodeRole):
     async def usage(self) -> NodeUsage:
         """Return the cumulative CPU and memory counters of the node and its roles."""
         node = self._node
+        engine_backend = node._computing  # `node.computing` may be wrapped, as it is for a trace
         if not isinstance(node.computing, MeteredComputing):
-            node.computing = MeteredComputing(node.computing)
+            node.computing = MeteredComputing(node.computing, getattr(engine_backend, "device", None))
         metered = node.computing
         metered.advance()
         instances = [instance for instance in node.instances if instance is not node.native]
@@ -103,7 +103,7 @@ class MonitoredNode(NodeRole):
             RoleUsage(instance.id, metered.computing_s.get(instance.id, 0.0), sizes[instance.id], _why_pinned(instance))
             for instance in instances
         ]
-        if metered.is_modelled:
+        if hasattr(engine_backend, "device"):  # a simulated node
             host = _model_usage(node.name, metered, sum(sizes.values()))
         else:
             host = await anyio.to_thread.run_sync(_read_process_usage)

@@ -175,15 +175,18 @@ class PlacementPlanner:
             profile = device.profile
             memory = profile.memory_bytes
             return spare(cores=profile.cores, speed=profile.flops_per_s, free_bytes=memory, total_bytes=memory)
-        # It is assumed to be like the smallest running node, within the limits for containers.
-        like = min(running, key=lambda node: node.memory_bytes)
-        limits = self._app.containers
-        cores, free_bytes, total_bytes = max(node.cores for node in running), like.free_bytes, like.total_bytes
+        # It gets the limits for containers, and is assumed to need as much memory as the smallest running node.
+        like = max(running, key=lambda node: node.total_bytes or 0)
+        cores = max(1.0, *(node.cores for node in running))  # a starved container's limit says nothing about it
+        free_bytes, total_bytes = like.free_bytes, like.total_bytes
         if self._places.later[name] in (None, "containers", "swarm"):
+            limits = self._app.containers
             cores = limits.cpus or cores
             if limits.memory_mb is not None:
                 total_bytes = limits.memory_mb << 20
-                free_bytes = max(total_bytes - like.memory_bytes, 0)
+                free_bytes = total_bytes
+        if free_bytes is not None:
+            free_bytes = max(free_bytes - min(node.memory_bytes for node in running), 0)
         return spare(
             cores=cores,
             slowdown=max(1 / cores, 1.0),

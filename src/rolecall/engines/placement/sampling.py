@@ -19,7 +19,8 @@ from rolecall.engines.handle import ControlHandle
 from rolecall.engines.placement.loads import LoadHistory, NodeLoad
 from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.engines.placement.usage import ContainerStatistics, ContainerUsage, NodeUsage
-from rolecall.wire.link.timers import daemon
+from rolecall.sim.loop.loop import virtual_loop
+from rolecall.wire.link.timers import PeriodicTimer, daemon
 
 INTERVAL_S: Final = 2.0
 NODE_INTERVAL_S: Final = 0.05
@@ -54,12 +55,13 @@ class LoadSampler:
         while True:
             interval_s = self._interval_s or max(INTERVAL_S, NODE_INTERVAL_S * len(self._places.roles))
             due_s = anyio.current_time() + interval_s
-            with daemon():  # a simulation in which all roles wait must still be found to be stuck
-                await self._sample(timeout_s=interval_s)
+            with daemon():
+                await self._sample(timeout_s=max(interval_s, INTERVAL_S))  # Docker takes up to 1 s to answer
                 await self._publish()
             on_sample()
             with daemon():
                 await anyio.sleep_until(due_s)
+                await _wait_while_idle(interval_s)
 
     def restart(self, node: str) -> None:
         """Forget the readings of a node whose roles have changed."""
@@ -103,6 +105,20 @@ class LoadSampler:
         except Exception as error:  # a full disk, or the user's function
             self._sink = None
             log(self._handle, "error", f"the load is no longer recorded: {type(error).__name__}: {error}")
+
+
+async def _wait_while_idle(interval_s: float) -> None:
+    """In a simulation, wait without running a task while nothing is scheduled, so that a deadlock is still reported."""
+    loop = virtual_loop()
+    if loop is None or loop.scheduler.timers.foreground:
+        return
+    timers, active = loop.scheduler.timers, anyio.Event()
+    timer = PeriodicTimer(interval_s, lambda now_s: active.set() if timers.foreground else None, lambda late_s: None)
+    timer.start()
+    try:
+        await active.wait()
+    finally:
+        timer.stop()
 
 
 def open_sink(monitor: str | os.PathLike[str] | Callable[[NodeLoad], object] | None) -> LoadSink | None:
