@@ -57,7 +57,7 @@ assert call("n1/adder", "add", numbers=[1, 2]) == [3]
 assert call("n1/adder", "count", to=3) == [1, 2, 3]
 assert "Did you mean 'add'" in refused(C.NOT_FOUND, call, "n1/adder", "ad")
 assert "n3" in refused(C.INVALID_ARGUMENT, call, "n3/adder", "add")
-for arguments, problem in (("{", "not valid JSON"), ("[1]", "by name")):
+for arguments, problem in (("{", "not valid JSON"), ("[1]", "must be a JSON object")):
     request = pb.CallRequest(role="n1/adder", channel="add", arguments=arguments)
     assert problem in refused(C.INVALID_ARGUMENT, admin.Call, request, metadata=metadata, timeout=20)
 assert "may not call" in refused(C.PERMISSION_DENIED, call, "n1/adder", "secret")
