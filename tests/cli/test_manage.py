@@ -227,7 +227,7 @@ def test_roles_move_and_are_found_where_they_are(rolecall: Rolecall, adding: dic
     assert rolecall("resume", "n1/adder").out == "n1/adder is resumed.\n"
     done = rolecall("drain", "n2")
     assert "n2/adder moved to n1; it was paused for " in done.out and done.out.endswith("n2 has no roles.\n")
-    assert "not drained" in rolecall("drain", "n1").err
+    assert "has not been drained" in rolecall("drain", "n1").err
     assert rolecall("move", "n2/adder", "--to", "n2", "--timeout", "60").code == 0
 
 

@@ -85,4 +85,8 @@ async def test_a_reader_follows_and_is_told_what_it_missed(journal: LogBuffer) -
     assert seen == ["now"]
     for number in range(8):
         say(journal, str(number))
-    assert [(await anext(lines)).text for _ in range(3)] == ["3 lines were skipped because they arrived too fast", "3", "4"]
+    assert [(await anext(lines)).text for _ in range(3)] == [
+        "3 lines were skipped because they arrived too fast",
+        "3",
+        "4",
+    ]
