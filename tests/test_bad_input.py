@@ -216,7 +216,7 @@ def test_a_missing_element(tmp_path: Path) -> None:
 def test_an_element_of_the_wrong_type(tmp_path: Path) -> None:
     right, wrong = 'model: {class: "rolecall.learn.models:MLP"}\n        data', "model: {value: 3}\n        data"
     message = read(tmp_path, (right, wrong))
-    assert re.search(r"client\d/trainer: element 'model': int is no Model: it has no .*fit", message)
+    assert re.search(r"client\d/trainer: element 'model': int is not a Model: it has no .*fit", message)
 
 
 def test_two_roles_of_one_name(tmp_path: Path) -> None:
@@ -253,7 +253,7 @@ async def test_a_wrong_argument() -> None:
 
 async def test_an_argument_that_cannot_be_encoded() -> None:
     message = await seen("not_encodable")
-    assert re.search(r"Store\.keep: argument 'thing'.*callback.*function cannot travel", message)
+    assert re.search(r"Store\.keep: argument 'thing'.*callback.*function cannot be serialized", message)
 
 
 async def test_a_value_changed_after_it_was_sent() -> None:
@@ -262,7 +262,7 @@ async def test_a_value_changed_after_it_was_sent() -> None:
     group = failure.value.__cause__
     assert isinstance(group, ExceptionGroup)
     message = str(group.exceptions[0])
-    assert "b/store.hold: an argument was changed after it was handed over by a/user" in message
+    assert "b/store.hold: an argument was changed after it was sent by a/user" in message
     assert "send a copy" in message
 
 

@@ -291,7 +291,7 @@ def test_a_pattern_in_start_becomes_a_call_for_each_role() -> None:
             "there is no node 'clinet1'. Did you mean 'client1'.*The nodes are: server",
         ),
         ({"roles": {"client[1-9]": {"t": ROLE}}}, r"roles.client\[1-9\]: there is no node 'client4'"),
-        ({"roles": {"client[1-": {"t": ROLE}}}, "bracket without its partner"),
+        ({"roles": {"client[1-": {"t": ROLE}}}, "unmatched bracket"),
         ({"roles": {"client1": {"a b": ROLE}}}, "'a b' cannot name a node or a role"),
         ({"roles": {"client1": {"node": ROLE}}}, "every node has a role 'node' of its own"),
         (
@@ -318,7 +318,7 @@ def test_a_pattern_in_start_becomes_a_call_for_each_role() -> None:
         ({"start": "run"}, "start: found 'run', expected node/role.channel"),
         ({"start": ["server.run"]}, r"start\[0\]: found 'server.run', expected node/role.channel"),
         ({"start": "clint*/t.run"}, r"no role matches 'clint\*/t'"),
-        ({"start": "client[1-/t.run"}, "bracket without its partner"),
+        ({"start": "client[1-/t.run"}, "unmatched bracket"),
         ({"start": "server/c.run"}, "start: there is no role 'server/c'"),
         ({"name": "../x"}, "name: found '../x', expected up to 100"),
         ({"name": ""}, "name: found '', expected"),

@@ -43,7 +43,7 @@ def test_relationships_that_lead_somewhere(relationships: Any) -> None:
         ({"servr": {"a": "client*/t"}}, "relationships.servr: there is no node 'servr'. Did you mean 'server'"),
         ({"clint*": {"a": "client*/t"}}, r"no node matches 'clint\*'. Did you mean 'client\*'"),
         ({"client*/tt": {"a": "client*/t"}}, r"no role matches 'client\*/tt'. Did you mean 'client\*/t'"),
-        ({"client[1-": {"a": "client*/t"}}, "bracket without its partner"),
+        ({"client[1-": {"a": "client*/t"}}, "unmatched bracket"),
         ({"server": {"a": "client*"}}, r"server.a: found 'client\*', expected node/role.* Write client\*/NAME"),
         ({"server": {"a": "a/b/c"}}, "found 'a/b/c', expected node/role"),
         (

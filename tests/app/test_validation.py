@@ -43,7 +43,7 @@ def test_what_fits_together_passes(write: Write) -> None:
         ("MODULE:Trainer", "MODULE:NoRole", "is no role class"),
         ("MODULE:Trainer", "MODULE:Learner", "Learner is abstract: it does not say what train does"),
         ("trainer:\n", "trainer:\n      extensions: [MODULE:Probe]\n", r"extensions\[0\]: .*Did you mean 'Prober'"),
-        ("trainer:\n", "trainer:\n      extensions: [MODULE:NoRole]\n", "is no role class"),
+        ("trainer:\n", "trainer:\n      extensions: [MODULE:NoRole]\n", "is not a role class"),
         (
             "options: {lr:",
             "options: {rate:",

@@ -106,5 +106,7 @@ def test_a_model_that_cannot_take_control_variates_is_refused_at_once() -> None:
         def fit(self, params: rc.Tensors, data: object, **options: Any) -> Update: ...
         def evaluate(self, params: rc.Tensors, data: object) -> None: ...
 
-    with pytest.raises(rc.errors.ElementError, match=r"Plain is no ResumableModel: it has no (train|apply_gradient)"):
+    with pytest.raises(
+        rc.errors.ElementError, match=r"Plain is not a ResumableModel: it has no (train|apply_gradient)"
+    ):
         rc.run_sync(scaffold.app(Plain, shares(1)))

@@ -146,7 +146,7 @@ def test_a_quorum_is_a_share_or_a_number(net: Any, shards: Any) -> None:
 
     assert run(2).status == run(0.5).status == run(1).status == "ok"
     for quorum, needed in ((3, 3), (1.0, 4)):
-        with pytest.raises(rc.errors.ApplicationFailed, match=f"of the {needed} replies needed"):
+        with pytest.raises(rc.errors.ApplicationFailed, match=f"of the {needed} required replies"):
             run(quorum)
 
 

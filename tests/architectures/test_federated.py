@@ -227,7 +227,7 @@ def test_fedprox_says_which_models_it_takes() -> None:
 
         def evaluate(self, params: rc.Tensors, data: object) -> None: ...
 
-    with pytest.raises(rc.errors.ElementError, match=r"Plain is no ProximalModel: it has no fit_proximal"):
+    with pytest.raises(rc.errors.ElementError, match=r"Plain is not a ProximalModel: it has no fit_proximal"):
         rc.run_sync(fedprox.app(Plain, [ArrayDataset([[1.0]], [0])]))
     with pytest.raises(ConfigError, match="mu is -1"):
         fedprox.ProximalTrainer(mu=-1)

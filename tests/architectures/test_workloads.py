@@ -157,5 +157,5 @@ def test_a_round_without_any_client_is_named() -> None:
     app = fedavg.app(MODEL, shares(2), rounds=2, seed=SEED)
     later = rc.config.Later("client*/trainer")
     nodes = {"server": rc.NodeSpec(), "client[1-2]": rc.NodeSpec(join="later")}
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"round 1: 0 of the 1 replies needed came in"):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"round 1: 0 of the 1 required replies arrived"):
         rc.run_sync(structs.replace(app, nodes=nodes, relationships={"server": {"trainers": later}}))

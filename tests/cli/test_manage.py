@@ -272,7 +272,7 @@ def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Role
         ("move n1/adder --to n3", "node 'n3': there is no such node. The nodes are: n1, n2.", 2),
         ("stop n1", "it belongs to the run adding-", 2),
         ("stop n1/nobody", "There is no role 'n1/nobody'", 2),
-        ("status n1[", "'n1[' has a bracket without its partner", 2),
+        ("status n1[", "'n1[' has an unmatched bracket", 2),
         ("stop n1/[2-1]", "has a range that runs backwards; write [1-2]", 2),
         ("status n1 --at 127.0.0.1:1", "this node requires a certificate or a secret", 2),
     ],

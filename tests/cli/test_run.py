@@ -262,7 +262,7 @@ def test_a_value_changed_after_it_was_sent_is_found_by_check(run: Run, tmp_path:
     assert run(path).code == 0
     done = run(path, "--check")
     assert done.code == 1
-    assert "was changed after it was handed over" in done.err
+    assert "was changed after it was sent" in done.err
 
 
 def test_what_roles_print_stays_out_of_the_events(run: Run, tmp_path: Path) -> None:

@@ -146,7 +146,7 @@ ON_DONE = "async def on_done(self, source: rc.RoleId, event: Event) -> None: ...
     [
         (", overflow='fail'", ON_DONE, "overflow='fail' would make one slow subscriber fail the role that emits"),
         (", overflow='lastest'", ON_DONE, r"overflow='lastest'\. Give 'wait', 'drop_oldest' or 'latest'\."),
-        (", capacity=0", ON_DONE, "capacity=0: at least one event must be able to wait"),
+        (", capacity=0", ON_DONE, "capacity=0: it must be at least 1"),
         ("", ON_DONE.removeprefix("async "), "it must be a coroutine function: `async def on_done"),
         ("", "async def on_done(self, event) -> None: ...", "cannot be called with source and event: too many"),
         ("", "async def on_done(self, source, event, more) -> None: ...", "missing a required argument: 'more'"),
@@ -209,7 +209,7 @@ def test_a_relationship_says_what_its_members_are(body: str, message: str) -> No
     ],
 )
 def test_names_that_every_role_has_are_taken(body: str) -> None:
-    with pytest.raises(rc.errors.DeclarationError, match=r"^Made\.(\w+): every role has a '\1' of its own"):
+    with pytest.raises(rc.errors.DeclarationError, match=r"^Made\.(\w+): the name '\1' is reserved"):
         declarations(define(body))
 
 
@@ -279,7 +279,7 @@ def test_a_routine_that_nobody_has_is_not_invented() -> None:
 @pytest.mark.parametrize(
     ("extensions", "message"),
     [
-        ((int,), "the extension <class 'int'> is no role class"),
+        ((int,), "the extension <class 'int'> is not a role class"),
         ((First, First), "Steps: it cannot be combined into Steps.First.First: .*duplicate base class"),
     ],
 )

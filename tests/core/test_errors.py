@@ -78,8 +78,8 @@ def test_a_message_is_made_of_whole_sentences(error: RolecallError) -> None:
         (EXAMPLES[8], "There is no role 'a/bb'. Did you mean 'a/b'?"),
         (
             EXAMPLES[22],
-            "a/b: peers.train: 1 of the 3 replies needed came in. a/c: ValueError: no. "
-            "Say how many suffice with `group.within(quorum=...)`.",
+            "a/b: peers.train: 1 of the 3 required replies arrived. a/c: ValueError: no. "
+            "To accept fewer, use `group.within(quorum=...)`.",
         ),
     ],
 )
@@ -96,7 +96,7 @@ def test_many_failures_are_named_in_part() -> None:
 
 def test_equal_failures_are_named_once() -> None:
     errors = {"a/0": ValueError("no"), "a/1": KeyError("x"), "a/2": ValueError("no"), "a/3": ValueError("no")}
-    assert "came in. a/0 and 2 more: ValueError: no; a/1: KeyError: 'x'." in str(
+    assert "arrived. a/0 and 2 more: ValueError: no; a/1: KeyError: 'x'." in str(
         rc.errors.QuorumMissed("x", 4, 0, errors)
     )
 

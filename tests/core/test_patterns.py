@@ -30,16 +30,16 @@ def test_a_range_stands_for_names_in_order(text: str, names: list[str]) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("client[1-", "without its partner"),
-        ("client]", "without its partner"),
-        ("client[]", "no number and no span"),
-        ("client[a-c]", "no number and no span"),
-        ("client[1-2-3]", "no number and no span"),
+        ("client[1-", "unmatched bracket"),
+        ("client]", "unmatched bracket"),
+        ("client[]", "neither a number nor a range"),
+        ("client[a-c]", "neither a number nor a range"),
+        ("client[1-2-3]", "neither a number nor a range"),
         ("client[9-3]", r"runs backwards; write \[3-9\]"),
         ("client[01-010]", "different widths"),
         ("client[1-99999999]", "at most 2,000,000"),
         ("a[1-2000]b[1-2000]", "at most 2,000,000"),
-        ("a[1-99999999999999999999]", "no number and no span"),
+        ("a[1-99999999999999999999]", "neither a number nor a range"),
     ],
 )
 def test_a_wrong_range_says_what_is_wrong(text: str, says: str) -> None:

@@ -442,7 +442,7 @@ class TestFiles:
             Tensors.load(path)
         example().save(path)
         path.write_bytes(path.read_bytes()[:-1])
-        with pytest.raises(DataError, match=r"m.safetensors: is not a whole safetensors file"):
+        with pytest.raises(DataError, match=r"m.safetensors: is not a complete safetensors file"):
             Tensors.load(path)
 
 

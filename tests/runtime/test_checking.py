@@ -132,7 +132,7 @@ def opened(world) -> Any:
     return lambda verify_messages=True: Open(world("a", "b", verify_messages=verify_messages, server="b/server"))
 
 
-FROZEN = "A value is frozen from the moment it is passed"
+FROZEN = "A value must not change once it is passed"
 
 
 # ---------------------------------------------------------------------------------------------- what travels
@@ -162,7 +162,7 @@ async def test_an_argument_that_cannot_be_encoded(opened) -> None:
         with pytest.raises(rc.errors.NotEncodable) as error:
             await o.client.server.anything({"plan": [1, object()]})
         assert str(error.value).startswith(
-            "Server.anything: argument 'thing' at ['plan'][1]: a value of type object cannot travel"
+            "Server.anything: argument 'thing' at ['plan'][1]: a value of type object cannot be serialized"
         )
 
 
@@ -174,7 +174,7 @@ async def test_an_argument_that_cannot_be_encoded(opened) -> None:
         (
             "strange",
             rc.errors.NotEncodable,
-            r"b/server\.strange: result.*thing.*: a value of type object cannot travel",
+            r"b/server\.strange: result.*thing.*: a value of type object cannot be serialized",
         ),
     ],
 )
@@ -233,7 +233,7 @@ async def test_an_argument_changed_by_its_caller_after_the_call(opened) -> None:
         assert o.violations == []
         sent.values.append(2)
         [violation] = o.violations
-        assert violation.startswith("b/server.keep: an argument was changed after it was handed over by a/client.")
+        assert violation.startswith("b/server.keep: an argument was changed after it was sent by a/client.")
         assert FROZEN in violation
         [letter] = o.w.letters
         assert (letter.kind, letter.role, letter.channel) == ("value", "a/client", "b/server.keep")
@@ -268,7 +268,7 @@ async def test_an_event_changed_after_it_was_emitted(opened, settle) -> None:
         assert o.client.heard == [event] and o.violations == []
         event.note = "changed"
         [violation] = o.violations
-        assert violation.startswith("b/server.done: an event was changed after it was handed over by b/server.")
+        assert violation.startswith("b/server.done: an event was changed after it was sent by b/server.")
 
 
 async def test_an_event_changed_by_a_subscriber(opened, settle) -> None:
@@ -340,7 +340,7 @@ async def test_an_item_changed_after_it_was_yielded(opened) -> None:
         read = [item.values async for item in o.client.server.batches()]
         assert read == [[1], [1, 2]]
         [violation] = o.violations
-        assert violation.startswith("b/server.batches: an item was changed after it was handed over by b/server")
+        assert violation.startswith("b/server.batches: an item was changed after it was sent by b/server")
 
 
 # ---------------------------------------------------------------------------------------------- what it costs

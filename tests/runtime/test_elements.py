@@ -133,7 +133,7 @@ async def test_elements_are_there_in_setup_but_not_before(filled) -> None:
     class Early(User):
         def __init__(self) -> None:
             with pytest.raises(
-                rc.errors.ElementError, match=r"Early: element 'planner': is not loaded yet\. Elements are there"
+                rc.errors.ElementError, match=r"Early: element 'planner': is not loaded yet\. Elements are available"
             ):
                 _ = self.planner
 
@@ -218,7 +218,7 @@ async def test_an_unknown_element_says_which_there_is(filled) -> None:
     [
         (User, "planner", Line, "it is of type Line, but the role declares Planner"),
         (User, "planner", lambda: None, "it is of type None, but the role declares Planner"),
-        (ModelUser, "model", Fixed, "Fixed is no Model: it has no load, parameters"),
+        (ModelUser, "model", Fixed, "Fixed is not a Model: it has no load, parameters"),
         (User, "planner", Planner, "Planner failed: TypeError: Can't instantiate abstract class Planner"),
         (User, "planner", lambda: 1 / 0, "<lambda> failed: ZeroDivisionError: division by zero"),
         (
@@ -271,7 +271,7 @@ def test_lazy_must_say_of_what() -> None:
     class Vague(rc.Role):
         planner: rc.Lazy = rc.element()  # type: ignore[type-arg]
 
-    with pytest.raises(rc.errors.DeclarationError, match=r"Vague\.planner: rc\.Lazy does not say of what"):
+    with pytest.raises(rc.errors.DeclarationError, match=r"Vague\.planner: rc\.Lazy needs a type argument"):
         declarations(Vague)
 
 
@@ -377,7 +377,7 @@ async def test_roles_of_a_node_may_share_an_element(filled, settle) -> None:
             gate.leave.set()
         assert gate.calls == 1
         assert roles["one"].planner is roles["two"].planner is await roles["lazy"].planner()
-        with pytest.raises(rc.errors.ElementError, match=r"a/three: element 'model': Fixed is no Model"):
+        with pytest.raises(rc.errors.ElementError, match=r"a/three: element 'model': Fixed is not a Model"):
             await w("a/three", ModelUser, model=shared)
 
 
@@ -557,10 +557,14 @@ async def test_a_lazy_element_is_saved_if_it_was_loaded(filled, tmp_path: Path) 
         (
             AnyUser,
             {"make": Counter, "restore": "damaged"},
-            "element 'thing': .*damaged: is not a whole safetensors file",
+            "element 'thing': .*damaged: is not a complete safetensors file",
         ),
         (AnyUser, {"make": dict, "restore": "model"}, "element 'thing': .*model: expected dict, found"),
-        (AnyUser, {"make": object, "save": "x"}, "element 'thing': object: a value of type object cannot travel"),
+        (
+            AnyUser,
+            {"make": object, "save": "x"},
+            "element 'thing': object: a value of type object cannot be serialized",
+        ),
         (AnyUser, {"make": dict, "save": "nowhere/x"}, "element 'thing': .*x: there is no directory .*nowhere"),
         (FreshUser, {"make": Fixed, "save": "x"}, "element 'planner': it is built anew at each call"),
     ],
@@ -611,11 +615,11 @@ async def test_an_extension_adds_to_what_the_role_wants_of_an_element(filled) ->
         role = await w("a/one", extended, model=Scored, planner=Fixed)
         assert role.model.evaluate(role.model.parameters()) == 0
         with pytest.raises(
-            rc.errors.ElementError, match=r"a/two: element 'model': Exact is no Model: it has no load, param"
+            rc.errors.ElementError, match=r"a/two: element 'model': Exact is not a Model: it has no load, param"
         ):
             await w("a/two", extended, model=Exact, planner=Fixed)
         with pytest.raises(
-            rc.errors.ElementError, match=r"a/three: element 'model': Line is no Scorable: it has no evaluate"
+            rc.errors.ElementError, match=r"a/three: element 'model': Line is not a Scorable: it has no evaluate"
         ):
             await w("a/three", extended, model=Line, planner=Fixed)
         with pytest.raises(rc.errors.ElementError, match=r"'planner': the configuration does not fill it"):

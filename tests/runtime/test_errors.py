@@ -326,15 +326,15 @@ def test_a_role_that_ends_the_program_in_a_call_fails_the_call(how: type[BaseExc
     history = rc.run_sync(quitting("service", how), engine=engine)
     called = "sys.exit(0)" if how is SystemExit else "KeyboardInterrupt()"
     assert [metric.values["error"] for metric in history.metrics] == [
-        f"a/quitter.serve raised {called}. A role ends no program: let it return, or call `self.leave()`.",
-        "a/quitter: compute(quits) raised sys.exit(3). A role ends no program: let it return, or call `self.leave()`.",
+        f"a/quitter.serve raised {called}. A role cannot exit the process: return, or call `self.leave()`.",
+        "a/quitter: compute(quits) raised sys.exit(3). A role cannot exit the process: return, or call `self.leave()`.",
     ]
 
 
 @pytest.mark.parametrize("engine", ["local", "sim"])
 @pytest.mark.parametrize("where", ["constructor", "setup", "main"])
 def test_a_role_that_ends_the_program_elsewhere_fails(where: str, engine: str) -> None:
-    with pytest.raises(rc.errors.RolecallError, match=r"a/quitter.* raised sys.exit\(0\). A role ends no program"):
+    with pytest.raises(rc.errors.RolecallError, match=r"a/quitter.* raised sys.exit\(0\). A role cannot exit"):
         rc.run_sync(quitting(where), engine=engine)
 
 

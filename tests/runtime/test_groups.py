@@ -130,7 +130,7 @@ async def test_all_must_answer_unless_less_is_settled_for(team) -> None:
         with pytest.raises(rc.errors.QuorumMissed) as error:
             await t.boss.workers.call(Worker.work)
         assert str(error.value).startswith(
-            "a/boss: workers.work: 0 of the 3 replies needed came in. a/w1: ValueError: broken"
+            "a/boss: workers.work: 0 of the 3 required replies arrived. a/w1: ValueError: broken"
         )
         assert {who: type(e) for who, e in error.value.failures.items()} == {"a/w1": ValueError}
         assert (error.value.needed, error.value.answered) == (3, 0)
@@ -220,7 +220,7 @@ async def test_a_quorum_waits_for_all_until_the_deadline(team) -> None:
         start = anyio.current_time()
         replies = await group.call(Worker.work)
         assert (len(replies), list(replies.failures), anyio.current_time() - start) == (4, ["b/w4"], 30)
-        with pytest.raises(rc.errors.QuorumMissed, match="4 of the 5 replies needed"):
+        with pytest.raises(rc.errors.QuorumMissed, match="4 of the 5 required replies"):
             await t.boss.workers.within(quorum=0.9, deadline_s=30).call(Worker.work)
 
 
@@ -256,7 +256,7 @@ async def test_enough_beside_a_quorum_or_a_deadline(team, options, answers, took
 @pytest.mark.virtual_time
 async def test_fewer_than_enough_alone_are_too_few(team) -> None:
     async with team(1, ValueError("broken"), 2) as t:
-        with pytest.raises(rc.errors.QuorumMissed, match="of the 3 replies needed"):
+        with pytest.raises(rc.errors.QuorumMissed, match="of the 3 required replies"):
             await t.boss.workers.within(enough=3).call(Worker.work)
 
 
@@ -273,7 +273,7 @@ async def test_a_share_is_rounded_up_but_not_for_a_rounding_error(team) -> None:
 async def test_a_quorum_that_cannot_be_reached_any_more_ends_the_wait(team) -> None:
     async with team(ValueError("one"), ValueError("two"), 500) as t:
         start = anyio.current_time()
-        with pytest.raises(rc.errors.QuorumMissed, match="0 of the 2 replies needed"):
+        with pytest.raises(rc.errors.QuorumMissed, match="0 of the 2 required replies"):
             await t.boss.workers.within(quorum=2).call(Worker.work)
         assert anyio.current_time() == start
 
@@ -291,7 +291,7 @@ async def test_a_quorum_of_none_takes_what_comes(team) -> None:
 async def test_a_quorum_of_more_than_there_are_is_not_even_tried(team) -> None:
     async with team(0, 0) as t:
         with pytest.raises(
-            rc.errors.QuorumMissed, match=r"0 of the 3 replies needed came in. The group has too few members"
+            rc.errors.QuorumMissed, match=r"0 of the 3 required replies arrived. The group has too few members"
         ):
             await t.boss.workers.within(quorum=3).call(Worker.work)
         assert [worker.ended for worker in t.workers] == [[], []]
@@ -334,7 +334,7 @@ async def test_a_deadline_ends_the_wait_with_what_is_there(team) -> None:
 @pytest.mark.virtual_time
 async def test_a_deadline_with_nothing_there_misses(team) -> None:
     async with team(500, 500) as t:
-        with pytest.raises(rc.errors.QuorumMissed, match=r"0 of the 1 replies needed.*did not answer within 3 s"):
+        with pytest.raises(rc.errors.QuorumMissed, match=r"0 of the 1 required replies.*did not answer within 3 s"):
             await t.boss.workers.within(deadline_s=3).call(Worker.work)
 
 

@@ -341,16 +341,22 @@ def test_a_sparse_tensor_is_refused() -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (object(), r"^args: a value of type object cannot travel\. Send numbers, text"),
+        (object(), r"^args: a value of type object cannot be serialized\. Send numbers, text"),
         ({"plan": [1, 2, lambda: 0]}, r"^args\['plan'\]\[2\]: a value of type function"),
         (Plan([RoleId("a/b")], object()), r"^args\.rates: a value of type object"),  # type: ignore[arg-type]
-        (Update(model(), 2**64), r"^args\.samples: a value of type int cannot travel\. It does not fit in 64 bits"),
+        (
+            Update(model(), 2**64),
+            r"^args\.samples: a value of type int cannot be serialized\. It does not fit in 64 bits",
+        ),
         ({complex(1): 1}, r"^args \(the key \(1\+0j\)\): a value of type complex"),
         ([np.array([object()])], r"^args\[0\]: .* numpy\.ndarray of dtype object .* Convert it to one of float16"),
-        (np.array(["cat"]), r"dtype str96 cannot travel\. Send a list of text or bytes: `array\.tolist\(\)`"),
-        (np.datetime64("2026-01-02"), r"datetime64\[D\] cannot travel\. Send it as text \(`str\(value\)`\) or as a"),
-        (np.ma.array([1], mask=[True]), r"MaskedArray cannot travel\. Send its data and its mask"),
-        (["\ud800"], r"^args\[0\]: a value of type str cannot travel\. The reason: .*surrogates"),
+        (np.array(["cat"]), r"dtype str96 cannot be serialized\. Send a list of text or bytes: `array\.tolist\(\)`"),
+        (
+            np.datetime64("2026-01-02"),
+            r"datetime64\[D\] cannot be serialized\. Send it as text \(`str\(value\)`\) or as a",
+        ),
+        (np.ma.array([1], mask=[True]), r"MaskedArray cannot be serialized\. Send its data and its mask"),
+        (["\ud800"], r"^args\[0\]: a value of type str cannot be serialized\. The reason: .*surrogates"),
         (Exception("x"), r"a value of type Exception"),
         (int, r"a value of type type"),
     ],

@@ -120,9 +120,9 @@ def _file(value: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "not a whole safetensors file"),
-        (b"\xff" * 8, "not a whole safetensors file"),
-        (b"\x04\0\0\0\0\0\0\0nope", "not a whole safetensors file"),
+        (b"", "not a complete safetensors file"),
+        (b"\xff" * 8, "not a complete safetensors file"),
+        (b"\x04\0\0\0\0\0\0\0nope", "not a complete safetensors file"),
         (_file(b"?"), "holds no value that rolecall saved"),
         (_file(b"\xc2\x80"), "holds no value that rolecall saved"),
         (_file(b"wQ=="), "holds no value that rolecall saved"),
@@ -140,7 +140,7 @@ def test_a_truncated_file(tmp_path: Path) -> None:
     whole = path.read_bytes()
     for size in range(0, len(whole), 7):
         path.write_bytes(whole[:size])
-        with pytest.raises(DataError, match="is not a whole safetensors file"):
+        with pytest.raises(DataError, match="is not a complete safetensors file"):
             load_value(path, Progress)
 
 

@@ -84,7 +84,7 @@ class ChannelOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Bound(Generic[O_contra, T_co]):
-    """A call that has its arguments but not yet its role: `Trainer.train.bind(params, epochs=3)`."""
+    """A call with its arguments, not yet addressed to a role: `Trainer.train.bind(params, epochs=3)`."""
 
     __slots__ = ("args", "kwargs", "name")
 
@@ -258,20 +258,20 @@ def service(handler: Handler[P, T], /) -> Service[P, T]: ...
 @overload
 def service(**options: Unpack[ServiceOptions]) -> Callable[[Handler[P, T]], Service[P, T]]: ...
 def service(handler: Any = None, /, **options: Any) -> Any:
-    """Declare a service: a request answered by the coroutine below.
+    """Declare a service: a coroutine method that answers requests.
 
     Args:
-        concurrent: how many calls are handled at once; one by default, `True` for as many as come.
-        mailbox: how many calls may wait. mailbox_bytes: how many bytes they may hold.
-        overflow: what gives way when the mailbox is full: `wait`, `fail`, `drop_oldest` or `latest`.
-        allow: the relationship (of this role) whose members alone may call.
-        compress: arguments, results, items and progress are packed with zstd on their way to other nodes, where that
-            makes them smaller.
-        idempotent: a call that is lost with its node is made again, under the same id, when the role is there again
-            (3 times, within 30 s each): at least once, in no order.
+        concurrent: how many calls are handled at once; one by default, `True` for no limit.
+        mailbox: how many calls may wait.
+        mailbox_bytes: how many bytes the waiting calls may hold.
+        overflow: what happens when the mailbox is full: `wait`, `fail`, `drop_oldest` or `latest`.
+        allow: a relationship of this role; only its members may call.
+        compress: compress arguments and results with Zstandard between nodes, if that makes them smaller.
+        idempotent: repeat a call that is lost with its node once the role is back, up to 3 times and waiting 30 s each
+            time. Such a call takes effect at least once, in no particular order.
 
     Raises:
-        DeclarationError: the handler is no coroutine function, or takes `*args`.
+        DeclarationError: the handler is not a coroutine function, or takes `*args`.
     """
     return _decorator(Service, handler, options)
 
@@ -283,12 +283,12 @@ def task(*, progress: type[G], **options: Unpack[TaskOptions]) -> Callable[[Hand
 @overload
 def task(**options: Unpack[TaskOptions]) -> Callable[[Handler[P, T]], Task[P, T, None]]: ...
 def task(handler: Any = None, /, **options: Any) -> Any:
-    """Declare a task: long work that can be started, watched and cancelled. Options as for `service`, and:
+    """Declare a task: long work that can be started, monitored and cancelled. It also takes the options of `service`.
 
     Args:
-        progress: the type of what the handler passes to `rc.progress(...)`.
-        resumable: the handler awaits `self.safe_point()`, may be ended there, and is entered again from its
-            state.
+        progress: the type of the reports that the handler passes to `rc.progress(...)`.
+        resumable: the handler awaits `self.safe_point()`. It may be ended there, and is then called again with the
+            role's state.
     """
     return _decorator(Task, handler, options)
 
@@ -333,18 +333,17 @@ class UnboundInbox(Generic[O_contra, M]):
 
 
 class Inbox(Generic[M]):
-    """Declare an inbox of messages of one type: `chunks = rc.Inbox(Chunk, key=lambda c: c.step)`.
+    """Declare an inbox for one-way messages of one type: `chunks = rc.Inbox(Chunk, key=lambda c: c.step)`.
 
     Args:
-        type_: the type of the messages. A type checker must be told of a union:
-            `orders: rc.Inbox[Buy | Sell] = rc.Inbox(Buy | Sell)`.
-        key: what `take(key)` selects by.
-        capacity: how many messages may wait before senders do.
-        capacity_bytes: how many bytes these may hold.
-        compress: messages are packed with zstd on their way from other nodes, where that makes them smaller.
+        type_: the type of the messages. Annotate a union for type checkers: `orders: rc.Inbox[Buy | Sell]`.
+        key: a function that returns the key by which `take(key)` selects a message.
+        capacity: how many messages the inbox holds before senders have to wait.
+        capacity_bytes: the same limit in bytes.
+        compress: compress messages with Zstandard between nodes, if that makes them smaller.
 
     Raises:
-        DeclarationError: nothing could ever wait.
+        DeclarationError: a capacity is below 1.
     """
 
     kind = "inbox"

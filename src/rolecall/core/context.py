@@ -81,9 +81,9 @@ def caller() -> RoleId:
 
 
 def progress(report: Any) -> None:
-    """Report progress from a task's handler to the `TaskHandle` of whoever started it.
+    """Report a task's progress to the `TaskHandle` of the role that started it.
 
-    The newest reports are kept when the reader is slow; nothing waits. The type is the task's `progress=`.
+    The report has the type given as the task's `progress=`. This never waits; a slow reader gets the newest reports.
 
     Raises:
         LifecycleError: outside a task's handler.
@@ -139,13 +139,13 @@ _CUT: ContextVar[list[str] | None] = ContextVar("rolecall_cut", default=None)
 
 @contextmanager
 def deadline(seconds: float) -> Iterator[anyio.CancelScope]:
-    """Give what is inside so many seconds: `with rc.deadline(5): await self.server.read(clock)`.
+    """Limit the time of a block: `with rc.deadline(5): await self.server.read(clock)`.
 
-    It is `anyio.fail_after` with a better error. Any cancel scope of anyio sets the deadline of the calls inside it; it
-    travels with them and is inherited by the calls their handlers make.
+    This is `anyio.fail_after` with a more informative error. The deadline of any anyio cancel scope is sent with the
+    calls inside it, and inherited by the calls that their handlers make.
 
     Raises:
-        DeadlineExceeded: time was up; it names the channels that had not answered.
+        DeadlineExceeded: the time ran out. The error names the channels that had not replied.
     """
     cut: list[str] = []
     token = _CUT.set(cut)
@@ -155,7 +155,7 @@ def deadline(seconds: float) -> Iterator[anyio.CancelScope]:
     finally:
         _CUT.reset(token)
     if scope.cancelled_caught:
-        waited = ", ".join(dict.fromkeys(cut)) or "what was awaited"
+        waited = ", ".join(dict.fromkeys(cut)) or "the awaited operation"
         raise DeadlineExceeded(waited, seconds, "It has been cancelled")
 
 
@@ -172,9 +172,9 @@ T = TypeVar("T")
 
 
 def stop_if_cancelled() -> None:
-    """Raise the cancellation of the role that waits for this worker thread; elsewhere do nothing.
+    """Stop this worker thread if its caller was cancelled; outside a worker thread, do nothing.
 
-    Call it between batches: a thread cannot be stopped from outside.
+    Call it between batches, since a thread cannot be interrupted from outside.
     """
     try:
         from_thread.check_cancelled()

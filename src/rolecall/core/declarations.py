@@ -77,7 +77,7 @@ def _check_names(cls: type, members: dict[str, Any]) -> None:
         declared = isinstance(value, Channel | Topic | Inbox | Element | Relationship | State)
         if declared and name in vars(Role):
             place = f"{type_name(cls)}.{name}"
-            raise DeclarationError(place, f"every role has a {name!r} of its own", hint="Choose another name")
+            raise DeclarationError(place, f"the name {name!r} is reserved by rc.Role", hint="Choose another name")
         plain = type(value) is FunctionType and not hasattr(value, "__wrapped__")
         if name in _HOOKS and plain and not inspect.iscoroutinefunction(value):
             place, hint = f"{type_name(cls)}.{name}", f"Write `async def {name}(self)`"
@@ -108,14 +108,14 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
     """Return a class that is `base` with the channels of the extensions.
 
     Raises:
-        DeclarationError: an extension is no role class, or the classes do not go together.
+        DeclarationError: an extension is not a role class, or the classes do not go together.
     """
     if not extensions:
         return base
     given: tuple[object, ...] = extensions
     for extension in given:
         if not (isinstance(extension, type) and issubclass(extension, Role)):
-            raise DeclarationError(type_name(base), f"the extension {extension!r} is no role class")
+            raise DeclarationError(type_name(base), f"the extension {extension!r} is not a role class")
     name = "+".join((base.__name__, *(e.__name__ for e in extensions)))
     added = {hook for extension in extensions for hook in _hooks(extension)}
     hooks = {hook: _beside(hook, base, extensions) for hook in _HOOKS if hook in added}

@@ -24,7 +24,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Lazy(Protocol[T_co]):
-    """An element loaded when first asked for, off the event loop: `model: rc.Lazy[Model] = rc.element()`."""
+    """An element that is loaded in a worker thread on first use: `model: rc.Lazy[Model] = rc.element()`."""
 
     @abstractmethod
     def __call__(self) -> Coroutine[Any, Any, T_co]:
@@ -32,7 +32,7 @@ class Lazy(Protocol[T_co]):
 
 
 class Fresh(Protocol[T_co]):
-    """An element built anew at each call, off the event loop: `planner: rc.Fresh[Planner] = rc.element()`."""
+    """An element that is built again at each call: `planner: rc.Fresh[Planner] = rc.element()`."""
 
     @abstractmethod
     def __call__(self, **options: Any) -> Coroutine[Any, Any, T_co]:
@@ -76,7 +76,7 @@ class Element:
                 obj.id if "_host" in vars(obj) else type_name(owner),
                 self.name,
                 "is not loaded yet",
-                hint="Elements are there from `setup()` on, not in `__init__`",
+                hint="Elements are available from `setup()` on, not in `__init__`",
             ) from None
 
     def __set__(self, obj: Any, value: Any) -> None:
@@ -92,11 +92,11 @@ class Element:
         for hint in hints:
             if hint in (Lazy, Fresh):
                 wanted = f"Write `rc.{hint.__name__}[SomeType]`"
-                raise DeclarationError(place, f"rc.{hint.__name__} does not say of what", hint=wanted)
+                raise DeclarationError(place, f"rc.{hint.__name__} needs a type argument", hint=wanted)
         loads = [_LOADS.get(typing.cast(Any, typing.get_origin(hint)), "eager") for hint in hints]
         if len(set(loads)) > 1:
             found = " and ".join(map(type_name, hints))
-            raise DeclarationError(place, f"the role and its extensions declare it as {found}", hint="Load it one way")
+            raise DeclarationError(place, f"the role and its extensions declare it as {found}", hint="Declare it alike")
         types = tuple(hint if loads[0] == "eager" else typing.get_args(hint)[0] for hint in hints)
         slots = self._beside(owner)
         default = next((slot.default for slot in slots if slot.default is not None), None)
@@ -113,14 +113,14 @@ _LOADS: dict[Any, str] = {Lazy: "lazy", Fresh: "fresh"}
 
 
 def element(*, default: Callable[[], Any] | None = None, optional: bool = False) -> Any:
-    """Declare a slot that the configuration fills; the annotation is its type: `model: Model = rc.element()`.
+    """Declare an object that the application provides; the annotation is its type: `model: Model = rc.element()`.
 
-    A plain annotation is loaded, in a worker thread, before `setup()`. `rc.Lazy[Model]` is loaded at the
-    first `await self.model()`; `rc.Fresh[Model]` is built anew at each.
+    A plain element is loaded in a worker thread before `setup()`. `rc.Lazy[Model]` is loaded at the first `await
+    self.model()`, and `rc.Fresh[Model]` is built again at each call.
 
     Args:
-        default: called for the value where the configuration has none.
-        optional: where the configuration has none, the value is None.
+        default: a function that creates the value if the application provides none.
+        optional: use None if the application provides no value.
     """
     return Element(default, optional)
 
@@ -144,7 +144,7 @@ def _check(role: str, name: str, wanted: Any, value: Any) -> None:
         return
     found, missing = type_name(type(value)), ", ".join(_missing(value, wanted))
     if missing:
-        raise ElementError(role, name, f"{found} is no {type_name(wanted)}: it has no {missing}")
+        raise ElementError(role, name, f"{found} is not a {type_name(wanted)}: it has no {missing}")
     raise ElementError(role, name, f"it is of type {found}, but the role declares {type_name(wanted)}")
 
 
@@ -171,7 +171,7 @@ def factory(name: str) -> Callable[[F], F]:
     """Register a function or class under a name that application files may use.
 
     Raises:
-        DeclarationError: the name is taken by another, or has a colon, which sets names of modules apart.
+        DeclarationError: the name is already taken, or contains a colon, which marks an import path.
     """
 
     def register(function: F) -> F:

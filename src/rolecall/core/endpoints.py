@@ -19,7 +19,7 @@ EventOverflow: TypeAlias = Literal["wait", "drop_oldest", "latest"]
 
 
 class Outcome(enum.Enum):
-    """What became of a task that was told to stop."""
+    """The outcome of cancelling a task."""
 
     CANCELLED = "cancelled"
     FINISHED = "finished"
@@ -49,7 +49,7 @@ class TaskHandle(ABC, Generic[T_co, G_co]):
 
     @abstractmethod
     def cancel(self) -> Coroutine[Any, Any, Outcome]:
-        """Stop the task, wait up to 1 s for it, and say what became of it."""
+        """Cancel the task, wait up to 1 s for it to stop, and return the outcome."""
 
     @abstractmethod
     def __aiter__(self) -> AsyncIterator[G_co]:
@@ -60,9 +60,9 @@ class TaskHandle(ABC, Generic[T_co, G_co]):
 
 
 class ItemStream(ABC, Generic[T_co]):
-    """The items of a stream, read one at a time; the writer is never more than its window ahead.
+    """An async iterator over the items of a stream, with back-pressure on the writer.
 
-    Ending the iteration, `aclose()`, or losing the last reference stops the writer.
+    Ending the iteration, calling `aclose()` or dropping the last reference stops the writer.
     """
 
     @abstractmethod
@@ -99,7 +99,7 @@ class TaskEndpoint(Endpoint[P, T_co], Generic[P, T_co, G_co]):
 
     @abstractmethod
     def start(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, TaskHandle[T_co, G_co]]:
-        """Start the task; returns when its mailbox has admitted it. Deadlines around do not apply to it."""
+        """Start the task and return its handle once it is admitted. Enclosing deadlines do not apply to the task."""
 
 
 class StreamEndpoint(ABC, Generic[P, T_co]):
@@ -113,9 +113,9 @@ class StreamEndpoint(ABC, Generic[P, T_co]):
 
 
 class Subscription(ABC, Generic[M]):
-    """Events of a topic, kept until the role takes them: `async with group.subscribe(Topic) as events`.
+    """A queue of a topic's events: `async with group.subscribe(Topic) as events`.
 
-    Its sources are the members of the group at that moment. Iterating it ends when all of them have ended.
+    Its sources are the group's members at the time of subscribing. Iteration ends when all of them have ended.
     """
 
     @abstractmethod
@@ -132,7 +132,7 @@ class Subscription(ABC, Generic[M]):
 
     @abstractmethod
     def drain(self) -> list[tuple[RoleId, M]]:
-        """Return what is there now, without waiting."""
+        """Remove and return the queued events, without waiting."""
 
     @abstractmethod
     def __len__(self) -> int: ...
@@ -153,31 +153,31 @@ class Subscription(ABC, Generic[M]):
 
 
 class TopicEnd(ABC, Generic[M]):
-    """A topic of a role: emit to one's own, subscribe to another's."""
+    """A topic of a role: `emit` to your own, or `subscribe` to another role's."""
 
     @abstractmethod
     def emit(self, item: M, /) -> Coroutine[Any, Any, None]:
-        """Publish `item`; returns when the bounded queue of every subscriber has admitted or refused it.
+        """Publish `item`, and wait until every subscriber's queue has admitted or dropped it.
 
-        All are offered it at once: a slow subscriber holds up the emitter, never another subscriber. Leaving the
-        wait takes the event back from the queues that had no room for it yet.
+        A slow subscriber delays the emitter, but no other subscriber. Cancelling the wait withdraws the event from the
+        queues that have not admitted it.
         """
 
     @abstractmethod
     def subscribe(
         self, *, where: Mapping[str, Any] | None = None, capacity: int = 64, overflow: EventOverflow = "wait"
     ) -> Subscription[M]:
-        """Return a subscription, entered with `async with`, whose events the role takes when it wants."""
+        """Return a subscription to this topic, to be entered with `async with`."""
 
 
 class InboxEnd(ABC, Generic[M]):
-    """An inbox: `put` into another role's, `take` from one's own."""
+    """An inbox of a role: `put` into another role's, or `take` from your own."""
 
     @abstractmethod
     def put(self, item: M, /) -> Coroutine[Any, Any, None]:
-        """Send one way; returns when the inbox has admitted it, so a full inbox slows its senders.
+        """Send a message and wait until the inbox admits it, so a full inbox slows its senders.
 
-        Leaving the wait takes the message back.
+        Cancelling the wait withdraws the message.
         """
 
     @abstractmethod
@@ -194,7 +194,7 @@ class InboxEnd(ABC, Generic[M]):
 
     @abstractmethod
     def drain(self) -> list[tuple[RoleId, M]]:
-        """Return all that is there now with its senders, without waiting."""
+        """Remove and return all queued messages with their senders, without waiting."""
 
     @abstractmethod
     def __len__(self) -> int: ...

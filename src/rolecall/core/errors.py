@@ -61,11 +61,10 @@ def traceback_of(error: BaseException, *, whole: bool = False) -> str:
 
 
 class RolecallError(Exception):
-    """Base of all errors that rolecall raises.
+    """Base class of all errors that rolecall raises.
 
-    Subclasses are portable: one raised by a handler is raised again, with its type, at the caller, on
-    whatever node the caller is. Derive from it (or from `Refused`) for errors of your own that callers should
-    be able to catch.
+    An error of a subclass keeps its type when it is raised at a caller on another node. Derive your own errors from it,
+    or from `Refused`, so that callers can catch them.
     """
 
     portable: ClassVar[dict[str, type[RolecallError]]] = {}
@@ -76,14 +75,14 @@ class RolecallError(Exception):
 
     @property
     def facts(self) -> dict[str, Any]:
-        """The attributes an error carries beside its message; they travel with it."""
+        """The error's attributes, which are sent along with its message."""
         return {key: value for key, value in self.__dict__.items() if not key.startswith("_")}
 
     @classmethod
     def rebuilt(cls, message: str, facts: Mapping[str, Any], args: tuple[Any, ...] | None = None) -> Self:
-        """Return an error of this class from what travelled, without running its constructor.
+        """Recreate an error of this class from its message and attributes, without calling its constructor.
 
-        Its `args` are `message`, unless others are given.
+        `args` defaults to `(message,)`.
         """
         args = (message,) if args is None else args
         error = cls.__new__(cls, *args)
@@ -92,7 +91,7 @@ class RolecallError(Exception):
         return error
 
     def copied(self) -> Self:
-        """Return the same error without traceback and cause, to be raised in one more place."""
+        """Return a copy of the error without its traceback and cause, so that it can be raised again."""
         return self.rebuilt(message_of(self), self.facts)
 
     def __str__(self) -> str:
@@ -103,7 +102,7 @@ RolecallError.portable["rolecall.core.errors:RolecallError"] = RolecallError
 
 
 class CallerError(RolecallError):
-    """Base of the errors that are the caller's own fault: calling again in the same way cannot help."""
+    """Base class of mistakes by the caller, which a retry cannot fix."""
 
 
 # ------------------------------------------------------------------------------------------- what users write
@@ -125,7 +124,7 @@ class ConfigError(CallerError):
 
 
 class InvalidName(CallerError, ValueError):
-    """Raised for a name that no node or role can have, and for a pattern or range of names that is malformed."""
+    """Raised for an invalid name of a node or role, or a malformed pattern or range of names."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(_sentence(problem, ""))
@@ -173,7 +172,7 @@ class LifecycleError(CallerError):
 
 
 class NotAChannel(CallerError, AttributeError):
-    """Raised on reaching, through a relationship, for something that is no channel of the role there."""
+    """Raised when an attribute of a related role is accessed that is not a channel."""
 
     def __init__(self, role: str, name: str, channels: Iterable[str]) -> None:
         known = sorted(channels)
@@ -207,13 +206,13 @@ class WrongType(CallerError, TypeError):
 
 
 class NotEncodable(CallerError, TypeError):
-    """Raised when a value that should travel is of a type that cannot."""
+    """Raised when a value has a type that cannot be serialized."""
 
     def __init__(self, where: str, found: str, hint: str = "") -> None:
         advice = hint or (
             "Send numbers, text, bytes, lists, dicts, msgspec.Struct, dataclasses, numpy arrays or rc.Tensors"
         )
-        super().__init__(_sentence(f"{where}: a value of type {found} cannot travel", advice))
+        super().__init__(_sentence(f"{where}: a value of type {found} cannot be serialized", advice))
 
 
 class NotAllowed(CallerError):
@@ -230,13 +229,13 @@ class ValueChanged(CallerError):
 
     def __init__(self, channel: str, what: str, owner: str) -> None:
         super().__init__(
-            f"{channel}: {what} was changed after it was handed over by {owner}. A value is frozen from the moment it "
+            f"{channel}: {what} was changed after it was sent by {owner}. A value must not change once it "
             "is passed, returned, yielded or emitted: send a copy, or build a new value instead of changing it."
         )
 
 
 class Refused(RolecallError):
-    """Raise it in a handler to say no: a normal answer, with no traceback and no dead letter."""
+    """Raise this in a handler to refuse a request. It is an expected reply, without a traceback or dead letter."""
 
     def __init__(self, reason: str = "refused") -> None:
         super().__init__(reason)
@@ -302,7 +301,7 @@ class RemoteError(RolecallError):
 
     @classmethod
     def of(cls, error: BaseException, where: str) -> Self:
-        """Return what stands for an error of user code that was raised in `where`, and is its cause."""
+        """Wrap an error that user code raised in `where`; the original becomes the cause."""
         kind = type(error)
         name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
         made = cls(name, message_of(error), where, traceback_of(error))
@@ -311,14 +310,14 @@ class RemoteError(RolecallError):
 
 
 class ExitCalled(RemoteError):
-    """Raised in the place of `SystemExit` and `KeyboardInterrupt` from the code of a role, which end programs."""
+    """Raised instead of a `SystemExit` or `KeyboardInterrupt` in a role's code, which would end the process."""
 
     @classmethod
     def by(cls, error: BaseException, where: str) -> Self:
-        """Return the error for code that raised one of the two in `where`."""
+        """Return the error for a `SystemExit` or `KeyboardInterrupt` that was raised in `where`."""
         called = f"sys.exit({error.code!r})" if isinstance(error, SystemExit) else "KeyboardInterrupt()"
         made = cls.of(error, where)
-        made.args = (f"{where} raised {called}. A role ends no program: let it return, or call `self.leave()`.",)
+        made.args = (f"{where} raised {called}. A role cannot exit the process: return, or call `self.leave()`.",)
         return made
 
 
@@ -338,8 +337,8 @@ class QuorumMissed(RolecallError):
         fewer_would_do = answered > 0 or not failures
         super().__init__(
             _sentence(
-                f"{channel}: {answered} of the {needed} replies needed came in. {reasons}",
-                "Say how many suffice with `group.within(quorum=...)`" if fewer_would_do else "",
+                f"{channel}: {answered} of the {needed} required replies arrived. {reasons}",
+                "To accept fewer, use `group.within(quorum=...)`" if fewer_would_do else "",
             )
         )
         self.needed, self.answered = needed, answered
@@ -367,10 +366,7 @@ class ApplicationFailed(RolecallError):
 
     @property
     def history(self) -> History | None:
-        """What the run has left: its metrics, the states of its roles, the last parameters.
-
-        None if the run had not begun its work.
-        """
+        """The metrics, states and parameters of the run up to its failure, or None if it had not started."""
         return self._history
 
     @history.setter

@@ -60,7 +60,7 @@ class Within(msgspec.Struct, frozen=True, kw_only=True):
             if wanted is None:
                 continue
             if _is_share(wanted) and not 0 < wanted <= 1:
-                raise ValueError(f"within({name}={wanted}): a share is above 0 and at most 1; give an int for a number")
+                raise ValueError(f"within({name}={wanted}): a fraction must be in (0, 1]; give an int for a number")
             if not _is_share(wanted) and wanted < least:
                 raise ValueError(f"within({name}={wanted}): give {least} or more")
         if self.deadline_s is not None and not self.deadline_s > 0:
@@ -88,9 +88,9 @@ _WITHIN: Final = Within()
 
 
 class Group(Generic[Role_co]):
-    """An ordered, immutable set of roles: the members of a relationship at this moment, or some of them.
+    """An ordered, immutable set of roles: the current members of a relationship, or a subset of them.
 
-    Reading the relationship again (`self.trainers`) gives its members then; they change as roles come and go.
+    Members change as roles join and leave. Read the relationship again (`self.trainers`) to get the current ones.
     """
 
     __slots__ = ("_host", "_ids", "_index", "_relationship", "_within")
@@ -132,7 +132,7 @@ class Group(Generic[Role_co]):
     def at(self, rank: int) -> Role_co:
         """Return the member at a position; positions wrap around, as on a ring."""
         if not self._ids:
-            raise self._error("has no members", hint="Wait for some with `await group.wait(n)`")
+            raise self._error("has no members", hint="Wait for members with `await group.wait(n)`")
         return self[self._ids[rank % len(self._ids)]]
 
     def rank(self, role: RoleId) -> int:
@@ -143,7 +143,7 @@ class Group(Generic[Role_co]):
 
     @property
     def others(self) -> Group[Role_co]:
-        """The members without the role that asks."""
+        """The members, without the calling role."""
         return self._with(tuple(role for role in self._ids if role != self._host.id))
 
     def only(self, roles: Iterable[RoleId]) -> Group[Role_co]:
@@ -151,10 +151,9 @@ class Group(Generic[Role_co]):
         return self._with(tuple(self._ids[rank] for rank in sorted(set(map(self.rank, roles)))))
 
     def choice(self, step: int | None = None) -> Role_co:
-        """Return a member drawn at random, never the role that asks.
+        """Return a random member other than the calling role.
 
-        `step` keys the draw; without it every draw of this role from this relationship is the next of a
-        sequence.
+        The same `step` gives the same member. Without a step, each call returns the next draw of a seeded sequence.
         """
         others = self.others
         if not others:
@@ -162,7 +161,7 @@ class Group(Generic[Role_co]):
         return others.at(int(self._host.draw(f"choice/{self._relationship}", step).integers(len(others))))
 
     def sample(self, fraction: float, step: int | None = None) -> Group[Role_co]:
-        """Return a random part of the members (at least one), in group order; `step` as in `choice`."""
+        """Return a random fraction of the members (at least one), in group order; see `choice` for `step`."""
         if not 0 < fraction <= 1:
             raise ValueError(f"sample({fraction}): the fraction must be above 0 and at most 1")
         count = max(1, int(fraction * len(self._ids) + 0.5)) if self._ids else 0
@@ -183,25 +182,23 @@ class Group(Generic[Role_co]):
         deadline_s: float | None = None,
         late: Late = "cancel",
     ) -> Group[Role_co]:
-        """Return the group with other conditions for the end and the success of its calls.
+        """Return the same group with a quorum or a deadline for its calls.
 
-        A call waits for every member that can still answer, until the deadline if there is one. By default all must
-        answer.
+        By default, a call waits for all members and needs a reply from each. `within(quorum=0.8, deadline_s=30)` waits
+        up to 30 s for all members, and needs 80 % of them. Members that fail or are late are in `replies.failures`.
+
+        A call raises `QuorumMissed` as soon as the quorum is out of reach, and is not sent to a group that is too
+        small.
 
         Args:
-            quorum: how many answers the call needs: a number, or a float for a share of the members (`0.8`); with 0 it
-                never fails. The call still waits for the others. By default all are needed; with a deadline, one.
-            enough: how many answers end the wait before all have answered; a number or a share as for `quorum`. Who is
-                slower than that is left out every time. Without `quorum` and `deadline_s` so many are needed as well.
-            deadline_s: when the wait ends.
-            late: what happens to those who have not answered by then: `cancel` their calls, `ignore` the answers, or
-                `keep` them for `replies.late` of a later call of the same channel.
-
-        `within(quorum=0.8, deadline_s=30)` waits for all until 30 s have passed, and needs 80 % of them. Members that
-        fail or are late are in `replies.failures`.
-
-        A call to which too few answer raises `QuorumMissed`, which names each failure, as soon as the quorum cannot be
-        reached any more; it is not even sent where the group has too few members.
+            quorum: the replies that a call needs: an int for a number, or a float for a fraction of the members. The
+                call still waits for the others. The default is all, or one if there is a deadline; with 0 a call never
+                fails.
+            enough: the number or fraction of replies at which a call stops waiting, so slower members are always
+                excluded. Without `quorum` and `deadline_s`, this is also the quorum.
+            deadline_s: the seconds after which a call stops waiting.
+            late: what happens to late members: `cancel` their calls, `ignore` their replies, or `keep` these for
+                `replies.late` of a later call of the same channel.
         """
         within = Within(quorum=quorum, enough=enough, deadline_s=deadline_s, late=late)
         within.check()
@@ -222,10 +219,10 @@ class Group(Generic[Role_co]):
         return self._host.group_call(self._relationship, {role: plan(role) for role in self._ids}, self._within)
 
     async def put(self: Group[RoleT], inbox: Callable[[RoleT], _Puttable[M]], item: M) -> None:
-        """Put a message into the inbox of every member; returns when all have admitted it.
+        """Put a message into the inbox of every member, and wait until all have admitted it.
 
         Raises:
-            RoleLost: of the first member that is gone, after the others have the message.
+            RoleLost: a member is gone. The others still receive the message.
         """
         await self._host.group_put(self._relationship, self._ids, self._channel_name(inbox), item)
 
@@ -237,7 +234,7 @@ class Group(Generic[Role_co]):
         capacity: int = 64,
         overflow: EventOverflow = "wait",
     ) -> Subscription[M]:
-        """Return a subscription to a topic of these members, entered with `async with`, then taken from."""
+        """Return a subscription to a topic of these members, to be entered with `async with`."""
         return self._host.subscribe(self._relationship, self._ids, self._topic(topic), where or {}, capacity, overflow)
 
     # ------------------------------------------------------------------------------------------ handlers
@@ -250,26 +247,22 @@ class Group(Generic[Role_co]):
         capacity: int = 64,
         overflow: EventOverflow = "wait",
     ) -> Callable[[EventHandler[M]], EventHandler[M]]:
-        """Handle a topic of every member, now and later (in the body of a role class); see `rc.on`."""
+        """Decorate a method that handles a topic of all current and future members; see `rc.on`."""
         raise self._class_body_only("on")
 
     def on_join(self, handler: MemberHandler) -> MemberHandler:
-        """Call a method with the id of every member (in the body of a role class).
+        """Decorate a method that is called with the id of each member that joins.
 
-        First come those that are there when the role starts, in order, then those that join. Joins and leaves
-        of a relationship are told one after the other, each once.
+        It is first called for the initial members, in order. Joins and leaves are reported one at a time, each once.
         """
         raise self._class_body_only("on_join")
 
     def on_late_join(self, handler: MemberHandler) -> MemberHandler:
-        """Like `on_join`, without the members that are there when the role starts."""
+        """Like `on_join`, but skip the initial members."""
         raise self._class_body_only("on_late_join")
 
     def on_leave(self, handler: MemberHandler) -> MemberHandler:
-        """Call a method with the id of every role that leaves or is lost (in the body of a role class).
-
-        See `on_join` for the order.
-        """
+        """Decorate a method that is called with the id of each member that leaves or is lost; see `on_join`."""
         raise self._class_body_only("on_leave")
 
     # ------------------------------------------------------------------------------------------ inside
@@ -293,13 +286,13 @@ class Group(Generic[Role_co]):
     def _topic(self, topic: object) -> Topic[Any]:
         if isinstance(topic, UnboundTopic):
             return topic.topic
-        raise self._error(f"{topic!r} is no topic of a role class", hint="Write it as `Trainer.trained`")
+        raise self._error(f"{topic!r} is not a topic of a role class", hint="Write it as `Trainer.trained`")
 
     def _error(self, problem: str, *, hint: str = "") -> RelationshipError:
         return RelationshipError(self._host.id, self._relationship, problem, hint=hint)
 
     def _class_body_only(self, name: str) -> RelationshipError:
-        return self._error(f"`{name}` is for the body of the class", hint="To listen at run time, use `subscribe`")
+        return self._error(f"`{name}` belongs in the class body", hint="To listen at run time, use `subscribe`")
 
 
 # -------------------------------------------------------------------------------------------------------------- host

@@ -152,14 +152,14 @@ def _parse(text: str) -> tuple[list[str], list[list[_Span]]]:
     parts = _BRACKETS.split(text)
     literals, bodies = parts[::2], parts[1::2]
     if any(has_range(literal) for literal in literals):
-        raise InvalidName(f"{text!r} has a bracket without its partner; {_FORM}")
+        raise InvalidName(f"{text!r} has an unmatched bracket; {_FORM}")
     return literals, [[_span(text, item) for item in body.split(",")] for body in bodies]
 
 
 def _span(text: str, item: str) -> _Span:
     found = _SPAN.fullmatch(item.strip())
     if not found:
-        raise InvalidName(f"{text!r} has {item!r} in brackets, which is no number and no span; {_FORM}")
+        raise InvalidName(f"{text!r} has {item!r} in brackets, which is neither a number nor a range; {_FORM}")
     low, high = found[1], found[2] if found[2] is not None else found[1]
     if int(low) > int(high):
         raise InvalidName(f"{text!r} has a range that runs backwards; write [{high}-{low}]")

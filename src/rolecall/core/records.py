@@ -13,7 +13,7 @@ from rolecall.core.ids import RoleId
 
 
 class Status(enum.Enum):
-    """Where a role instance is in its life."""
+    """The lifecycle status of a role instance."""
 
     DECLARED = "declared"
     STARTING = "starting"
@@ -28,7 +28,7 @@ class Status(enum.Enum):
 
     @property
     def over(self) -> bool:
-        """Whether the instance will handle nothing any more."""
+        """Whether the instance has stopped handling messages for good."""
         return self in (Status.STOPPED, Status.MOVED, Status.FAILED)
 
 
@@ -143,14 +143,14 @@ def metric_value(value: Any) -> MetricValue:
         item = value.item()
         if isinstance(item, (bool, int, float, str)):
             return metric_value(item)
-    raise TypeError(type(value).__name__ + (", which is to be awaited first" if isinstance(value, Awaitable) else ""))
+    raise TypeError(type(value).__name__ + (", which must be awaited first" if isinstance(value, Awaitable) else ""))
 
 
 def _as_float(value: int) -> float:
     try:
         return float(value)
     except OverflowError:
-        raise TypeError("a whole number that no float can hold") from None
+        raise TypeError("an integer that is too large for a float") from None
 
 
 def sound_text(text: str) -> str:

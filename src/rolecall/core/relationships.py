@@ -48,7 +48,7 @@ class Relationship:
     def on(self, topic: object, *, where: Any = None, capacity: int = 64, overflow: EventOverflow = "wait") -> Any:
         """Mark a method as a handler of a topic of the members."""
         if not isinstance(topic, UnboundTopic):
-            problem = f"{topic!r} is no topic of a role class"
+            problem = f"{topic!r} is not a topic of a role class"
             raise DeclarationError("on(...)", problem, hint="Write it as `Trainer.trained`")
 
         def mark(handler: EventHandler[Any]) -> EventHandler[Any]:

@@ -39,7 +39,7 @@ class RunningMean:
         """
         weight = float(weight)
         if not (math.isfinite(weight) and weight >= 0):
-            raise CallerError(f"RunningMean.add: the weight is {weight}. Weights are finite and not negative.")
+            raise CallerError(f"RunningMean.add: the weight is {weight}. Weights must be finite and not negative.")
         if self._layout is not None:
             tensors.require_spec(self._layout.spec, "RunningMean.add")
         if weight == 0:

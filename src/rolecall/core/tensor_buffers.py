@@ -232,7 +232,7 @@ def checked_weights(weights: Iterable[float] | None, count: int) -> list[float]:
         raise CallerError(f"Tensors.mean: {count} tensors but {len(values)} weights. Give one weight for each.")
     wrong = [w for w in values if not (math.isfinite(w) and w >= 0)]
     if wrong:
-        raise CallerError(f"Tensors.mean: a weight is {wrong[0]}. Weights are finite and not negative.")
+        raise CallerError(f"Tensors.mean: a weight is {wrong[0]}. Weights must be finite and not negative.")
     if not sum(values) > 0:
         raise CallerError("Tensors.mean: all weights are zero. At least one must be positive.")
     return values
@@ -326,7 +326,7 @@ def read_tensors(path: Path) -> tuple[Spec, dict[str, Array]]:
     order, parts = _stored(metadata, _ORDER_KEY, list[str]) or [], _stored(metadata, _PARTS_KEY, dict[str, Part]) or {}
     for name, entry in entries.items():
         if entry["dtype"] not in _BY_STORED:
-            known = f"Known are {', '.join(_BY_STORED)}"
+            known = f"Supported dtypes: {', '.join(_BY_STORED)}"
             raise DataError(path, f"tensor {name!r} is of dtype {entry['dtype']}", known)
     spec = tuple(
         TensorSpec(n, _BY_STORED[entries[n]["dtype"]], tuple(entries[n]["shape"]), parts.get(n, "trained"))
@@ -345,7 +345,7 @@ def read_safetensors(path: Path) -> tuple[dict[str, str], dict[str, dict[str, An
     except OSError as error:
         raise DataError(path, f"cannot be read: {error.strerror}") from error
     except safetensors.SafetensorError as error:
-        raise DataError(path, f"is not a whole safetensors file: {error}") from error
+        raise DataError(path, f"is not a complete safetensors file: {error}") from error
     header = msgspec.json.decode(raw[8 : 8 + int.from_bytes(raw[:8], "little")])
     in_order = {name: entries[name] for name in header if name in entries}  # `deserialize` shuffles them
     return header.get("__metadata__") or {}, in_order

@@ -48,19 +48,18 @@ if TYPE_CHECKING:
 
 
 class Tensors(Mapping[str, Array]):
-    """Hold named arrays as one immutable value.
+    """An immutable, ordered set of named arrays.
 
-    `Tensors({"w": array, ...})` copies numpy arrays or torch tensors (of any device) in, once. `t["w"]` is a
-    read-only numpy view; `t.torch()` gives torch tensors that may be written. Arithmetic (`+ - * /` with a
-    number or with `Tensors` of equal names, dtypes and shapes) gives new `Tensors` of the same spec: integers and
-    booleans are rounded to the nearest value, and a bfloat16 array is seen as its raw `uint16` bits by `t["w"]` but is
-    computed with as the number it is.
+    `Tensors({"w": array, ...})` copies numpy arrays or torch tensors, from any device. `t["w"]` is a read-only numpy
+    view, and `t.torch()` returns writable torch tensors. `+ - * /` work with a number, or with `Tensors` of equal
+    names, dtypes and shapes, and keep the dtypes: integers and booleans are rounded to the nearest value. `t["w"]`
+    shows bfloat16 as raw `uint16` bits, but arithmetic uses its values.
 
-    `parts` gives the part of a tensor in its model (see `Part`), by default `trained`. Only trained
-    tensors count in `norm` and `distance`, and `mean` takes the frozen ones and the counters over.
+    `parts` sets each tensor's `Part`, by default `trained`. Only trained tensors count in `norm` and `distance`, and
+    `mean` does not average frozen tensors and counters.
 
-    `==` compares names, dtypes, shapes and values (NaN differs from itself; compare `digest()` for equality of bits).
-    The hash is that of the object, not of the value.
+    `==` compares names, dtypes, shapes and values, so NaN differs from itself; `digest()` compares bits. The hash is by
+    identity.
     """
 
     __slots__ = ("__weakref__", "_buffers", "_finite", "_layout", "_views")
@@ -75,7 +74,7 @@ class Tensors(Mapping[str, Array]):
         sources = {_name(name): to_array(name, value) for name, value in arrays.items()}
         given = parts or {}
         if unknown := next((name for name in given if name not in sources), None):
-            raise CallerError(f"Tensors: parts names {unknown!r}, which is no tensor.{nearest(unknown, sources)}")
+            raise CallerError(f"Tensors: parts names {unknown!r}, which is not a tensor.{nearest(unknown, sources)}")
         spec = (TensorSpec(n, dtype, a.shape, given.get(n, "trained")) for n, (dtype, a) in sources.items())
         layout = layout_of(tuple(spec))
         self._adopt(layout, layout.filled({name: array for name, (_, array) in sources.items()}))
@@ -84,10 +83,10 @@ class Tensors(Mapping[str, Array]):
 
     @classmethod
     def from_buffers(cls, spec: Sequence[TensorSpec], buffers: Sequence[tuple[str, Buffer]]) -> Self:
-        """Return tensors laid over `buffers`, without a copy; the inverse of `spec` and `buffers()`.
+        """Return tensors that view `buffers` without a copy; the inverse of `spec` and `buffers()`.
 
-        `buffers` has one (dtype, bytes) pair for each dtype, in the order in which the dtypes first appear in
-        `spec`. The caller must not write to them again. Raises `WrongType` where they do not fit the spec.
+        `buffers` has one (dtype, bytes) pair for each dtype, in order of first appearance in `spec`. The caller must
+        not write to them afterwards. Raises `WrongType` if they do not match the spec.
         """
         layout = layout_of(tuple(spec))
         found = [dtype for dtype, _ in buffers]
@@ -119,12 +118,11 @@ class Tensors(Mapping[str, Array]):
     ) -> Self:
         """Return the (weighted) mean of tensors of equal names, dtypes and shapes, with the parts of the first.
 
-        Sums in the order of `tensors`, accumulates in float64 and rounds once, so that the result is the same
-        on every engine and the mean of equal float32 tensors is those tensors. Weights are finite, not
-        negative, and not all zero. Frozen tensors are those of the first; of counters, the largest values are taken.
+        It sums in the given order in float64 and rounds once, so the result is the same on every engine. Weights must
+        be finite, non-negative and not all zero. Frozen tensors come from the first, and counters take their maximum.
 
-        `dtype` "float32" rounds at each step, unless tensors are float64, and takes a third of the time: for the
-        mean of a few, such as a node and its neighbours.
+        `dtype="float32"` rounds at each step, unless the tensors are float64, and takes a third of the time. Use it for
+        a few tensors, such as a node and its neighbours.
         """
         items = cls._of_one_spec(tensors, "Tensors.mean", "average")
         factors, layout = checked_weights(weights, len(items)), items[0]._layout
@@ -136,10 +134,10 @@ class Tensors(Mapping[str, Array]):
 
     @classmethod
     def reduce(cls, tensors: Iterable[Tensors], function: Callable[[Array], Array]) -> Self:
-        """Return tensors whose every value is `function` of the values in its place in `tensors`, of equal spec.
+        """Apply `function` elementwise across `tensors`, which must have equal specs.
 
-        `function` is called for a part of the values at a time: with a float64 array of one row for each of
-        `tensors`, whose columns it turns into one number each. What it returns is rounded once.
+        `function` gets a float64 array with one row for each of `tensors` and a block of the values as columns, and
+        returns one number for each column. The result is rounded once.
         """
         items = cls._of_one_spec(tensors, "Tensors.reduce", "reduce")
         columns = zip(items[0]._layout.sizes, *(item._buffers for item in items), strict=True)
@@ -226,7 +224,7 @@ class Tensors(Mapping[str, Array]):
         return vector
 
     def only(self, *parts: Part) -> Self:
-        """Return the tensors that are one of these parts of their model; these tensors themselves where all are."""
+        """Return the tensors that belong to one of `parts`; `self` if all do."""
         layout = self._layout.only(parts)
         if layout is self._layout:
             return self
@@ -235,9 +233,9 @@ class Tensors(Mapping[str, Array]):
         return self._of(layout, tuple(kept[dtype] for dtype in layout.sizes))
 
     def replace(self, other: Tensors) -> Self:
-        """Return these tensors with those of `other` in the place of their namesakes.
+        """Return these tensors with those of the same names replaced by `other`'s.
 
-        Raises `WrongType` where a name, dtype or shape is not one of these tensors'.
+        Raises `WrongType` if `other` has an unknown name, or another dtype or shape.
         """
         if not len(other):
             return self
@@ -246,7 +244,7 @@ class Tensors(Mapping[str, Array]):
         mine = {entry.name: entry for entry in self.spec}
         for entry in other.spec:
             if entry.name not in mine or entry.signature != mine[entry.name].signature:
-                expected = f"{entry.name!r} {mine[entry.name]}" if entry.name in mine else "tensors that are there"
+                expected = f"{entry.name!r} {mine[entry.name]}" if entry.name in mine else "an existing tensor"
                 raise WrongType("Tensors.replace", expected, f"{entry.name!r} {entry}")
         touched = other._layout.sizes
         pairs = zip(self._layout.sizes, self._buffers, strict=True)
@@ -257,7 +255,7 @@ class Tensors(Mapping[str, Array]):
         return self._of(self._layout, buffers)
 
     def select(self, names: Mapping[str, str]) -> Self:
-        """Return copies of the tensors that `names` has as keys, under the names that are its values."""
+        """Return copies of the tensors named by the keys of `names`, renamed to its values."""
         chosen = (entry for entry in self.spec if entry.name in names)
         layout = layout_of(tuple(msgspec.structs.replace(entry, name=names[entry.name]) for entry in chosen))
         return self._of(layout, layout.filled({new: self[old] for old, new in names.items() if old in self}))
@@ -270,9 +268,9 @@ class Tensors(Mapping[str, Array]):
         return self._of(layout, layout.filled({**self, **other}))
 
     def of_spec(self, spec: Spec, where: str) -> Self:
-        """Return these tensors as those of a model of this spec, whose parts they take on; nothing is copied.
+        """Return these tensors with the parts of `spec`, without a copy.
 
-        Raises `WrongType`, naming `where` and the first difference, where names, dtypes or shapes differ.
+        Raises `WrongType`, with `where` and the first difference, if names, dtypes or shapes differ.
         """
         self.require_spec(spec, where)
         return self if self.spec == spec else self._of(layout_of(spec), self._buffers)
@@ -380,7 +378,7 @@ class Tensors(Mapping[str, Array]):
                     yield widen(dtype, buffer[part]).astype(np.float64)
 
     def require_spec(self, spec: Spec, where: str) -> None:
-        """Raise `WrongType`, naming `where` and the first difference, where names, dtypes or shapes differ."""
+        """Raise `WrongType`, with `where` and the first difference, if names, dtypes or shapes differ from `spec`."""
         check_compatible(spec, self.spec, where)
 
     def _require_equal_spec(self, other: Tensors, where: str) -> None:

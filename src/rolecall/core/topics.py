@@ -41,8 +41,8 @@ class UnboundTopic(Generic[O_contra, M]):
 class Topic(Generic[M]):
     """Declare a topic of events of one type: `trained = rc.Topic(TrainingReport)`.
 
-    A type checker must be told of a union: `seen: rc.Topic[int | str] = rc.Topic(int | str)`. With `compress`, events
-    are packed with zstd on their way to other nodes, where that makes them smaller.
+    Annotate a union for type checkers: `seen: rc.Topic[int | str] = rc.Topic(int | str)`. With `compress`, events are
+    compressed with Zstandard between nodes, if that makes them smaller.
     """
 
     kind = "topic"
@@ -89,21 +89,19 @@ def on(
 ) -> Callable[
     [Callable[[Any, RoleId, M], Coroutine[Any, Any, None]]], Callable[[Any, RoleId, M], Coroutine[Any, Any, None]]
 ]:
-    """Handle the events of every member of a relationship, `one()` or `many()`, named by its attribute.
+    """Decorate a method that handles a topic of every member of a relationship, which is named by its attribute.
 
-    The method takes the role that emitted and the event. Members that join later are subscribed, those that
-    leave are not any more.
+    The method takes the emitting role's id and the event. The subscription follows members that join and leave.
 
     Args:
-        where: conditions checked at the source, such as `{"loss__lt": 0.1}`. An event on which they cannot be
-            checked (None is not below 0.1) does not come, and is a dead letter.
+        where: conditions that are checked at the source, such as `{"loss__lt": 0.1}`. An event for which the check
+            raises an error becomes a dead letter.
         capacity: how many events may wait for the handler.
-        overflow: what happens when they do: the emitter waits (`wait`), or the oldest event gives way
-            (`drop_oldest`). With `latest` only the newest event of each source ever waits.
+        overflow: what happens when the queue is full: the emitter waits (`wait`), or the oldest event is dropped
+            (`drop_oldest`). With `latest`, only the newest event of each source is kept.
 
     Raises:
-        DeclarationError: the options make no sense, or the method is no `async def`; when the class is used:
-            a field in `where` that the events do not have.
+        DeclarationError: an option is invalid, the method is not `async def`, or `where` names an unknown field.
     """
     mark = Handles(relationship, topic.name, topic.topic.type, where, capacity, overflow)
     return lambda handler: marked(handler, mark)
@@ -138,12 +136,12 @@ def _check_handler(handler: Callable[..., Any], arguments: tuple[str, ...]) -> N
 def check_queue(place: str, capacity: int, overflow: str) -> None:
     """Raise `DeclarationError` for a queue of events, of the subscription `place`, that makes no sense."""
     if capacity < 1:
-        raise DeclarationError(place, f"capacity={capacity}: at least one event must be able to wait")
+        raise DeclarationError(place, f"capacity={capacity}: it must be at least 1")
     if overflow == "fail":
         raise DeclarationError(
             place,
             "overflow='fail' would make one slow subscriber fail the role that emits, and so all others",
-            hint="Let the emitter wait ('wait'), or events give way ('drop_oldest', 'latest')",
+            hint="Let the emitter wait ('wait'), or drop events ('drop_oldest', 'latest')",
         )
     if overflow not in get_args(EventOverflow):
         raise DeclarationError(place, f"overflow={overflow!r}", hint="Give 'wait', 'drop_oldest' or 'latest'")
