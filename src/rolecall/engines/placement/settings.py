@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from rolecall.app.importing import load
 from rolecall.app.spec import App
@@ -47,7 +47,7 @@ class Offloading:
         interval_s: float | None = None,
         timeout_s: float = 120.0,
     ) -> None:
-        if policy is not None and not isinstance(policy, OffloadPolicy):
+        if not isinstance(cast(object, policy), OffloadPolicy | None):
             hint = "Give an instance of an OffloadPolicy, such as Thresholds()"
             raise ConfigError("offload", f"the policy is {policy!r}", hint=hint)
         if not isinstance(dry_run, bool):
