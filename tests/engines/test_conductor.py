@@ -288,7 +288,7 @@ async def test_a_deployment_whose_fifth_node_fails_is_rolled_back_on_the_other_f
 
 
 async def test_the_progress_of_a_deployment_is_told(roles: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(conductor_module, "PROGRESS_S", 0.0)
+    monkeypatch.setattr("rolecall.engines.conductor.deploying.PROGRESS_S", 0.0)
     async with fleet(app()) as f:
         await f.conduct()
     one, two, done = [line for line in f.lines if line.startswith("info deployment")]

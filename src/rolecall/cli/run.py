@@ -14,6 +14,7 @@ import typer
 
 from rolecall.architectures import CATALOGUE
 from rolecall.cli import options as shared
+from rolecall.cli.dashboard import DashboardOption, attach_dashboard
 from rolecall.core.errors import ConfigError
 from rolecall.observe.events import EventStream, Format
 
@@ -75,6 +76,15 @@ CheckpointEvery: TypeAlias = Annotated[
         help="Save a checkpoint every N rounds; by default about once a minute, and never with the engine sim.",
     ),
 ]
+OnFailure: TypeAlias = Annotated[
+    str | None,
+    typer.Option(
+        "--on-failure",
+        metavar="POLICY",
+        help="What happens to a role that fails or is lost. rerun: restart it from its last snapshot; reassign: "
+        "restore it on another node; resign: continue without it; fail: end the run.",
+    ),
+]
 Resume: TypeAlias = Annotated[
     Path | None,
     typer.Option(
@@ -125,6 +135,7 @@ def run(
     secret_file: shared.SecretFile = None,
     listen: shared.Listen = None,
     heartbeat_timeout_s: shared.HeartbeatTimeout = None,
+    on_failure: OnFailure = None,
     workers: Workers = None,
     checkpoint_every: CheckpointEvery = None,
     resume: Resume = None,
@@ -135,6 +146,7 @@ def run(
     monitor: Monitor = False,
     check: Check = False,
     detached: Detached = False,
+    dashboard: DashboardOption = False,
     verbose: Verbose = False,
     starter: _Starter = None,
     debug: shared.Debug = False,
@@ -171,6 +183,7 @@ def run(
         secret_file=_text(secret_file),
         listen=listen,
         heartbeat_timeout_s=heartbeat_timeout_s,
+        on_failure=on_failure,
         workers=workers,
         checkpoint_every=checkpoint_every,
         tensorboard=tensorboard,
@@ -201,6 +214,7 @@ def run(
         data_dir=_path(options.data_dir),
         check=options.check,
         heartbeat_timeout_s=options.heartbeat_timeout_s,
+        on_failure=options.on_failure,
         workers=int(options.workers) if options.workers and options.workers.isdecimal() else options.workers,
         checkpoint_every=options.checkpoint_every,
         resume=resume,
@@ -220,7 +234,8 @@ def run(
         settings = replace(settings, live=False, on_directory=reporting.on_directory, on_entry=reporting.on_entry)
     own, sys.argv = sys.argv, [options.application or "rolecall"]  # an application file may parse its arguments
     try:
-        run_application(loaded, settings)
+        with attach_dashboard(settings, dashboard) as settings:
+            run_application(loaded, settings)
     finally:
         sys.argv = own
 
@@ -303,6 +318,7 @@ def demo(
     seed: shared.Seed = _SEED,
     format: shared.FormatOption = Format.TEXT,
     runs_dir: shared.RunsDir = Path("runs"),
+    dashboard: DashboardOption = False,
     debug: shared.Debug = False,
 ) -> None:
     """Watch an architecture learn real data, offline, within seconds.
@@ -320,10 +336,9 @@ def demo(
                 printer.row("demo", {"name": key, "shows": one.shows}, {"demo": key, "what it shows": one.shows})
         return
     given = [*([] if rounds is None else [f"rounds={rounds}"]), *(overrides or ())]
-    run_application(
-        lambda: _packaged(name, nodes, given),
-        RunSettings(engine=engine, seed=seed, format=format, runs_dir=runs_dir, debug=debug, evaluate=True),
-    )
+    settings = RunSettings(engine=engine, seed=seed, format=format, runs_dir=runs_dir, debug=debug, evaluate=True)
+    with attach_dashboard(settings, dashboard) as settings:
+        run_application(lambda: _packaged(name, nodes, given), settings)
 
 
 def _packaged(name: str, nodes: int | None, overrides: list[str]) -> App:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, redirect_stdout
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, TextIO, cast
 
 import typer
 from msgspec import structs
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import anyio
 
     from rolecall.app.resolution import Deployment
-    from rolecall.app.spec import App
+    from rolecall.app.spec import App, OnFailure
     from rolecall.control.server import OnEntry
     from rolecall.core.records import LogLine, Observer, Record
     from rolecall.engines.handle import ControlHandle, OnControl
@@ -55,6 +55,7 @@ class RunSettings:
     data_dir: Path | None = None
     check: bool = False
     heartbeat_timeout_s: float | None = None
+    on_failure: str | None = None
     workers: int | str | None = None
     checkpoint_every: int | None = None
     resume: Path | None = None
@@ -100,6 +101,7 @@ class _Session:
         self._directory: RunDirectory | None = None
         self._info: RunInfo | None = None
         self._model: str | None = None
+        self._failed_history: History | None = None
         self._write_error: Exception | None = None
         self._interrupts = Interrupts(notice=notify, last_words=self._last_words)
 
@@ -119,7 +121,9 @@ class _Session:
             settings.overrides[: settings.earlier_overrides],
             settings.overrides[settings.earlier_overrides :],
         )
-        deployed = prepare(loaded, [*still_applicable(loaded, earlier), *new], seed, settings.heartbeat_timeout_s)
+        overrides = [*still_applicable(loaded, earlier), *new]
+        policy = cast("OnFailure | None", settings.on_failure)  # checked by `prepare`
+        deployed = prepare(loaded, overrides, seed, settings.heartbeat_timeout_s, policy)
         app = deployed.app
         if settings.offload is not None:  # before there is a run directory
             from rolecall.engines.placement.settings import read_offloading
@@ -138,6 +142,7 @@ class _Session:
         try:
             history = self._run(deployed, directory)
         except ApplicationFailed as failure:
+            self._failed_history = failure.history
             self._save_failed(directory, failure.history)
             raise
         if isinstance(self._write_error, ConfigError):
@@ -185,6 +190,8 @@ class _Session:
             failure = structs.replace(
                 failure, architecture=self._info.architecture, run_dir=self._info.run_dir, model=self._model
             )
+        if (history := self._failed_history) is not None:
+            failure = structs.replace(failure, lost_nodes=history.lost_nodes, failures=history.failures)
         try:
             self._record_failure(failure)
         except ConfigError as error:
@@ -396,4 +403,6 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
         returned={name: as_json(result) for name, result in history.returned.items()},
         left_out=absences(history.metrics),
         best_round=history.best_round,
+        lost_nodes=history.lost_nodes,
+        failures=history.failures,
     )

@@ -92,9 +92,9 @@ _ENGINES: Final[dict[str, Names]] = {
     "rolecall.engines.nodes": moved("engines.launchers.nodes", "StandingNodes NodesEngine"),
     "rolecall.engines.processes": moved("engines.launchers.processes", "ProcessEngine ProcessLauncher"),
     "rolecall.engines.run_state": moved(
-        "engines.conductor.run_state",
-        "RunResult RunState failure_of leaving left_by not_deployed run_until AgentFailed Connections",
-    ),
+        "engines.conductor.run_state", "RunResult RunState failure_of leaving left_by not_deployed run_until"
+    )
+    | moved("engines.conductor.connections", "AgentFailed Connections"),
     "rolecall.engines.sim": moved("engines.launchers.sim", "SimulatedAgent WorldEngine ConductedWorld SimulatedEngine"),
     "rolecall.engines.states": moved("engines.conductor.final_states", "FinalStates")
     | moved("engines.conductor.checkpointer", "Checkpointer"),

@@ -113,7 +113,7 @@ class RoleFailure(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     time_s: float
-    role: RoleId
+    role: str
     node: str
     cause: str
     action: str

@@ -83,7 +83,7 @@ class History(msgspec.Struct, kw_only=True):
         """Return the roles whose last value is of an earlier round than another's, since they were lost or hung."""
         rounds = {m.role: round for m in logged if isinstance(round := m.values.get("round"), int)}
         newest = max(rounds.values(), default=0)
-        missing = {*self.lost_nodes, *(failure.role.home for failure in self.failures)}
+        missing = {*self.lost_nodes, *(RoleId(failure.role).home for failure in self.failures)}
         is_missing: dict[str, bool] = {}
         for metric in self.metrics:
             if "trained" in metric.values:

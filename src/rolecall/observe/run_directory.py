@@ -57,6 +57,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     secret_file: str | None = None
     listen: str | None = None
     heartbeat_timeout_s: float | None = None
+    on_failure: str | None = None
     workers: str | None = None
     checkpoint_every: int | None = None
     tensorboard: str | None = None

@@ -203,6 +203,23 @@ class World:
         """Announce the roles of a node to every other node, half a round trip from now."""
         self._announce(name, self._introduce, self.nodes[name], again)
 
+    def announce_loss(self, name: str, why: str) -> None:
+        """Tell every other node that this incarnation of a node is lost, half a round trip from now."""
+        self._announce(name, self._disconnect, self.nodes[name], why)
+
+    def announce_crash(self, name: str, after_s: float) -> None:
+        """Tell the nodes without a link to a node that is about to crash, which would never find out by themselves."""
+        self.loop.at(self.loop.now_s() + after_s, None, self._announce, name, self._forget, self.nodes[name])
+
+    def _forget(self, other: SimulatedNode, lost: SimulatedNode) -> None:
+        if lost.name not in other.links.manager.links:
+            self._disconnect(other, lost, "its node has crashed")
+
+    def _disconnect(self, other: SimulatedNode, lost: SimulatedNode, why: str) -> None:
+        if other.alive and not self._closing and self.nodes[lost.name] is lost:
+            other.links.manager.fence(lost.name, lost.incarnation, why)
+            other.links.disconnect(lost.name, why)
+
     def _announce(self, name: str, callback: Callable[..., None], *args: Any) -> None:
         """Call `callback(other, *args)` as each other living node, when a message from `name` would reach it."""
         now_s, model = self.loop.now_s(), self.network.model

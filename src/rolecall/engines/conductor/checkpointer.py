@@ -158,6 +158,18 @@ class Checkpointer:
             self._waiting.add(routine)
             self._tell()
 
+    @property
+    def round(self) -> int:
+        """The rounds before the last checkpoint."""
+        return self._round
+
+    async def continue_counting(self, node: str, routine: str, rounds: int | None) -> None:
+        """Count the rounds of a start call that is restarted after so many; None if it has no snapshot."""
+        async with self._taking:
+            self._waiting.discard(routine)
+            begun = 0 if rounds is None else rounds - self._round
+            await self._call(Agent.continue_counting, routine, begun, self._limit, nodes=[node])
+
     def _tell(self) -> None:
         self._news.set()
         self._news = anyio.Event()
@@ -308,6 +320,8 @@ class Checkpointer:
             if not isinstance(error, NodeLost):
                 raise RolecallError(f"{node}: {error}") from error
         roles = {role: found for answer in answers.values() for role, found in answer.items()}
+        if absent := [role for role in started_roles(self._run) if role in self._run.recovering]:
+            raise RolecallError(f"{absent[0]} is being restarted")
         if (assigned := next((role for role in roles if role not in self._run.roles), None)) is not None:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")
         if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles):

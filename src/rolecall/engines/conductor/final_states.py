@@ -12,8 +12,9 @@ import anyio.to_thread
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.tensors import Tensors
+from rolecall.engines.conductor.connections import Connections
 from rolecall.engines.conductor.model_role import find_model_role, started_roles
-from rolecall.engines.conductor.run_state import Connections, RunResult, RunState
+from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import StateSummary, params_of
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
 import anyio
 import msgspec
@@ -16,22 +16,21 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, StopAfter, Topology
 from rolecall.app.structure import role_ids
 from rolecall.core import errors
-from rolecall.core.channels import Unbound
 from rolecall.core.files import script_name
 from rolecall.core.ids import RoleId
-from rolecall.core.records import Audited, LogLine, Observer, Record, RoleFailure
+from rolecall.core.records import Audited, LogLine, Metric, MetricValue, Observer, Record, RoleFailure
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.handle import CONDUCTOR
-from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
 from rolecall.engines.recovery.checkpoints import Checkpoints
+from rolecall.engines.recovery.policies import FailurePolicies
+from rolecall.engines.recovery.repeats import RepeatedMetrics
 from rolecall.observe.events import printable
 from rolecall.runtime.hosting.context import facts_of
 from rolecall.runtime.hosting.role_host import ResolvedRole
 from rolecall.runtime.hosting.run_cache import RunCache
-from rolecall.runtime.messaging.directory import NATIVE
 
 DRAIN_S = 10.0
 """How long main routines and resumable tasks may take to their next safe point when the run is stopped."""
@@ -108,6 +107,13 @@ class RunState:
         self._warned: set[str] = set()
         self.best: BestModel | None = None if checkpoints is None else checkpoints.resumed_best
         """The best tested round that the nodes have handed over so far."""
+        self.policies, self.repeats = FailurePolicies(deployed), RepeatedMetrics()
+        self.lost_nodes: dict[str, str] = {}
+        """Each node that has been lost, also if it has come back, and why."""
+        self.failures: list[RoleFailure] = []
+        self.recovering: dict[RoleId, bool] = {}
+        """The roles that are being restarted, and whether the run has to wait for each."""
+        self.any_returned = anyio.Event()
         self.failure: Exception | None = None
         self._tolerated: Exception | None = None
         self.routines, self._returned = 0, 0
@@ -123,9 +129,16 @@ class RunState:
         return anyio.current_time() - self.began_s
 
     def observe(self, record: Record) -> None:
-        """Pass a record to the observers."""
+        """Pass a record to the observers, unless it is a metric that a restarted role has logged before."""
+        if self.policies.any_restarts and isinstance(record, Metric) and self.repeats.is_repeat(record):
+            return
         for observer in self.observers:
             observer(record)
+
+    @property
+    def node_observers(self) -> list[Observer]:
+        """The observers for nodes in this process, which include those that the run gets later."""
+        return [self.observe] if self.policies.any_restarts else self.observers
 
     def log(self, level: str, source: str, text: str) -> None:
         """Pass a line of the log to the observers."""
@@ -161,7 +174,8 @@ class RunState:
             arguments=sys.argv,
             hold_at=self.hold_at,
             is_asynchronous=self.is_asynchronous,
-            may_work_ahead=self.may_work_ahead,
+            may_work_ahead=self.may_work_ahead and not self.policies.any_restarts,
+            snapshot_every=self.app.recovery.snapshot_every if self.policies.any_restarts else None,
             trace="off" if self.cache.trace is None else self.cache.trace.level,
         )
 
@@ -170,6 +184,16 @@ class RunState:
         for number, packed in self._apart[1].items():
             if wanting := packed.nodes.intersection(nodes):
                 yield number, packed.table, {*{self.process_of.get(node, node): node for node in wanting}.values()}
+
+    def specification_of(self, role: RoleId, node: str) -> dict[str, Any] | None:
+        """Return a role as plain data, for a node that does not have it in its part of the application."""
+        return self.application["roles"][role.home][role.name] if self.application and node != role.home else None
+
+    def arguments_of(self, number: int) -> dict[str, Any] | None:
+        """Return the arguments of a start call as plain data, for a node that has not been sent its objects."""
+        start = self.application.get("start") or []
+        listed = start if isinstance(start, list) else [start]
+        return listed[number].get("with") if listed and isinstance(listed[number], dict) else None
 
     @cached_property
     def _apart(self) -> tuple[dict[str, Any], dict[int, Packed]]:
@@ -194,6 +218,10 @@ class RunState:
         """The roles whose main routines depend on each other's rounds."""
         return self.deployed.roles_where(lambda found: found.lockstep and found.main is not Role.main)
 
+    def has_main(self, role: RoleId) -> bool:
+        """Return whether a role of the application has a main routine."""
+        return self.roles[role].role_class.main is not Role.main
+
     @property
     def is_asynchronous(self) -> bool:
         """Whether no routine counts rounds for all."""
@@ -201,51 +229,66 @@ class RunState:
 
     # ------------------------------------------------------------------------------------------ failures
 
-    def _configured(self, role: RoleId) -> str | None:
-        """Return `on_failure` of a role, or else of the application."""
-        spec = self.app.roles.get(role.home, {}).get(role.name)
-        return (spec.on_failure if spec is not None else None) or self.app.on_failure
-
     def tolerates(self, role: RoleId, policy: str | None = None) -> bool:
         """Return whether the application goes on without a role; `policy` is that of a role that was assigned."""
-        role_class = self.roles[role].role_class if role in self.roles else Role
-        return (policy or self._configured(role) or role_class.on_failure) == "continue"
+        return self.policies.tolerates(role, policy)
 
     def tolerates_node(self, node: str, roles: Iterable[RoleId] | None = None) -> bool:
         """Return whether the application goes on without a node: without each of its roles, or those that it had."""
         own = [RoleId.of(node, name) for name in self.app.roles.get(node, {})]
         there = own if roles is None else [role for role in roles if role in self.roles]
         is_spare = node in self.app.nodes and self.app.nodes[node].join == "later"
-        return all(map(self.tolerates, there)) and (bool(own or there) or is_spare or self.app.on_failure == "continue")
+        is_allowed = self.app.on_failure not in (None, "fail") or self.policies.any_restarts
+        return all(map(self.tolerates, there)) and (bool(own or there) or is_spare or is_allowed)
 
     def not_set_up(self, role: RoleId, error: Exception) -> None:
-        """Log that a role could not be set up; raise its failure unless the configuration says to go on.
-
-        The default of the role's class does not count: nothing is lost yet, and the configuration may be wrong.
-        """
-        if self._configured(role) != "continue":
+        """Log that a role could not be set up; raise its failure unless the configuration says to go on."""
+        if not self.policies.tolerates_failed_setup(role):
             raise failure_of(role, "setup", error)
         self.log("error", role, f"failed in setup: {errors.message_of(error)}")
+        self.record_failure(role, role.home, "error", "resign", errors.summary_of(error))
 
-    def fail(self, role: RoleId, phase: str, error: Exception, policy: str | None = None) -> None:
+    def fail(self, role: RoleId, node: str, phase: str, error: Exception, policy: str | None = None) -> None:
         """End the run because a routine of a role has failed, unless the application goes on without the role."""
         failure = failure_of(role, phase, error)
         if self.tolerates(role, policy):
-            trace = "" if isinstance(error, errors.RolecallError) else "\n" + errors.traceback_of(error).rstrip()
-            self.log("error", role, f"failed in {phase}: {errors.summary_of(error)}{trace}")
-            self._tolerated = self._tolerated or failure
+            self.log("error", role, describe_failure(phase, error))
+            self.record_failure(role, node, "error", "resign", errors.summary_of(error))
+            self.tolerate(failure)
         else:
             self.end(failure)
 
-    def lose(self, node: str, why: str, roles: Iterable[RoleId] | None = None) -> None:
-        """End the run because a node is lost, unless the application goes on without the roles that were there."""
-        lost = errors.NodeLost(RoleId.of(node, NATIVE), why, "unknown")
-        failure = failure_of(f"node {node}", "the run", lost)
+    def lose(self, node: str, why: str, failure: Exception, roles: Collection[RoleId] | None) -> None:
+        """End the run because a node is lost, unless the application goes on without those of its roles."""
+        self.lost_nodes[node] = why
         if self.tolerates_node(node, roles):
             self.log("error", node, f"the node is lost: {why}")
-            self._tolerated = self._tolerated or failure
+            for role in roles or ():
+                self.record_failure(role, node, "lost", "resign", why)
+            self.tolerate(failure)
         else:
             self.end(failure)
+
+    def tolerate(self, failure: Exception) -> None:
+        """Note a failure that the run continues after; it is the run's if no routine ever returns."""
+        self._tolerated = self._tolerated or failure
+
+    def record_failure(
+        self, role: RoleId, node: str, cause: str, action: str, why: str, restarts: int = 0, to: str | None = None
+    ) -> None:
+        """List what was done about a failed role; where a policy was asked for, also in the log and as a metric."""
+        self.failures.append(RoleFailure(self.elapsed_s, str(role), node, cause, action, why, restarts, to))
+        if not (self.policies.any_restarts or cause == "hung" or self.policies.of(role) == "resign"):
+            return
+        if action == "resign":
+            self.log("warning", role, "resign: the run continues without it")
+        elif to is not None:
+            self.log("warning", role, f"{action}: it continues on node {to}")
+        values: dict[str, MetricValue] = {"failed": str(role), "cause": cause, "action": action, "node": node}
+        values["restarts"] = restarts
+        if to is not None:
+            values["to"] = to
+        self.observe(Metric(self.elapsed_s, self.conductor, values))
 
     def end(self, failure: Exception) -> None:
         """End the run with an error; the first one counts."""
@@ -279,11 +322,25 @@ class RunState:
         """
         self.routines -= 1
         self._returned += returned
-        if self.routines == 0:
+        if returned:
+            self.any_returned.set()
+        self._end_if_quiet()
+        self.on_routine_ended()
+
+    def begin_recovery(self, role: RoleId, *, is_awaited: bool) -> None:
+        """Note that a role is being restarted; if it `is_awaited`, the run does not end meanwhile."""
+        self.recovering[role] = is_awaited
+
+    def end_recovery(self, role: RoleId) -> None:
+        """Note that a role is back, or has been given up."""
+        if self.recovering.pop(role):
+            self._end_if_quiet()
+
+    def _end_if_quiet(self) -> None:
+        if self.routines == 0 and not any(self.recovering.values()):
             if self._tolerated and not self._returned and not self.stop.is_set() and self.app.until == "all-returned":
                 self.end(self._tolerated)
             self._quiet.set()
-        self.on_routine_ended()
 
     # ------------------------------------------------------------------------------------------ the end
 
@@ -342,6 +399,12 @@ def failure_of(role: str, phase: str, error: Exception) -> Exception:
     return failure
 
 
+def describe_failure(phase: str, error: Exception) -> str:
+    """Return the line of the log for a routine that has failed, with the traceback of an error of the user's code."""
+    trace = "" if isinstance(error, errors.RolecallError) else "\n" + errors.traceback_of(error).rstrip()
+    return f"failed in {phase}: {errors.summary_of(error)}{trace}"
+
+
 def leaving(failure: Exception, ending: RunResult) -> Exception:
     """Attach to the failure of a run what the run has left, for `left_by`."""
     ending.status, vars(failure)["_ending"] = "failed", ending
@@ -378,62 +441,3 @@ async def run_until(work: Callable[[], Awaitable[None]], *events: anyio.Event) -
         tasks.cancel_scope.cancel()
     if failure is not None:
         raise failure
-
-
-# ---------------------------------------------------------------------------------------------------------- connections
-
-
-T = TypeVar("T")
-
-
-class AgentFailed(Exception):
-    """Raised when the agent of a node could not do what it was asked; `error` says why."""
-
-    def __init__(self, node: str, error: Exception) -> None:
-        super().__init__(node, error)
-        self.node, self.error = node, error
-
-
-class Connections(Protocol):
-    """The way from the conductor to the agents of nodes, which an engine provides.
-
-    The engine calls `Conductor.joined` when a node is there, and `Conductor.lose` when it has ended or is silent.
-    """
-
-    @property
-    def timeout_s(self) -> float:
-        """How long to wait for the next node to join."""
-
-    def agent(self, node: str) -> Agent:
-        """Return the agent of a node, to call its services."""
-
-    def call(
-        self,
-        channel: Unbound[Agent, ..., T],
-        plan: Mapping[str, tuple[Any, ...]],
-        failures: dict[str, Exception] | None = None,
-        deadline_s: float | None = None,
-    ) -> AsyncIterator[tuple[str, T]]:
-        """Call a service of some agents side by side; yield each answer as it comes.
-
-        `plan` has the arguments for each node. Errors are added to `failures`; without that, the first is raised as
-        `AgentFailed`, and the calls that have not ended are cancelled.
-        """
-
-    def disconnect(self, node: str, why: str) -> None:
-        """Give up a node that is lost, and tell the others."""
-
-    async def prepare(self, nodes: Iterable[str]) -> None:
-        """Send nodes the objects that `Agent.deploy` needs there; raises `AgentFailed`."""
-
-    async def bind(self, nodes: Iterable[str], roles: Mapping[str, Iterable[RoleId]]) -> None:
-        """Tell nodes on which nodes roles are."""
-
-    async def announce(self, node: str, roles: Iterable[RoleId]) -> None:
-        """Tell all nodes of new roles on one; return when they have them."""
-
-    def announce_end(self, role: RoleId, why: str) -> None:
-        """Tell all nodes that a role has ended."""
-
-    def close(self) -> None:
-        """Tell nodes nothing more of each other: all roles end together."""

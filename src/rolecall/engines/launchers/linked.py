@@ -19,7 +19,8 @@ from rolecall.core.groups import Group
 from rolecall.core.ids import RoleId
 from rolecall.core.relationships import many
 from rolecall.engines.conductor.conductor import Conductor
-from rolecall.engines.conductor.run_state import AgentFailed, RunResult, RunState
+from rolecall.engines.conductor.connections import AgentFailed
+from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import OnControl
 from rolecall.engines.node.agent import Agent, ConductorApi
 from rolecall.engines.node.relaying import RelayedFrames
@@ -53,6 +54,7 @@ class LinkedNodes(ConductorApi):
     def __init__(self, run: RunState, links: NodeNetwork) -> None:
         self._run, self._links = run, links
         self._nodes: dict[RoleId, str] = {}
+        self._incarnations: dict[str, int] = {}
         self._closed = False
         self._news: asyncio.Queue[tuple[Callable[..., Any], tuple[Any, ...], asyncio.Future[None]]] = asyncio.Queue()
 
@@ -79,6 +81,8 @@ class LinkedNodes(ConductorApi):
             self._run.audit("join", who=peer)
             agent = RoleId.of(peer, NATIVE)
             self._nodes[agent] = peer
+            if (link := self._links.manager.links.get(peer)) is not None:
+                self._incarnations[peer] = link.peer.incarnation
             self._links.network.bind(agent, peer)
             self.conductor.joined(peer)
         else:
@@ -91,10 +95,13 @@ class LinkedNodes(ConductorApi):
 
     def disconnect(self, node: str, why: str) -> None:
         """See `Connections`."""
+        incarnation = self._incarnations.pop(node, None)
+        if incarnation is not None:
+            self._links.manager.fence(node, incarnation, why)
         self._links.disconnect(node, why)
         if not self._closed:
             self._run.audit("leave", who=node, why=why)
-        _ = self._queue(Agent.lose_node, node, why)
+        _ = self._queue(Agent.lose_node, node, why, incarnation)
 
     # ------------------------------------------------------------------------------------------ calling
 
@@ -197,6 +204,10 @@ class LinkedNodes(ConductorApi):
     @service(allow="agents", concurrent=True)
     async def move_role(self, role: RoleId, to: str) -> MovedRole:
         return await self.conductor.places.move(role, to, self._nodes[caller()])
+
+    @service(allow="agents", concurrent=True)
+    async def save_snapshots(self, routine: str, rounds: int) -> None:
+        await self.conductor.snapshots.save(self._nodes[caller()], routine, rounds)
 
     @service(allow="agents", concurrent=True)
     async def introduce(self, node: str) -> None:

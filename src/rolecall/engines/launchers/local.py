@@ -19,8 +19,9 @@ from rolecall.core.context import CURRENT, set_library
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.conductor import Conductor
+from rolecall.engines.conductor.connections import AgentFailed
 from rolecall.engines.conductor.dormant import dormant_nodes
-from rolecall.engines.conductor.run_state import AgentFailed, RunResult, RunState, not_deployed
+from rolecall.engines.conductor.run_state import RunResult, RunState, not_deployed
 from rolecall.engines.handle import OnControl, require_joiner
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import DeployRequest, HostedRole, Reported, TypedValue
@@ -34,7 +35,7 @@ from rolecall.runtime.messaging.endpoints import RoleProxy
 T = TypeVar("T")
 
 _ANYTHING: Final = ImportPolicy()
-_WAITING: Final = frozenset({"set_up", "finish", "turn"})
+_WAITING: Final = frozenset({"set_up", "finish", "turn", "host_again", "start_again", "end_role", "roll_back"})
 """The services of agents that wait for code of roles; the others are done at once, and need no task."""
 
 
@@ -67,6 +68,9 @@ class LocalAgent(Agent):
 
     async def _move(self, role: RoleId, to: str) -> MovedRole:
         return await self._receiver.places.move(role, to, self._node.name)
+
+    async def _request_snapshots(self, routine: str, rounds: int) -> None:
+        await self._receiver.snapshots.save(self._node.name, routine, rounds)
 
     def handed_over(self, value: Any, hint: Any, where: str) -> TypedValue:
         return TypedValue(local=value) if self._node.checker is None else super().handed_over(value, hint, where)
@@ -162,7 +166,7 @@ class LocalEngine:
             computing=self._computing,
             cache=self._run.cache,
         )
-        node.observers = self._run.observers  # those added later as well
+        node.observers = self._run.node_observers
         node.open_in(self._tasks)
         return node
 

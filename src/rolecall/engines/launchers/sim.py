@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
-from functools import partial
 from typing import Any, TypeVar, cast
 
 import anyio
@@ -17,7 +16,7 @@ from rolecall.app.portable import portable
 from rolecall.app.resolution import Deployment
 from rolecall.app.structure import device_of, first_nodes, network_of
 from rolecall.core.channels import service
-from rolecall.core.errors import NodeLost
+from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import SIMULATION, Metric, Observer, Record
 from rolecall.engines.conductor.conductor import Conductor
@@ -31,7 +30,7 @@ from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.failures import of_a_task
-from rolecall.sim.faults.faults import Fault, Injector
+from rolecall.sim.faults.faults import Crash, Fault, Injector, Pause
 from rolecall.sim.faults.schedule import Schedule
 from rolecall.sim.log import EventLog
 from rolecall.sim.loop.loop import VirtualLoop, simulate, virtual_loop
@@ -107,6 +106,7 @@ class WorldEngine(LocalEngine):
     def _begin(self) -> None:
         """Let the faults happen from now on."""
         self.injector = Injector(self.world, self.world.loop, self._fault)
+        self._conductor.supervisor.restart_node = self._restart
         self._faults.check(self.nodes)
         for timed in self._faults.faults:
             self.injector.at(self.world.began_s + timed.at_s, timed.fault)
@@ -146,7 +146,7 @@ class WorldEngine(LocalEngine):
         limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
         world = World(loop, network, transport=self._transport, log=self.log, limits=limits)
         self._run.observers.append(self._note_sent_bytes)
-        world.observers = self._run.observers  # those added later as well
+        world.observers = self._run.node_observers
         world.on_crashed, world.on_restarted = self._crashed, self._restarted
         world.failure = self._run.end
         if (trace := self._run.cache.trace) is not None:
@@ -199,6 +199,11 @@ class WorldEngine(LocalEngine):
         """See `Connections`."""
         self.world.introduce(node)
 
+    def disconnect(self, node: str, why: str) -> None:
+        """See `Connections`; unless roles are restarted, the others find out by themselves."""
+        if self._run.policies.any_restarts:
+            self.world.announce_loss(node, why)
+
     def close(self) -> None:
         """See `Connections`."""
         self.world.roles.closing = True
@@ -207,6 +212,30 @@ class WorldEngine(LocalEngine):
 
     def _fault(self, what: str, fault: Fault) -> None:
         self.world.note("", "fault", what=what, fault=str(fault))
+        if what == "begin":
+            self._notice(fault)
+
+    def _notice(self, fault: Fault) -> None:
+        """Do what a conductor would that had links to the nodes."""
+        if isinstance(fault, Crash):
+            self.world.announce_crash(fault.node, 0 if fault.how == "reset" else self.world.limits.heartbeat_timeout_s)
+        elif isinstance(fault, Pause) and self._run.policies.any_restarts:
+            self._watch_pause(fault)
+
+    def _watch_pause(self, pause: Pause) -> None:
+        """End a node that is paused past the heartbeat timeout, as the engine `processes` does."""
+        loop, timeout_s, node = self.world.loop, self.world.limits.heartbeat_timeout_s, self.world.node(pause.node)
+
+        def end() -> None:
+            if node.alive:
+                self._conductor.lose(node.name, f"nothing was heard of it for {timeout_s:g} s")
+                self.world.crash(node.name)
+
+        if pause.for_s is None or pause.for_s > timeout_s:
+            loop.at(loop.now_s() + timeout_s, None, end)
+
+    async def _restart(self, node: str) -> None:
+        self.injector.restart(node)
 
     def _crashed(self, node: str) -> None:
         self._conductor.lose(node, "it has crashed")
@@ -286,7 +315,16 @@ class ConductedWorld(WorldEngine):
         self._run.addresses = {**self._run.addresses, node.name: node.address}
         links.network.bind(conductor, conductor.home, listed=False)
         address = self.world.node(conductor.home).address
-        node.runtime.spawn(partial(links.dial_patiently, conductor.home, address), f"{node.name} joins")
+
+        async def join() -> None:
+            try:
+                await links.dial_patiently(conductor.home, address)
+            except RolecallError:
+                if node.incarnation == 1:
+                    raise
+                node.runtime.closing.set()  # it is still cut off, and may be restarted again
+
+        node.runtime.spawn(join, f"{node.name} joins")
 
     async def join(self, name: str) -> None:
         """See `LocalEngine.join`."""
@@ -308,6 +346,9 @@ class ConductedWorld(WorldEngine):
             self._conducting.cancel()
 
     def _restarted(self, node: str, roles: list[RoleInstance]) -> None:
+        """The conductor hears from its links."""
+
+    def _notice(self, fault: Fault) -> None:
         """The conductor hears from its links."""
 
 

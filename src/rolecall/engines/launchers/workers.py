@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -47,6 +47,8 @@ class WorkerHost:
     def __init__(self, name: str, nodes: list[str], launcher: Launcher) -> None:
         self.name, self.nodes, self.output, self.launcher = name, nodes, Output(name, nodes), launcher
         self.id: str | None = None
+        self.threads: int | None = None
+        """How many threads its nodes share; with None, each has its own."""
         self.end = ""
         """How it ended, once it has, such as "ended with exit code 1"."""
         self.joined: set[str] = set()
@@ -89,6 +91,7 @@ class WorkerEngine(LinkedEngine):
     def __init__(self, run: RunState, on_control: OnControl | None = None, *, workers: int | str | None = None) -> None:
         super().__init__(run, on_control)
         self._workers: dict[str, WorkerHost] = {}  # by node
+        self._restarting: defaultdict[str, anyio.Lock] = defaultdict(anyio.Lock)  # by the name of the worker
         self._count, self._replaced = workers, Counter[str]()
         self._limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
 
@@ -148,6 +151,7 @@ class WorkerEngine(LinkedEngine):
         self._address = await self._listen()
         await self._start_workers()
         await self._conductor.all_joined(first_nodes(self._app))
+        self._conductor.supervisor.restart_node = self._restart
         control = self._conductor.control(self._join)
         if self._on_control is not None:
             self._on_control(control)
@@ -202,6 +206,7 @@ class WorkerEngine(LinkedEngine):
 
     async def _start_worker(self, name: str, nodes: list[str], threads: int | None = None) -> None:
         worker = WorkerHost(name, nodes, self._launcher_of[nodes[0]])
+        worker.threads = threads
         self._workers.update(dict.fromkeys(nodes, worker))
         self._run.process_of.update(dict.fromkeys(nodes, worker))
         if self._tls is not None:
@@ -241,6 +246,21 @@ class WorkerEngine(LinkedEngine):
         for node in nodes:
             await self._conductor.admitted(node)
 
+    async def _restart(self, node: str) -> None:
+        """Start a lost node again, in one worker with those of its former one whose roles are being restarted."""
+        if node not in self._workers:  # somebody else has started it
+            return
+        former = self._workers[node]
+        async with self._restarting[former.name]:
+            if self._workers[node] is not former:
+                return
+            await self._kill(former)
+            with anyio.move_on_after(EXIT_S):  # if its machine is gone, the other nodes refuse it anyway
+                await former.ended()
+            wanted = self._conductor.supervisor.nodes_to_restart() | {node}
+            nodes = [name for name in former.nodes if self._workers[name] is former and name in wanted]
+            await self._start_late(former.name, nodes, former, former.threads)
+
     async def _replace(self, worker: WorkerHost, threads: int | None) -> None:
         """Start the nodes of a worker that has ended anew, where its launcher does so and the run goes on."""
         most = worker.launcher.replacements
@@ -248,7 +268,9 @@ class WorkerEngine(LinkedEngine):
             return
         await anyio.sleep(REPLACE_S)
         behind = {role.home for role in self._run.lockstep_mains}  # their peers would wait for them in a later round
-        nodes = [node for node in worker.nodes if self._workers[node] is worker and node not in behind]
+        by_policy = {node for node in worker.nodes if self._run.policies.restarts_any_of(node)}
+        behind -= by_policy
+        nodes = [node for node in worker.nodes if self._workers[node] is worker and node not in behind | by_policy]
         if self._is_over or self._run.failure is not None or self._run.stop.is_set():
             return
         for node in sorted(behind.intersection(worker.nodes)):
@@ -323,7 +345,7 @@ class WorkerEngine(LinkedEngine):
 
     def _cut_off(self, peer: str, why: str) -> None:
         """Kill the worker of a node that cannot be reached."""
-        if peer in self._workers:
+        if peer in self._workers and peer in self._workers[peer].joined:
             self._node.spawn(partial(self._kill, self._workers[peer]), f"kill {peer}")
         super()._cut_off(peer, why)
 

@@ -40,7 +40,7 @@ from rolecall.engines.node.reports import (
     TypedValue,
     packed,
 )
-from rolecall.engines.node.saving import SavingAgent
+from rolecall.engines.node.restarting import RestartingAgent
 from rolecall.engines.node.tracing import start_tracing, stop_tracing
 from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.runtime.hosting.context import NodeOptions, Target
@@ -77,6 +77,11 @@ class ConductorApi(Role):
 
     @service(allow="agents", concurrent=True)
     @abstractmethod
+    async def save_snapshots(self, routine: str, rounds: int) -> None:
+        """Take the snapshots for a routine on the caller's node, which waits at a safe point."""
+
+    @service(allow="agents", concurrent=True)
+    @abstractmethod
     async def introduce(self, node: str) -> None:
         """Let another node dial the caller, which cannot dial it; raises the error of that attempt."""
 
@@ -86,7 +91,7 @@ class ConductorApi(Role):
         """Carry frames from the caller to another node; return when that has them."""
 
 
-class Agent(SavingAgent, MonitoredNode):
+class Agent(RestartingAgent, MonitoredNode):
     """Manages a node for a conductor, which is in its relationship `manager`; `policy` is the node's for imports."""
 
     def __init__(self, conductor: RoleId, policy: ImportPolicy) -> None:
@@ -139,6 +144,7 @@ class Agent(SavingAgent, MonitoredNode):
         self._node.configure(self._options(deployed, request))
         start_tracing(self._node, request, self._conductor, self.report)
         self._keep_rounds(deployed.app, request)
+        self._follow_routines(request)
         with self._node.directory.bulk():
             for hosting in deployed.hostings[self._node.name]:
                 if hosting.id not in request.elsewhere:
@@ -219,6 +225,9 @@ class Agent(SavingAgent, MonitoredNode):
         await self._all_reported()  # a former life of the role has ended before this one begins
         await self._conductor_api.announce_role(instance.id)
 
+    async def _request_snapshots(self, routine: str, rounds: int) -> None:
+        await self._conductor_api.save_snapshots(routine, rounds)
+
     async def _move(self, role: RoleId, to: str) -> MovedRole:
         return await self._conductor_api.move_role(role, to)
 
@@ -240,8 +249,10 @@ class Agent(SavingAgent, MonitoredNode):
         self.linked.network.unbind(role, RoleLost(role, why, "none"))
 
     @service(allow="manager")
-    async def lose_node(self, node: str, why: str) -> None:
-        """Learn that another node is gone."""
+    async def lose_node(self, node: str, why: str, incarnation: int | None = None) -> None:
+        """Learn that another node is gone; that incarnation of it is refused from now on."""
+        if incarnation is not None:
+            self.linked.manager.fence(node, incarnation, why)
         if self._relays is not None:
             self._relays.close(node)
         self.linked.disconnect(node, why)
@@ -314,10 +325,10 @@ class Agent(SavingAgent, MonitoredNode):
         return {str(instance.id): found for instance in roles if (found := _classes_of(instance))}
 
     @service(allow="manager")
-    async def start_mains(self) -> None:
-        """Start the main routines of the deployed roles; `RoutineEnded` reports the end of each."""
+    async def start_mains(self, roles: list[RoleId] | None = None) -> None:
+        """Start the main routines of some roles, or of all deployed ones; `RoutineEnded` reports the end of each."""
         for instance in self._roles:
-            if instance.has_main and not instance.arrived:
+            if instance.has_main and not instance.arrived and (roles is None or instance.id in roles):
                 instance.start_main(partial(self._main_ended, instance))
 
     def _routine_ended(self, role: RoleId, phase: str, error: Exception | None) -> None:
@@ -326,11 +337,16 @@ class Agent(SavingAgent, MonitoredNode):
         self.report(RoutineEnded(role, phase, failure, self._policy_of(role)))
 
     @task(allow="manager", concurrent=True)
-    async def call_started(self, number: int) -> TypedValue:
-        """Make one of the application's start calls, in the name of this node, and return its result."""
+    async def call_started(self, number: int, given: dict[str, Any] | None = None) -> TypedValue:
+        """Make one of the application's start calls, in the name of this node, and return its result.
+
+        Its arguments are `given` if its role belongs to another node, which alone has been sent their objects.
+        """
         app = self._require_app()
         call = calls(app)[number]
-        arguments = imported(call.with_, f"start {call.call}", tuple(app.import_from))
+        if given is not None:
+            await self._check({"start": [{"call": f"{self.id}.start", "with": given}]}, f"start {call.call}")
+        arguments = imported(call.with_ if given is None else given, f"start {call.call}", tuple(app.import_from))
         mailbox = self._node.directory.mailbox(RoleId(call.role), call.channel)
         handle = await start_task(self._runtime, mailbox, (), arguments)
         return self.handed_over(await handle.result(), mailbox.signature.result, call.call)

@@ -52,6 +52,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     moved: dict[RoleId, RoleSpec] = {}
     is_asynchronous: bool = False
     hold_at: int | None = None
+    snapshot_every: int | None = None
     may_work_ahead: bool = False
     trace: TraceLevel = "off"
     is_late: bool = False

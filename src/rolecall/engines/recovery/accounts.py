@@ -7,6 +7,7 @@ taken from the newest checkpoint of the directory, whichever checkpoint the run 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from msgspec import structs
 from rolecall.app.resolution import Deployment
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import DataError
+from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.engines.node.reports import TypedValue
@@ -44,6 +46,17 @@ def carry_accounts(resumed: Checkpoint, source: Path, newer: Sequence[Path], dep
             setattr(snapshot.state, name, account)
         roles[role] = TypedValue.encoded(snapshot, hint, where)
     return structs.replace(resumed, roles=roles)
+
+
+def charge_lost_rounds(saved: TypedValue, role: RoleId, role_class: type[Role], rounds: int) -> TypedValue:
+    """Return the snapshot of a role that is restarted, with so many rounds that it may have made since as spent."""
+    if not (names := _list_accounts(role_class)):
+        return saved
+    hint, where = snapshot_type(role_class), f"{role}: state"
+    snapshot = saved.of_type(hint, where)
+    for name in names:
+        getattr(snapshot.state, name).resume(0, [Metric(0.0, role, {"epsilon": math.nan})] * rounds)
+    return TypedValue.encoded(snapshot, hint, where)
 
 
 def _list_accounts(role_class: type[Role]) -> list[str]:

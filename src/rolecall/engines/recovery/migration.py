@@ -100,6 +100,10 @@ class RolePlaces:
         self.roles[node] = dict.fromkeys(found.role for found in hosted)
         return [found.role for found in hosted if found.has_main]
 
+    def is_placed(self, role: RoleId) -> bool:
+        """Return whether a role is on a node, or is being deployed to one."""
+        return any(role in roles for places in (self.roles, self._coming) for roles in places.values())
+
     def home(self, role: RoleId) -> str:
         """Return the node that a role is on, or would be on."""
         return next((node for node, roles in self.roles.items() if role in roles), role.home)
@@ -124,13 +128,13 @@ class RolePlaces:
             to = min(there, key=lambda name: len(self.roles.get(name, ())) + self._under_way[name])
         self._under_way[to] += 1
         try:
-            await self._require_node(to)
+            await self.require_node(to)
             async with self._moving[role]:
                 return await self._move(role, to, source)
         finally:
             self._under_way -= Counter([to])
 
-    async def _require_node(self, to: str) -> None:
+    async def require_node(self, to: str) -> None:
         """Start a node that joins later; raise `ConfigError` where there is no such node."""
         self.open_dormant(to)
         async with self._moving[RoleId.of(to, NATIVE)]:

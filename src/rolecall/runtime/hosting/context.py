@@ -91,7 +91,7 @@ class NodeContext(ABC):
     __slots__ = (
         "_computing", "_last_call_id", "_tasks", "_thread", "auditor", "began_s", "cache", "checker", "computing",
         "dead_letter_count", "dead_letters", "directory", "errors", "gate", "incarnation", "logger", "loop", "name",
-        "observers", "opened_s", "options", "round_watcher", "shared_elements", "tracer", "waits_",
+        "observers", "on_safe_point", "opened_s", "options", "round_watcher", "shared_elements", "tracer", "waits_",
     )  # fmt: skip
 
     computing: ComputeBackend
@@ -112,6 +112,8 @@ class NodeContext(ABC):
         """Holds routines between two rounds, if checkpoints are taken."""
         self.round_watcher: RoundWatcher | None = None
         self.tracer: NodeTracer | None = None
+        self.on_safe_point: Callable[[Any, str], Coroutine[Any, Any, None]] | None = None
+        """Awaited with a role instance and the name of its routine that has come to a safe point."""
         self._computing = computing
         self.configure(options or NodeOptions())
         self.incarnation = secrets.randbits(63)

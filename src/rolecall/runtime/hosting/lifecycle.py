@@ -30,6 +30,8 @@ from rolecall.runtime.messaging.mailbox import Mailbox
 # -------------------------------------------------------------------------------------------------------------- life
 
 TEARDOWN_S = 10.0
+ABANDON_S = 20.0
+"""How long a role that stops waits for a thread that ignores its cancellation."""
 WITHDRAW_S = 30.0
 """How long the main routine and the calls of a role that is to move may take to end, while it works as ever."""
 QUIET_S = 10.0
@@ -40,9 +42,36 @@ class RoleLifecycle(ABC):
     """Starts, pauses, resumes and stops a role, and owns its tasks."""
 
     __slots__ = (
-        "_begun", "_early", "_end", "_ended_", "_main_ended", "_main_over", "_main_paused_", "_over_", "_resumed_",
-        "_starting", "_tasks", "cleared_", "declared", "draining", "draws", "id", "leaving", "mailboxes", "node",
-        "node_lost", "proxies", "role", "seed", "since_s", "status", "takes_work", "watchers", "why_lost",
+        "_begun",
+        "_early",
+        "_end",
+        "_ended_",
+        "_keeper",
+        "_main_ended",
+        "_main_over",
+        "_main_paused_",
+        "_over_",
+        "_resumed_",
+        "_spawned_",
+        "_starting",
+        "_tasks",
+        "cleared_",
+        "declared",
+        "draining",
+        "draws",
+        "id",
+        "leaving",
+        "mailboxes",
+        "node",
+        "node_lost",
+        "proxies",
+        "role",
+        "seed",
+        "since_s",
+        "status",
+        "takes_work",
+        "watchers",
+        "why_lost",
     )  # fmt: skip
 
     role: Role
@@ -55,6 +84,7 @@ class RoleLifecycle(ABC):
     _ended = OnUse(LazyEvent)
     cleared = OnUse(LazyEvent)
     _resumed = OnUse(LazyEvent)
+    _spawned = OnUse(set[asyncio.Task[Any]])
     _over = OnUse(LazyEvent)
     _main_paused = OnUse(LazyEvent)
     started: dict[Invocation, None]
@@ -74,6 +104,7 @@ class RoleLifecycle(ABC):
         self.node_lost = False
         self.why_lost = "it has stopped"
         self._tasks: TaskGroup | None = None
+        self._keeper: asyncio.Task[Any] | None = None
         self._begun = False
         self._early: tuple[tuple[Callable[[], Coroutine[Any, Any, Any]], str], ...] = ()
         self._end = LazyEvent()
@@ -111,6 +142,7 @@ class RoleLifecycle(ABC):
 
         A cancellation of what is around the node does not reach them: the node stops its roles then, in order.
         """
+        self._keeper = asyncio.current_task()
         try:
             async with anyio.create_task_group() as self._tasks:
                 self._tasks.cancel_scope.shield = True
@@ -125,12 +157,28 @@ class RoleLifecycle(ABC):
     def spawn(self, function: Callable[[], Coroutine[Any, Any, Any]], name: str) -> None:
         """Start a task of the role, in a context of its own: nothing of the caller's leaks into it."""
         if self._tasks is not None:
-            _ = context_of(self.node.name).run(functools.partial(self._tasks.start_soon, function, name=name))
+            _ = context_of(self.node.name).run(
+                functools.partial(self._tasks.start_soon, self._track, function, name=name)
+            )
             return
         self._early += ((function, name),)
         if not self._begun:  # many roles never have a task, and a node may be one of thousands
             self._begun = True
             self.node.spawn(self.live, str(self.id))
+
+    async def _track(self, function: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._spawned.add(task)
+        try:
+            await function()
+        finally:
+            self._spawned.remove(task)
+
+    def abandon_threads(self) -> None:
+        """Stop waiting for the threads of a role that has ended: asyncio's own cancellation passes anyio's shields."""
+        for task in self._spawned:
+            task.cancel()
 
     # ------------------------------------------------------------------------------------------ statuses
 
@@ -195,7 +243,7 @@ class RoleLifecycle(ABC):
             except BaseException as error:
                 goes_on = self.leaving and is_parked(error)
                 failure = failure_of(error, f"{self.id}.main")
-                if isinstance(error, asyncio.CancelledError) and not self._end.is_set():  # by code of the role
+                if isinstance(error, asyncio.CancelledError) and not self._is_ending():  # by code of the role
                     failure = failure or RemoteError("CancelledError", "its task was cancelled", f"{self.id}.main")
                 if failure is None and not is_parked(error):
                     raise
@@ -206,6 +254,10 @@ class RoleLifecycle(ABC):
                     ended(failure)
 
         self.spawn(run, f"{self.id}.main")
+
+    def _is_ending(self) -> bool:
+        """Return whether the role has ended, or all tasks of the loop are cancelled, as when `asyncio.run` returns."""
+        return self._end.is_set() or (self._keeper is not None and self._keeper.cancelling() > 0)
 
     async def pause(self) -> None:
         """Stop taking new work and wait until the running handlers have ended or reached their safe point."""
@@ -341,6 +393,9 @@ class RoleLifecycle(ABC):
         if not await soon(self._ended.is_set):
             busy = ", ".join(dict.fromkeys(call.label for call in self.running)) or "a task of its own"
             self.node.log("warning", self.id, f"does not stop before {busy} does, which was cancelled")
+            with anyio.move_on_after(ABANDON_S):
+                await self._ended.wait()
+            self.abandon_threads()
             await self._ended.wait()
 
     def _close(self, why: str, error_class: type[RoleLost]) -> None:
@@ -403,6 +458,8 @@ class RoleLifecycle(ABC):
         handling, gate = CURRENT.get(), self.node.gate
         resumable = isinstance(handling, Invocation) and handling.target.options.resumable
         routine = f"{self.id}.main" if handling is None else handling.label
+        if self.node.on_safe_point is not None:
+            await self.node.on_safe_point(self, routine)
         gate = gate if gate is None or handling is None or routine in gate.started else None
         if gate is not None and handling is None and not type(self.role).lockstep and not gate.is_asynchronous:
             gate = None

@@ -6,6 +6,7 @@ by itself after so many seconds; without, another fault must undo it.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -192,7 +193,7 @@ class Injector:
         self, world: FaultTarget, loop: VirtualLoop, on_change: Callable[[str, Fault], None] = lambda what, fault: None
     ) -> None:
         self._world, self._loop, self._on_change = world, loop, on_change
-        self._crashed: dict[str, object] = {}
+        self._crashed: dict[str, Crash] = {}
         self._paused: dict[str, dict[object, None]] = defaultdict(dict)
         self._slow: dict[str, dict[object, float]] = defaultdict(dict)
         self._full: dict[str, dict[object, int]] = defaultdict(dict)
@@ -212,6 +213,13 @@ class Injector:
         for_s = getattr(fault, "for_s", None)
         if end is not None and for_s is not None:
             self._loop.at(self._loop.now_s() + for_s, None, self._end, fault, end)
+
+    def restart(self, node: str) -> None:
+        """Restart a node without its state, as an engine does, unless a crash keeps it down for a given time."""
+        crash = self._crashed.get(node)
+        if crash is None or crash.for_s is None:
+            self._crashed.pop(node, None)
+            self._world.restart(node, state="none")
 
     def _end(self, fault: Fault, end: End) -> None:
         self._on_change("end", fault)
@@ -247,7 +255,7 @@ class Injector:
     def _crash(self, fault: Crash) -> End | None:
         if fault.node in self._crashed:
             return None
-        token = self._crashed[fault.node] = object()
+        token = self._crashed[fault.node] = copy.copy(fault)  # an object of its own: a fault may be used twice
         self._world.crash(fault.node, how=fault.how)
         return partial(self._restart, fault.node, fault.state, token)
 

@@ -60,9 +60,13 @@ class LinkTable:
         if self.links.get(link.peer.name) is link:
             del self.links[link.peer.name]
         if fence:
-            self._fenced[link.peer.life] = link.ended or ""
-            if len(self._fenced) > _FENCED_MAX:
-                del self._fenced[next(iter(self._fenced))]
+            self.fence(link.peer.life, link.ended or "")
+
+    def fence(self, life: tuple[str, int], why: str) -> None:
+        """Refuse a life of a node from now on."""
+        self._fenced[life] = why
+        if len(self._fenced) > _FENCED_MAX:
+            del self._fenced[next(iter(self._fenced))]
 
     def to(self, peer: NodeIdentity) -> Link | None:
         """Return the link to that very life of a node."""

@@ -165,6 +165,10 @@ class LinkManager:
         """
         return await self._connector.dial(address, name, attempts)
 
+    def fence(self, name: str, incarnation: int, why: str) -> None:
+        """Refuse an incarnation of a node from now on, whether or not there has been a link to it."""
+        self._table.fence((name, incarnation), why)
+
     def connect_by(self, connect: Callable[[str], Awaitable[Connection]]) -> None:
         """Have connections made by a function that takes an address, in place of gRPC, to whatever address it takes."""
         self._connector.connect = connect

@@ -1,0 +1,201 @@
+"""Gives nodes their roles: all together at the start, and one by one when they join later or come back."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+import anyio
+import anyio.to_thread
+
+from rolecall.core.errors import ApplicationFailed, RolecallError
+from rolecall.core.ids import RoleId
+from rolecall.core.records import DEPLOYMENT
+from rolecall.engines.conductor.connections import AgentFailed
+from rolecall.engines.conductor.membership import Membership
+from rolecall.engines.conductor.run_state import RunState, failure_of, not_deployed
+from rolecall.engines.conductor.snapshots import SnapshotKeeper
+from rolecall.engines.conductor.start_progress import StartProgress
+from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.reports import HostedRole
+from rolecall.engines.recovery.migration import RolePlaces
+
+if TYPE_CHECKING:
+    from anyio.abc import TaskGroup
+
+PROGRESS_S: Final = 1.0  # how often the progress of a deployment is logged
+
+
+class Deployer:
+    """Deploys to nodes, restores their roles and sets them up.
+
+    `on_ready` is awaited with a node that has joined late and its roles, once these are set up.
+    """
+
+    def __init__(
+        self,
+        run: RunState,
+        members: Membership,
+        places: RolePlaces,
+        snapshots: SnapshotKeeper,
+        on_ready: Callable[[str, list[HostedRole]], Awaitable[None]],
+    ) -> None:
+        self._run, self._members, self._places = run, members, places
+        self._snapshots, self._on_ready = snapshots, on_ready
+        self._connections, self._roles = members.connections, places.roles
+        self.progress = StartProgress(run)
+        self.not_set_up: dict[RoleId, Exception] = {}
+        self._classes: dict[str, tuple[dict[str, int], bool]] = {}
+        self._admissions: dict[str, asyncio.Future[None]] = {}
+        """The deployments to nodes that joined while others were at work."""
+        self._tasks: TaskGroup | None = None
+        self._begun = anyio.Event()
+
+    # ------------------------------------------------------------------------------------------ at the start
+
+    async def deploy(self) -> None:
+        """Deploy to all nodes side by side, and tell each where the others' roles are.
+
+        Raises:
+            CallerError: the application does not fit a node; the conductor undoes what the others have.
+            ApplicationFailed: a node could not host its roles for another reason.
+        """
+        began_s = logged_s = anyio.current_time()
+        total, nodes = len(self._members.nodes), list(self._members.nodes)
+        try:
+            await self._connections.prepare(nodes)
+            plan = {node: (self._run.request(node),) for node in nodes}
+            async for node, hosted in self._connections.call(Agent.deploy, plan):
+                self._places.mains.update(dict.fromkeys(self._places.deployed(node, hosted), node))
+                if anyio.current_time() - logged_s >= PROGRESS_S and len(self._roles) < total:
+                    logged_s = anyio.current_time()
+                    self._log(f"{len(self._roles)} of {total} nodes have their roles, {node} the last")
+        except AgentFailed as failed:
+            others = f"; what {len(self._roles)} other nodes had is undone" if self._roles else ""
+            self._log(f"{failed.node} could not take its roles{others}")
+            raise not_deployed(failed.node, failed.error) from failed.error
+        if (took_s := anyio.current_time() - began_s) >= PROGRESS_S / 10:  # nobody has waited otherwise
+            self._log(f"{total} nodes have their {sum(map(len, self._roles.values()))} roles, after {took_s:.2f} s")
+        await self._connections.bind(nodes, self._roles)
+        if self._run.checkpoints is not None and (resumed := self._run.checkpoints.resumed) is not None:
+            saved = {n: {r: resumed.roles[r] for r in self._roles.get(n, ()) if r in resumed.roles} for n in nodes}
+            async for _ in self._connections.call(Agent.restore_roles, {n: (of,) for n, of in saved.items() if of}):
+                pass
+
+    def _log(self, text: str) -> None:
+        self._run.log("info", DEPLOYMENT, text)
+
+    async def set_up(self) -> None:
+        """Set all roles up side by side; return when they are ready and hear each other."""
+        self.progress.roles = sum(map(len, self._roles.values()))
+        self._run.observers.append(self.progress)
+        try:
+            answers, failures = await self._members.call(Agent.set_up, nodes=list(self._roles))
+        finally:
+            self._run.observers.remove(self.progress)
+        for node, error in failures.items():
+            if node not in self._members.lost:
+                raise ApplicationFailed(f"node {node}", "setup", error)
+        for role, error in self.not_set_up.items():
+            self._run.not_set_up(role, error)
+            self._places.mains.pop(role, None)
+        self.not_set_up.clear()
+        self.check_classes({role: found for of_node in answers.values() for role, found in of_node.items()})
+
+    def check_classes(self, found: Mapping[str, tuple[dict[str, int], bool]]) -> None:
+        """Raise `ConfigError` if the data of these roles number their classes otherwise than those seen so far."""
+        if new := {role: classes for role, classes in found.items() if classes not in self._classes.values()}:
+            from rolecall.learn.data.classes import require_same_classes  # runs without such data need no numpy
+
+            self._classes |= new
+            require_same_classes(self._classes)
+
+    # ------------------------------------------------------------------------------------------ later
+
+    def open(self, tasks: TaskGroup) -> None:
+        """Admit nodes from now on, and those that came while the others were being deployed."""
+        self._tasks = tasks
+        for node in self._members.nodes:
+            if node not in self._roles:
+                self.admit(node)
+        self._begun.set()
+
+    def close(self) -> None:
+        """Admit no more nodes."""
+        self._tasks = None
+        self._begun.set()
+
+    def admit(self, node: str) -> None:
+        """Begin to give a node its roles, if the others are at work."""
+        if self._tasks is not None and self._run.failure is None:
+            self._admissions[node] = asyncio.get_running_loop().create_future()
+            self._tasks.start_soon(self._let_in, node, self._admissions[node])
+
+    async def admitted(self, node: str, *, retry: bool = False) -> None:
+        """Wait until a node that has joined has its roles; raise the error if it cannot take them, or is gone.
+
+        With `retry`, a node that could not take them before is asked again.
+        """
+        await self._begun.wait()
+        admission = self._admissions.get(node)
+        if retry and admission is not None and admission.done() and admission.exception() is not None:
+            self.admit(node)
+        if (admission := self._admissions.get(node)) is not None:
+            await asyncio.wait([admission])
+            admission.result()
+        _ = self._members.agent(node)
+
+    async def _let_in(self, node: str, admission: asyncio.Future[None]) -> None:
+        """Deploy to a node while others work; its failure does not end the run."""
+        try:
+            await self._deploy_late(node)
+        except Exception as error:
+            problem = error.error if isinstance(error, AgentFailed) else error
+            self._run.log("error", node, f"could not join: {problem}")
+            if self._admissions[node] is admission:  # else a later incarnation has joined meanwhile
+                await self._undo(node)
+            admission.set_exception(problem)
+            admission.exception()  # it is told here, and so is no surprise where nobody waits for it
+        finally:
+            if not admission.done():  # also where the run has ended meanwhile
+                admission.set_result(None)
+
+    async def _undo(self, node: str) -> None:
+        roles = self._places.lose(node) or {}
+        if node not in self._members.lost:
+            try:
+                await self._members.agent(node).finish()
+            except RolecallError as failure:
+                self._run.log("warning", node, f"could not undo its deployment: {failure}")
+        for role in roles:
+            self._connections.announce_end(role, "its node could not join")
+
+    async def _deploy_late(self, node: str) -> None:
+        agent = self._members.agent(node)
+        await self._connections.prepare([node])
+        hosted = await agent.deploy(self._places.request(self._run.request(node), node, self._run.app))
+        self._places.deployed(node, hosted)
+        async with self._places.changing:  # first: it refuses roles whose node it does not know
+            await self._connections.bind([node], self._roles)
+        roles = [found.role for found in hosted]
+        await self._connections.announce(node, roles)
+        await self.restore(node, roles)
+        await agent.set_up()
+        for role in roles:
+            if (error := self.not_set_up.pop(role, None)) is not None:
+                raise failure_of(role, "setup", error)
+        await self._on_ready(node, hosted)
+        self._run.log("info", node, f"has joined: {', '.join(role.name for role in roles) or 'no role'}")
+
+    async def restore(self, node: str, roles: Iterable[RoleId]) -> None:
+        """Give roles that start while others work their last snapshots, or their states in the last checkpoint."""
+        roles = list(roles)
+        saved = self._snapshots.take_for_restart(roles)
+        checkpoints = self._run.checkpoints
+        others = [role for role in roles if not self._snapshots.is_current(role)]
+        if others and checkpoints is not None and node in self._run.lost_nodes:
+            last = await anyio.to_thread.run_sync(checkpoints.last)
+            saved |= {role: last.roles[role] for role in others if last is not None and role in last.roles}
+        if saved:
+            await self._members.ask(node, Agent.restore_roles, saved)

@@ -1,0 +1,216 @@
+"""The start calls and main routines of a run: starts them, judges their ends, and starts them again."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import anyio
+
+from rolecall.app.spec import Call
+from rolecall.app.structure import calls
+from rolecall.core import errors
+from rolecall.core.declarations import declarations
+from rolecall.core.ids import RoleId
+from rolecall.engines.conductor.checkpointer import Checkpointer
+from rolecall.engines.conductor.deploying import Deployer
+from rolecall.engines.conductor.hangs import HangDetector
+from rolecall.engines.conductor.membership import Membership
+from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failure, failure_of
+from rolecall.engines.conductor.snapshots import SnapshotKeeper
+from rolecall.engines.conductor.supervisor import Supervisor
+from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.reports import HostedRole
+from rolecall.engines.recovery.migration import RolePlaces
+from rolecall.runtime.messaging.directory import NATIVE
+
+if TYPE_CHECKING:
+    from anyio.abc import TaskGroup
+
+
+class Routines:
+    """Runs the routines of an application, and passes their failures to the policy of their roles."""
+
+    def __init__(
+        self,
+        run: RunState,
+        members: Membership,
+        places: RolePlaces,
+        checkpointer: Checkpointer | None,
+        result: RunResult,
+    ) -> None:
+        self._run, self._members, self._places = run, members, places
+        self._checkpointer, self._result = checkpointer, result
+        self.snapshots = SnapshotKeeper(run, members, places, checkpointer)
+        self.deployer = Deployer(run, members, places, self.snapshots, self._start_late)
+        self.supervisor = Supervisor(run, members, places, self.deployer, self._start_late)
+        self._mains = places.mains
+        self._calls: dict[int, Call] = {}
+        """The start calls that are under way."""
+        self._finished: set[RoleId] = set()
+        """Roles with a snapshot from after their main routine, which is therefore not started again."""
+        self._hung: set[RoleId] = set()
+        self._tasks: TaskGroup | None = None
+
+    async def start(self, tasks: TaskGroup) -> None:
+        """Make the start calls and start the main routines.
+
+        Raises:
+            ConfigError: there are none, and the run would end at once.
+        """
+        started = calls(self._run.app)
+        self._tasks = tasks
+        self.deployer.open(tasks)
+        if self._run.policies.any_restarts:
+            self.supervisor.open(tasks)
+            tasks.start_soon(self.snapshots.run)
+        seen: Counter[str] = Counter()
+        for number, call in enumerate(started):
+            seen[call.call] += 1
+            name = call.call if seen[call.call] == 1 else f"{call.call}#{seen[call.call]}"
+            tasks.start_soon(self._run_call, number, call, name, name=f"start {name}")
+        await self._members.call(Agent.start_mains, nodes=dict.fromkeys(self._mains.values()))
+        tasks.start_soon(HangDetector(self._run, self._members, self._list_running, self._end_hung).run)
+
+    def close(self) -> None:
+        """Start and restart nothing any more."""
+        self._tasks = None
+        self.deployer.close()
+        self.supervisor.close()
+
+    def _list_running(self) -> dict[str, str]:
+        running = {f"{role}.main": node for role, node in self._mains.items()}
+        return running | {call.call: self._places.home(RoleId(call.role)) for call in self._calls.values()}
+
+    # ------------------------------------------------------------------------------------------ start calls
+
+    async def _run_call(self, number: int, call: Call, name: str) -> None:
+        """Make a start call, and make it again each time that its role has been restarted."""
+        role, returned = RoleId(call.role), False
+        try:
+            while not (returned := await self._call_once(number, call, name)):
+                if (outage := self.supervisor.outages.get(role)) is None:
+                    return
+                await outage.done.wait()
+                if not outage.restored:
+                    return
+                await self.snapshots.rewind(call.call, self._places.home(role), outage.restored)
+        finally:
+            self._run.routine_ended(returned=returned)
+
+    async def _call_once(self, number: int, call: Call, name: str) -> bool:
+        """Make a start call on the node of its role, and keep the result under a name; return whether it returned."""
+        role, node = RoleId(call.role), ""
+        self._calls[number] = call
+        try:
+            node = self._places.node_of(role)
+            arguments = None if node == role.home else self._run.arguments_of(number)
+            value = await self._members.agent(node).call_started(number, arguments)
+            declared = declarations(self._run.roles[role].role_class)
+            hint = declared.channels[call.channel].signature(declared.role_class).result
+            self._result.returned[name] = value.of_type(hint, name)
+        except Exception as error:
+            is_gone = node in self._members.lost and not self._places.is_placed(role)
+            is_judged = is_gone or role in self.supervisor.outages or role in self._hung or self._run.stop.is_set()
+            if not (is_judged and isinstance(error, errors.RolecallError)):
+                self._fail(role, call.channel, error)
+            return False
+        finally:
+            del self._calls[number]
+        if self._run.policies.any_restarts:  # its node may yet be lost before the final states are collected
+            await self.snapshots.save(self._places.home(role), call.call)
+        return role not in self.supervisor.outages or not self._run.policies.restarts(role)
+
+    # ------------------------------------------------------------------------------------------ main routines
+
+    async def _start_late(self, node: str, hosted: list[HostedRole]) -> None:
+        """Start the main routines of roles that have become ready while others were at work."""
+        roles = [found.role for found in hosted]
+        mains = [found.role for found in hosted if found.has_main and found.role not in self._finished]
+        if self._run.policies.any_restarts:
+            await self.supervisor.find_pinned([node])
+        _ = self._members.agent(node)
+        self._run.more(len(mains))
+        if self._checkpointer is not None:
+            self._checkpointer.late.update(mains)
+        self._mains.update(dict.fromkeys(mains, node))
+        self._hung.difference_update(roles)
+        if mains:
+            self._run.repeats.rewind(roles)
+        self.supervisor.note_return(node, roles)
+        await self._members.agent(node).start_mains(mains)
+
+    def main_ended(self, role: RoleId, phase: str, error: Exception | None, policy: str | None) -> None:
+        """Judge the end of a main routine, or the loss of a role in a move."""
+        if error is not None:
+            self._fail(role, phase, error, policy)
+        elif self._checkpointer is not None and role in self._mains:
+            self._checkpointer.returned.add(role)
+        if (node := self._mains.pop(role, None)) is None:
+            return
+        if error is None and self._tasks is not None and self._run.policies.restarts(role):
+            self._tasks.start_soon(self._finish_main, role, node)
+        else:
+            self._run.routine_ended(returned=error is None)
+
+    async def _finish_main(self, role: RoleId, node: str) -> None:
+        try:
+            await self.snapshots.save(node, f"{role}.main")
+            if role not in self.supervisor.outages:
+                self._finished.add(role)
+        finally:
+            self._run.routine_ended(returned=True)
+
+    # ------------------------------------------------------------------------------------------ failures
+
+    def _fail(self, role: RoleId, phase: str, error: Exception, policy: str | None = None) -> None:
+        node, why = self._places.home(role), errors.summary_of(error)
+        is_final = isinstance(error, errors.TooFewClients)  # the application has asked to end then
+        if is_final or self.supervisor.take_over(node, [role], "error", why, failure_of(role, phase, error)):
+            self._run.fail(role, node, phase, error, policy)
+        else:
+            self._run.log("error", role, describe_failure(phase, error))
+            self._drop_main(role)
+
+    def _drop_main(self, role: RoleId) -> None:
+        if self._mains.pop(role, None) is not None:
+            self._run.routine_ended(returned=False)
+
+    def lose(self, node: str, why: str, *, is_at_work: bool) -> None:
+        """Judge the loss of a node with its roles."""
+        roles = self._places.lose(node)
+        if roles is None and node in self._run.lost_nodes:  # it has died again before it had them back
+            roles = {}
+        failure = failure_of(f"node {node}", "the run", errors.NodeLost(RoleId.of(node, NATIVE), why, "unknown"))
+        others = None if roles is None else self.supervisor.take_over(node, roles, "lost", why, failure)
+        self._run.lose(node, why, failure, others)
+        for role in [role for role, home in self._mains.items() if home == node]:
+            del self._mains[role]
+            if is_at_work:
+                self._run.routine_ended(returned=False)
+
+    def _end_hung(self, routine: str, why: str, is_last: bool) -> None:
+        """End a role that hangs; if the others have finished, the run does without it whatever its policy is."""
+        name, _, phase = routine.rpartition(".")
+        role = RoleId(name)
+        node = self._places.home(role)
+        failure = failure_of(role, phase, TimeoutError(f"it hangs: {why}"))
+        self._run.log("error", role, f"it hangs: {why}")
+        if is_last or self.supervisor.take_over(node, [role], "hung", why, failure):
+            if not is_last and not self._run.tolerates(role):
+                self._run.end(failure)
+                return
+            self._hung.add(role)
+            self._run.tolerate(failure)
+            self._run.record_failure(role, node, "hung", "resign", why)
+            if self._tasks is not None:
+                self._tasks.start_soon(self._remove_hung, role, node, self._mains.pop(role, None) is not None)
+        else:
+            self._drop_main(role)
+
+    async def _remove_hung(self, role: RoleId, node: str, had_main: bool) -> None:
+        with contextlib.suppress(errors.RolecallError), anyio.move_on_after(self._members.connections.timeout_s or 1):
+            await self._members.ask(node, Agent.end_role, role, "it hangs")
+        if had_main:
+            self._run.routine_ended(returned=False)

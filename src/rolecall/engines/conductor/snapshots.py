@@ -1,0 +1,176 @@
+"""The last snapshot of each role, which the conductor keeps so that the role can be restarted."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable
+from functools import partial
+from typing import Final
+
+import anyio
+
+from rolecall.app.structure import calls
+from rolecall.core.declarations import declarations
+from rolecall.core.errors import RoleLost
+from rolecall.core.ids import RoleId
+from rolecall.engines.conductor.checkpointer import Checkpointer
+from rolecall.engines.conductor.final_states import collect_best
+from rolecall.engines.conductor.membership import Membership
+from rolecall.engines.conductor.model_role import started_roles
+from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.reports import TypedValue
+from rolecall.engines.recovery.accounts import charge_lost_rounds
+from rolecall.engines.recovery.migration import RolePlaces
+
+WAIT_S: Final = 2.0
+"""How long a start call waits for the snapshots of other nodes; a node that takes longer is not asked until it has."""
+PERIOD_S: Final = 10.0
+"""The time between two snapshots of a node that no safe point covers."""
+
+_Saved = dict[RoleId, TypedValue | None]
+
+
+class SnapshotKeeper:
+    """Takes snapshots while a routine waits at a safe point: of its node, and for a start call also of those it drives.
+
+    A node is driven by a start call if it has no routine of its own. Their snapshots are of the same moment, so that a
+    round which is repeated begins from the same states.
+    """
+
+    def __init__(
+        self, run: RunState, members: Membership, places: RolePlaces, checkpointer: Checkpointer | None
+    ) -> None:
+        self._run, self._members, self._places, self._checkpointer = run, members, places, checkpointer
+        self._started = started_roles(run)
+        resumed = None if run.checkpoints is None else run.checkpoints.resumed
+        self._resumed = {} if resumed is None else resumed.roles
+        self._saved: _Saved = {}
+        self._together: dict[RoleId, set[RoleId]] = {}
+        """For a role with a routine, the roles whose snapshots were taken at its last safe point."""
+        self._rounds: dict[str, int] = {}
+        """For each routine, the rounds of the run before its snapshot, as checkpoints count them."""
+        self._covered: set[RoleId] = set()
+        self._asked: dict[str, asyncio.Task[_Saved | None]] = {}
+
+    def is_current(self, role: RoleId) -> bool:
+        """Return whether a snapshot of a role has been taken in this run."""
+        return role in self._saved
+
+    def take_for_restart(self, roles: Iterable[RoleId]) -> dict[RoleId, TypedValue]:
+        """Return the snapshots of some roles; their privacy accounts are charged for the rounds that are lost."""
+        found = {}
+        for role in roles:
+            if role not in self._saved and role in self._resumed:
+                found[role] = self._resumed[role]
+            elif (saved := self._saved.get(role)) is not None and role in self._run.roles:
+                role_class, rounds = self._run.roles[role].role_class, self._run.app.recovery.snapshot_every
+                found[role] = self._saved[role] = charge_lost_rounds(saved, role, role_class, rounds)
+        return found
+
+    # ------------------------------------------------------------------------------------------ taking
+
+    async def save(self, node: str, routine: str, rounds: int = 0) -> bool:
+        """Take the snapshots for a routine on a node, which is between two rounds; return False if it is lost."""
+        role = RoleId(routine.rpartition(".")[0])
+        is_start_call = role in self._started and routine != f"{role}.main"
+        driven = self._driven_nodes(node) if is_start_call else []
+        if not self._run.policies.restarts(role):
+            driven = [other for other in driven if self._has_restarting(other)]
+            if not driven and not self._has_restarting(node):
+                return True
+        before = 0 if self._checkpointer is None else self._checkpointer.round
+        others = {other: self._ask(other) for other in driven if other not in self._asked}
+        own = await self._fetch(node)
+        if others:
+            await asyncio.wait(others.values(), timeout=WAIT_S)
+        if own is None:
+            return node in self._members.nodes
+        if is_start_call:
+            call = partial(self._members.call, nodes=[node])
+            await collect_best(self._run, call, RoleId(self._run.app.model or role), is_between_rounds=True)
+        if role not in self._places.roles.get(node, ()):  # it is being restarted from the snapshots before
+            return False
+        for task in others.values():
+            own |= (task.result() or {}) if task.done() and not task.cancelled() else {}
+        self._saved |= own
+        self._together[role] = set(own)
+        self._covered.update(own)
+        self._rounds[routine] = before + rounds
+        self._run.repeats.commit(own)
+        return True
+
+    async def run(self) -> None:
+        """Take snapshots from time to time of the nodes that no safe point covers."""
+        anew = {RoleId(call.role) for call in calls(self._run.app) if not self._is_resumable(call.role, call.channel)}
+        try:
+            while True:
+                await anyio.sleep(PERIOD_S)
+                for node, roles in list(self._places.roles.items()):
+                    is_due = not self._covered.issuperset(roles) and anew.isdisjoint(roles)
+                    if is_due and node not in self._asked and self._has_restarting(node):
+                        self._ask(node).add_done_callback(self._keep_uncovered)
+        finally:
+            for task in list(self._asked.values()):
+                task.cancel()
+
+    def _keep_uncovered(self, task: asyncio.Task[_Saved | None]) -> None:
+        found = {} if task.cancelled() else task.result() or {}
+        self._saved |= {role: saved for role, saved in found.items() if role not in self._covered}
+
+    def _is_resumable(self, role: str, channel: str) -> bool:
+        hosting = self._run.roles.get(RoleId(role))
+        return hosting is not None and declarations(hosting.role_class).channels[channel].options.resumable
+
+    def _has_restarting(self, node: str) -> bool:
+        return any(map(self._run.policies.restarts, self._places.roles.get(node, ())))
+
+    def _driven_nodes(self, own: str) -> list[str]:
+        busy = {own, *self._places.mains.values()}
+        roles = self._places.roles.items()
+        return [node for node, there in roles if node not in busy and there and self._started.keys().isdisjoint(there)]
+
+    def _ask(self, node: str) -> asyncio.Task[_Saved | None]:
+        task = self._asked[node] = asyncio.create_task(self._fetch(node), name=f"snapshots of {node}")
+        task.add_done_callback(lambda _: self._asked.pop(node))
+        return task
+
+    async def _fetch(self, node: str) -> _Saved | None:
+        """Return the snapshots of the roles of a node, None for each that has nothing to save."""
+        roles = [role for role in self._places.roles.get(node, ()) if role not in self._run.recovering]
+        try:
+            found = await self._members.ask(node, Agent.snapshots)
+        except RoleLost:
+            return None
+        except Exception as error:
+            self._run.warn_once(node, f"no snapshot can be taken, so a restart would lose progress: {error}")
+            return None
+        there = self._places.roles.get(node, ())
+        return {role: found.get(role) for role in roles if role in there and role not in self._run.recovering}
+
+    # ------------------------------------------------------------------------------------------ restoring
+
+    async def rewind(self, routine: str, node: str, restored: Collection[RoleId]) -> None:
+        """Prepare for a start call on a node to repeat its rounds; the roles `restored` are at their snapshots.
+
+        The roles that it drives are rolled back, unless other routines use them, too.
+        """
+        role = RoleId(routine.rpartition(".")[0])
+        if len(calls(self._run.app)) == 1 and not self._places.mains:
+            living = self._together.get(role, set()).difference(restored, self._run.recovering)
+            saved = self.take_for_restart(sorted(living))
+            plan = {
+                other: ({each: saved.get(each) for each in roles if each in living},)
+                for other, roles in self._places.roles.items()
+                if not living.isdisjoint(roles)
+            }
+            failures: dict[str, Exception] = {}
+            timeout_s = self._members.connections.timeout_s or None
+            async for _ in self._members.connections.call(Agent.roll_back, plan, failures, timeout_s):
+                pass
+            for other, error in failures.items():
+                if not isinstance(error, RoleLost):
+                    self._run.log("warning", other, f"its roles could not be rolled back: {error}")
+        self._run.repeats.rewind([each for each in self._run.repeats.roles if each not in self._places.mains])
+        if self._checkpointer is not None:
+            await self._checkpointer.continue_counting(node, routine, self._rounds.get(routine))

@@ -1,0 +1,246 @@
+"""Applies the policies "rerun" and "reassign": restarts failed roles from their snapshots, within a limit."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import anyio
+
+from rolecall.core.errors import RolecallError, summary_of
+from rolecall.core.ids import RoleId
+from rolecall.engines.conductor.deploying import Deployer
+from rolecall.engines.conductor.membership import Membership
+from rolecall.engines.conductor.model_role import started_roles
+from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.reports import HostedRole
+from rolecall.engines.recovery.migration import RolePlaces
+from rolecall.runtime.hosting.pinning import is_pinned
+
+if TYPE_CHECKING:
+    from anyio.abc import TaskGroup
+
+
+@dataclass(eq=False)
+class Outage:
+    """A role that is out of service; `failure` is the error of the run if it cannot do without the role.
+
+    `done` is set when the role is back, together with the roles `restored`, or has been given up.
+    """
+
+    role: RoleId
+    node: str
+    cause: str
+    why: str
+    failure: Exception
+    is_awaited: bool = False
+    """Whether the run must not end meanwhile."""
+    restored: list[RoleId] = field(default_factory=list)
+    done: anyio.Event = field(default_factory=anyio.Event)
+
+
+class Supervisor:
+    """Restarts roles, one attempt after the other, with a pause that doubles.
+
+    `on_ready` is awaited with a node and the roles that are back on it; it calls `note_return`.
+    """
+
+    def __init__(
+        self,
+        run: RunState,
+        members: Membership,
+        places: RolePlaces,
+        deployer: Deployer,
+        on_ready: Callable[[str, list[HostedRole]], Awaitable[None]],
+    ) -> None:
+        self._run, self._members, self._places = run, members, places
+        self._deployer, self._on_ready = deployer, on_ready
+        self._settings = run.app.recovery
+        self._started = started_roles(run)
+        self.restart_node: Callable[[str], Awaitable[None]] | None = None
+        """Starts a lost node again, where the engine can."""
+        self.outages: dict[RoleId, Outage] = {}
+        self.awaited_count = 0
+        """How many outages there have been that the run had to wait for."""
+        self._restarts = Counter[RoleId]()
+        self._pinned: set[RoleId] = set()
+        self._tasks: TaskGroup | None = None
+
+    def open(self, tasks: TaskGroup) -> None:
+        """Restart roles from now on."""
+        self._tasks = tasks
+
+    def close(self) -> None:
+        """Restart no more roles, and list those that are not back."""
+        self._tasks = None
+        for outage in list(self.outages.values()):
+            self._end(outage, self._run.policies.of(outage.role), None)
+
+    async def find_pinned(self, nodes: Iterable[str]) -> None:
+        """Ask nodes which of their roles are tied to them; that may depend on what they have loaded."""
+        answers, _ = await self._members.call(Agent.pinned_roles, nodes=list(nodes))
+        self._pinned.update(role for roles in answers.values() for role in roles)
+
+    # ------------------------------------------------------------------------------------------ outages
+
+    def take_over(self, node: str, roles: Iterable[RoleId], cause: str, why: str, failure: Exception) -> list[RoleId]:
+        """Begin to restart those of some roles of a node whose policy says so; return the others."""
+        if self._tasks is None or self._run.stop.is_set() or self._run.failure is not None:
+            return [role for role in roles if role not in self.outages]
+        others, outages = [], []
+        for role in roles:
+            if not self._run.policies.restarts(role):
+                others.append(role)
+            elif role not in self.outages:
+                is_awaited = role in self._places.mains or role in self._started or not self._run.tolerates(role)
+                outages.append(Outage(role, node, cause, why, failure, is_awaited))
+        for outage in outages:
+            self.outages[outage.role] = outage
+            self.awaited_count += outage.is_awaited
+            self._run.begin_recovery(outage.role, is_awaited=outage.is_awaited)
+        if outages:
+            self._tasks.start_soon(self._recover, outages, name=f"restart roles of {node}")
+        return others
+
+    def note_return(self, node: str, roles: list[RoleId]) -> None:
+        """Note that some roles are ready on a node, whoever has started it."""
+        for outage in [self.outages[role] for role in roles if role in self.outages]:
+            outage.restored = roles
+            self._restarts[outage.role] = max(1, self._restarts[outage.role])
+            self._end(outage, "rerun" if node == outage.node else "reassign", node)
+
+    def nodes_to_restart(self) -> set[str]:
+        """Return the nodes with roles that are out of service, and that will not go to another node."""
+        by_node: dict[str, list[Outage]] = {}
+        for outage in self.outages.values():
+            by_node.setdefault(outage.node, []).append(outage)
+        return {node for node, outages in by_node.items() if not self._choose_leaving(outages)}
+
+    async def settle(self) -> None:
+        """Wait until no role is out of service that the run has to wait for."""
+        while outage := next((outage for outage in self.outages.values() if outage.is_awaited), None):
+            await outage.done.wait()
+
+    def _end(self, outage: Outage, action: str, to: str | None) -> None:
+        role = outage.role
+        del self.outages[role]
+        self._run.record_failure(role, outage.node, outage.cause, action, outage.why, self._restarts[role], to)
+        self._run.end_recovery(role)
+        outage.done.set()
+
+    def _give_up(self, outage: Outage, last_error: Exception | None) -> None:
+        role, count = outage.role, self._restarts[outage.role]
+        text = f"it is not restarted again after {count} restarts (recovery.max_restarts)"
+        if last_error is not None:
+            text += f"; the last one failed: {summary_of(last_error)}"
+        self._run.log("error", role, text)
+        if self._run.tolerates(role):
+            self._run.tolerate(outage.failure)
+            self._end(outage, "resign", None)
+        else:
+            outage.failure.add_note(f"{role}: {text}")
+            self._run.end(outage.failure)
+
+    # ------------------------------------------------------------------------------------------ attempts
+
+    def _open(self, outages: Iterable[Outage]) -> list[Outage]:
+        return [outage for outage in outages if self.outages.get(outage.role) is outage]
+
+    async def _recover(self, outages: list[Outage]) -> None:
+        node, last_error = outages[0].node, None
+        if outages[0].cause != "lost":
+            await self._remove(node, outages, outages[0].why)
+        while self._run.failure is None:
+            for outage in self._open(outages):
+                if self._restarts[outage.role] >= self._settings.max_restarts:
+                    self._give_up(outage, last_error)
+            if not (outages := self._open(outages)) or self._run.failure is not None:
+                return
+            self._restarts.update(outage.role for outage in outages)
+            count = max(self._restarts[outage.role] for outage in outages)
+            pause_s = min(self._settings.backoff_s * 2 ** min(count - 1, 60), self._settings.max_backoff_s)
+            names = ", ".join(outage.role for outage in outages)
+            text = f"restarting {names} in {pause_s:g} s ({count} of at most {self._settings.max_restarts} times)"
+            self._run.log("warning", node, text)
+            await anyio.sleep(pause_s)
+            try:
+                await self._attempt(node, outages)
+            except Exception as error:
+                last_error = error
+                self._run.log("warning", node, f"the restart has failed: {summary_of(error)}")
+
+    async def _attempt(self, node: str, outages: list[Outage]) -> None:
+        if outages[0].cause != "lost" and outages[0].role in self._started:
+            with anyio.move_on_after(self._settings.rejoin_s):  # it may have failed for lack of these
+                for other in [other for other in self.outages.values() if other.cause == "lost"]:
+                    await other.done.wait()
+        is_back = outages[0].cause == "lost" and node in self._members.nodes
+        leaving = [] if is_back else self._choose_leaving(self._open(outages))
+        if leaving and (target := await self._choose_target(node)) is not None:
+            await self._host(target, leaving)
+        if not self._open(outages):
+            return
+        if node not in self._members.nodes:
+            if self.restart_node is not None:
+                await self.restart_node(node)
+            await self._members.wait_for_return(node, self._settings.rejoin_s)
+        await self._deployer.admitted(node, retry=True)
+        await self._host(node, outages)
+
+    def _is_pinned(self, role: RoleId) -> bool:
+        return role in self._pinned or is_pinned(self._run.roles[role].role_class)
+
+    def _choose_leaving(self, outages: list[Outage]) -> list[Outage]:
+        """Return the roles that go to another node; the helpers of a tied role with a main routine stay with it."""
+        free = [each for each in outages if not self._is_pinned(each.role)]
+        free = [each for each in free if self._run.policies.of(each.role) == "reassign"]
+        has_peer = any(self._is_pinned(each.role) and self._run.has_main(each.role) for each in outages)
+        return [] if has_peer and not any(each.role in self._started for each in free) else free
+
+    async def _choose_target(self, source: str) -> str | None:
+        """Return a spare node, which is started if need be; else the living node with the fewest roles, if any."""
+        places, app = self._places, self._run.app
+        for spare in [] if places.join is None else list(places.later):
+            if not app.roles.get(spare) and spare not in self._members.nodes and spare not in self._run.lost_nodes:
+                try:
+                    await places.require_node(spare)
+                    return spare
+                except RolecallError as error:
+                    self._run.log("warning", spare, f"it cannot be started as a spare node: {summary_of(error)}")
+        if not places.roles.keys() - {source}:
+            places.open_dormant(next((node for node in app.nodes if node != source), source))
+        busy = {outage.node for outage in self.outages.values()}
+        nodes = [node for node in app.nodes if node in places.roles and node != source]
+        return min(nodes, key=lambda node: (node in busy, len(places.roles[node])), default=None)
+
+    async def _host(self, node: str, outages: list[Outage]) -> None:
+        """Restore roles on a living node, except those that a returning node has been given meanwhile."""
+        outages = [outage for outage in self._open(outages) if not self._places.is_placed(outage.role)]
+        if not (roles := [outage.role for outage in outages]):
+            return
+        _ = self._members.agent(node)
+        self._places.roles[node].update(dict.fromkeys(roles))
+        try:
+            hosted = []
+            for role in roles:
+                spec = self._run.specification_of(role, node)
+                relationships = self._run.deployed.relationships[role.home][role.name]
+                hosted.append(await self._members.ask(node, Agent.host_again, role, spec, relationships))
+            await self._deployer.restore(node, roles)
+            await self._members.connections.announce(node, roles)
+            await self._members.ask(node, Agent.start_again, roles)
+        except Exception:
+            await self._remove(node, outages, "its restart has failed")
+            raise
+        await self._on_ready(node, hosted)
+
+    async def _remove(self, node: str, outages: list[Outage], why: str) -> None:
+        """End what is left of some roles on a node."""
+        for outage in outages:
+            with contextlib.suppress(RolecallError):  # the node is lost
+                await self._members.ask(node, Agent.end_role, outage.role, why)
+            self._places.roles.get(node, {}).pop(outage.role, None)

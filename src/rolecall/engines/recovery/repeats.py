@@ -1,0 +1,52 @@
+"""Keeps the rounds that a restarted role repeats from being recorded twice."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable
+
+from rolecall.core.ids import RoleId
+from rolecall.core.records import Metric
+
+
+class RepeatedMetrics:
+    """Remembers what roles have logged since their last snapshots, and recognises it when it is logged again.
+
+    A metric repeats another if it is of the same role and `round`, and has the same names and texts.
+    """
+
+    def __init__(self) -> None:
+        self._recent: defaultdict[RoleId, list[Metric]] = defaultdict(list)
+        self._expected: dict[tuple[RoleId, Hashable], list[Metric]] = {}
+
+    @property
+    def roles(self) -> list[RoleId]:
+        """The roles that have logged something since their last snapshots."""
+        return list(self._recent)
+
+    def is_repeat(self, metric: Metric) -> bool:
+        """Return whether a metric repeats one, which then takes its numbers: they describe the round that counts."""
+        if not isinstance(metric.values.get("round"), int):
+            return False
+        waiting = self._expected.get(_key(metric)) if self._expected else None
+        first = waiting.pop() if waiting else metric
+        self._recent[metric.role].append(first)
+        if first is not metric:
+            first.values.update(metric.values)
+        return first is not metric
+
+    def commit(self, roles: Iterable[RoleId]) -> None:
+        """Note that these roles will not repeat what they have logged so far."""
+        for role in roles:
+            self._recent.pop(role, None)
+
+    def rewind(self, roles: Iterable[RoleId]) -> None:
+        """Note that these roles are back at their last snapshots."""
+        for role in roles:
+            for metric in reversed(self._recent.pop(role, [])):
+                self._expected.setdefault(_key(metric), []).append(metric)
+
+
+def _key(metric: Metric) -> tuple[RoleId, Hashable]:
+    values = metric.values.items()
+    return metric.role, frozenset((name, v if name == "round" or isinstance(v, str) else None) for name, v in values)
