@@ -361,7 +361,7 @@ def no_large_files() -> None:
 def test_who_was_left_out_is_on_the_screen_in_the_log_and_in_the_last_event(run: Run, tmp_path: Path) -> None:
     path = application(tmp_path, "Bereft")
     done = run(path)
-    assert "warning: n/other left out of 1 of 3 rounds: ValueError: no such column\n" in done.out
+    assert "warning: n/other excluded from 1 of 3 rounds: ValueError: no such column\n" in done.out
     log = (only_run(tmp_path) / "log.txt").read_text()
     assert "warning  n/role: n/other failed in round 2: ValueError: no such column\n" in log
     last = json.loads(run(path, "--format", "jsonl").out.splitlines()[-1])

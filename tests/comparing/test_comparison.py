@@ -64,11 +64,11 @@ def test_a_file_that_holds_no_such_result(tmp_path: Path) -> None:
     store = Store(tmp_path)
     path = store.path(ENTRY, ENTRY.key)
     path.write_text('{"key": ')
-    with pytest.raises(DataError, match=r"this is no result.*Remove it"):
+    with pytest.raises(DataError, match=r"not a result file.*Delete it"):
         store.find(ENTRY)
     store.save(structs.replace(result(1, 0.5), key="another"))
     os.replace(store.path(ENTRY, "another"), path)
-    with pytest.raises(DataError, match="the result of other settings"):
+    with pytest.raises(DataError, match="computed with other settings"):
         store.find(ENTRY)
 
 

@@ -30,9 +30,9 @@ def test_a_round_counts_once_whoever_says_it() -> None:
 @pytest.mark.parametrize(
     ("absence", "rounds", "told"),
     [
-        (Absence(1, 2, "E: no"), 10, "a left out of 1 of 10 rounds: E: no"),
-        (Absence(1, 2, "E: no"), None, "a left out of 1 round: E: no"),
-        (Absence(14, 20, "E: no"), 10, "a left out of 14 rounds: E: no"),  # a tree counts its own
+        (Absence(1, 2, "E: no"), 10, "a excluded from 1 of 10 rounds: E: no"),
+        (Absence(1, 2, "E: no"), None, "a excluded from 1 round: E: no"),
+        (Absence(14, 20, "E: no"), 10, "a excluded from 14 rounds: E: no"),  # a tree counts its own
     ],
 )
 def test_how_it_is_told(absence: Absence, rounds: int | None, told: str) -> None:

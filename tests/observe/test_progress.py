@@ -138,7 +138,7 @@ def test_rounds_say_how_many_failed_and_the_end_says_who_and_why() -> None:
     lines = out.getvalue().splitlines()
     assert lines[:2] == ["round    1  accuracy 0.5000     1.0 s", "round    2  accuracy 0.5000  failures 2     2.0 s"]
     assert lines[-5:-3] == [
-        "warning: client3/trainer left out of 2 of 3 rounds: ValueError: no such column",
+        "warning: client3/trainer excluded from 2 of 3 rounds: ValueError: no such column",
         "warning: client4/trainer lost in round 2: NodeLost: its process was ended by SIGKILL",
     ]
 

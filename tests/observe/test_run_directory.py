@@ -129,7 +129,7 @@ class Disk:
 def test_a_full_disk_is_an_error_that_names_the_directory(tmp_path: Path) -> None:
     directory = RunDirectory(tmp_path, Disk(30).charge)
     with pytest.raises(
-        ConfigError, match=rf"{tmp_path}: the run cannot be recorded \(No space left on device\). Make room"
+        ConfigError, match=rf"{tmp_path}: the run cannot be recorded \(No space left on device\). Free some"
     ):
         for _ in range(10):
             directory.record(LogLine(0.0, "info", "a", "text"))

@@ -76,7 +76,7 @@ def compare(
             returns an `rc.App`, such as `fedavg.app` or a `functools.partial` of it; `"module:function"`; a Python
             file that defines `app`; or a name in `rolecall demo --list`, which has the settings of that demo.
         model, data, clients, partition, test, devices, network: as for `fedavg.app`.
-        seeds: how many (0, 1, ...), or which.
+        seeds: the number of seeds, which are then 0, 1, ..., or a list of seeds.
         vary: the values of options to sweep, in all combinations. A contender that lacks an option runs without it,
             and `"name:option"` varies it for one contender.
         options: options for single contenders, by their names.
@@ -158,7 +158,7 @@ def measure_application(
     if test is None and given is None:
         given = work.data if isinstance(work.data, str) else getattr(work.data, "held_out", None)
         if given is None:
-            raise ConfigError("compare", "there are no test data to compare the models on", hint="Give test=")
+            raise ConfigError("compare", "there is no test data to compare the models on", hint="Give test=")
     test = test_set(given) if test is None else test  # type: ignore[arg-type]
     return measure(remove_testers(app), model=model, test=test, on_point=on_point, **measuring)
 
@@ -183,7 +183,7 @@ def check_measuring(points: int, test_samples: int, target: float | None, stop_a
     """Raise `ConfigError` for invalid settings of the tests."""
     for name, value in (("points", points), ("test_samples", test_samples)):
         if not _is_number(value, Integral, above=0):
-            raise ConfigError("compare", f"{name} is {value!r}", hint="Give a whole number from 1")
+            raise ConfigError("compare", f"{name} is {value!r}", hint="Give an integer of at least 1")
     if target is not None and not 0 < target <= 1:
         raise ConfigError("compare", f"the target is {target}", hint="Give an accuracy above 0 and at most 1")
     if stop_at_target and target is None:
@@ -193,8 +193,8 @@ def check_measuring(points: int, test_samples: int, target: float | None, stop_a
 def check_plan(variants: Sequence[Variant], seeds: Sequence[int]) -> None:
     """Raise `ConfigError` for too many runs."""
     if len(variants) * len(seeds) > RUNS_MAX:
-        problem = f"these are at least {len(variants) * len(seeds):,} runs"
-        raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,}")
+        problem = f"this comparison needs at least {len(variants) * len(seeds):,} runs"
+        raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,} are allowed; use fewer seeds or values")
 
 
 def _is_number(value: Any, kind: type, *, above: float) -> bool:
@@ -232,7 +232,7 @@ def _listed(values: Any) -> Any:
 def _list_seeds(seeds: int | Iterable[int]) -> list[int]:
     found = list(dict.fromkeys(seeds)) if isinstance(seeds, Iterable) else list(range(min(seeds, RUNS_MAX + 1)))
     if not found or not all(_is_number(seed, Integral, above=-1) for seed in found):
-        raise ConfigError("compare", f"seeds is {seeds!r}", hint="Give how many, or a list of whole numbers from 0")
+        raise ConfigError("compare", f"seeds is {seeds!r}", hint="Give a count, or a list of non-negative integers")
     return [int(seed) for seed in found]
 
 

@@ -108,7 +108,7 @@ class Store:
             directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             problem = f"the directory cannot be created ({error.strerror or error})"
-            raise ConfigError(f"--out {directory}", problem, hint="Name one you may write to") from error
+            raise ConfigError(f"--out {directory}", problem, hint="Choose a writable directory") from error
         self.directory = directory
         self._keys: dict[RunSpec, str] = {}
 
@@ -131,9 +131,9 @@ class Store:
         except FileNotFoundError:
             return None
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise DataError(path, f"this is no result ({error})", hint="Remove it, and it is made again") from None
+            raise DataError(path, f"this is not a result file ({error})", hint="Delete it to run it again") from None
         if result.key != self.key(spec):
-            raise DataError(path, "this is the result of other settings", hint="Remove it, and it is made again")
+            raise DataError(path, "this result was computed with other settings", hint="Delete it to run it again")
         return msgspec.structs.replace(result, spec=spec)  # the label may differ in another comparison
 
     def save(self, result: Result) -> None:

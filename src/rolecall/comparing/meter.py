@@ -39,15 +39,15 @@ logger = logging.getLogger(__name__)
 
 
 class Point(msgspec.Struct, frozen=True):
-    """A test of a run's model, and what the run had spent at the moment when that model came to be.
+    """An evaluation of a run's model, and what the run had spent when that model was produced.
 
     Attributes:
-        samples: read in training so far, by all nodes together.
+        samples: the training samples that all nodes have read so far.
         time_s: virtual seconds since the start.
-        bytes: of arguments, results and events that roles have sent to other nodes.
+        bytes: the size of the arguments, results and events that roles have sent to other nodes.
         messages: calls, results and events that roles have sent to other nodes.
         accuracy: on the test data; without a server, the mean over the nodes' models.
-        loss: on the test data, likewise.
+        loss: on the test data, averaged in the same way.
         round: the round counter of the roles that hold the models, if they have one; of several, the mean.
         epsilon: the privacy spent, where the run reports a finite one.
     """
@@ -302,7 +302,7 @@ class _Meter:
     def _count_step(self) -> None:
         self._idle_steps += 1
         if self._idle_steps > _IDLE_STEPS * len(self._app.nodes) and self._unit != "round":
-            problem = f"it trains on and on, but no new model counts against the budget of {UNIT_NAMES[self._unit]}"
+            problem = f"it keeps training, but no new model counts against the budget of {UNIT_NAMES[self._unit]}"
             hint = "A role that trains must log `trained`, and the model must be the field `params` of a role's state"
             raise ConfigError(self._app.name, problem, hint=hint)
 
@@ -341,7 +341,7 @@ class _Meter:
             return
         if self._unit != "round":
             problem = f"it ended after {self._spent():,.10g} of {self._budget:,.10g} {UNIT_NAMES[self._unit]}"
-            raise ConfigError(self._app.name, problem, hint="Let it have more rounds")
+            raise ConfigError(self._app.name, problem, hint="Increase its number of rounds")
         self._test(self._budget, is_last=True)
 
 

@@ -161,7 +161,7 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
     packaged = {getattr(each.builder, "func", each.builder) for each in takers}
     if not is_shared and sum(map(is_packaged, packaged)) > 1:
         problem = f"{', '.join(names)} each have an option {key!r}, with meanings that may differ"
-        raise ConfigError(key, problem, hint=f"Say whose it is: {names[0]}:{key}, or {','.join(names)}:{key}")
+        raise ConfigError(key, problem, hint=f"Name the contender: {names[0]}:{key}, or {','.join(names)}:{key}")
     if len(takers) < len(built):
         others = [each.contender.name for each in built if each.contender.name not in names]
         logger.warning("compare: %s applies to %s, and not to %s", key, ", ".join(names), ", ".join(others))

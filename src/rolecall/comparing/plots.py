@@ -40,7 +40,7 @@ _BANDS: Final = {"range": "band: lowest to highest seed", "std": "band: ± 1 sta
 def require_format(path: str | Path) -> None:
     """Raise `ConfigError` unless a figure can be saved under this name."""
     if Path(path).suffix.lower() not in FORMATS:
-        raise ConfigError(str(path), "this is no name of a figure", hint=f"End it with one of {', '.join(FORMATS)}")
+        raise ConfigError(str(path), "this format is not supported", hint=f"End it with one of {', '.join(FORMATS)}")
 
 
 def plot_curves(

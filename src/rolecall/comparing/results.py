@@ -90,7 +90,7 @@ class Comparison:
         _require("best", by, ("accuracy", "loss", *COSTS))
         target = self.target if target is None else target
         if by in COSTS and target is None:
-            raise CallerError(f"Comparison.best: by={by!r} is the cost to a target accuracy. Give target=0.9, say.")
+            raise CallerError(f"Comparison.best: by={by!r} is the cost to a target accuracy. Pass, e.g., target=0.9.")
 
         def rank(row: dict[str, Any]) -> tuple[float, ...]:
             cost = row[f"{by}_to_target"] if by in COSTS else row["loss"] if by == "loss" else 0.0
@@ -179,8 +179,8 @@ class Comparison:
         try:
             stored = json.decode(file.read_bytes(), type=_Stored)
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            hint = "Name a JSON file of Comparison.save, or the directory of rolecall compare"
-            raise DataError(file, f"this is no saved comparison ({error})", hint=hint) from None
+            hint = "Give a JSON file written by Comparison.save, or the output directory of rolecall compare"
+            raise DataError(file, f"this is not a saved comparison ({error})", hint=hint) from None
         return cls(stored.runs, stored.target)
 
     def __repr__(self) -> str:

@@ -80,7 +80,7 @@ class ComparisonRunner:
         """
         missing = deque(spec for spec in self._specs if self._store.find(spec) is None)
         total, self._done = len(self._specs), len(self._specs) - len(missing)
-        stored = f", {self._done} of them done before" if self._done else ""
+        stored = f", {self._done} of them already finished" if self._done else ""
         facts = {"runs": total, "done": self._done, "out": str(self._store.directory)}
         self._printer.event("started", facts, f"{total} runs of {_budget(self._specs[0])} each{stored}")
         try:
@@ -185,7 +185,7 @@ class ComparisonRunner:
             _warn(str(error))
             return []
         except OSError as error:
-            hint = "The results are kept: give the command again with another file"
+            hint = "The results are saved; run the command again with another file"
             problem = f"the figure cannot be written ({error.strerror})"
             raise ConfigError(str(error.filename), problem, hint=hint) from error
         return [str(path) for path in (*plots, *report.summary_plots)]

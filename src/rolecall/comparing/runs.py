@@ -21,9 +21,9 @@ class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
         name: the contender with its varied options, such as `fedavg lr=0.1`; all seeds of it have this name.
         contender: the name of the builder.
         options: the varied options, as numbers or text.
-        points: its tests, in order. The last is on all test data.
+        points: its evaluations, in order. The last uses all test data.
         error: why it failed, if it did; then it has no points.
-        wall_s: its real time.
+        wall_s: its wall-clock time in seconds.
     """
 
     name: str
@@ -80,7 +80,7 @@ def read_runs(directory: Path) -> list[ComparedRun]:
         try:
             stored = msgspec.json.decode(path.read_bytes(), type=_StoredRun)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise DataError(path, f"this is no result ({error})", hint="Remove it") from None
+            raise DataError(path, f"this is not a result file ({error})", hint="Remove it") from None
         spec, measured = stored.spec, stored.measured
         names: dict[str, Any] = {"name": spec.label, "contender": spec.architecture, "seed": spec.seed}
         runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s))

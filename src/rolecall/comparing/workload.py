@@ -93,7 +93,7 @@ def packaged(
     contender = find_contender(name, name, where, what)
     dataset, options = _take_data_options(read_overrides(overrides), "digits")
     if "seed" in options:
-        raise ConfigError(f"--set seed={options['seed']}", "the seed is no option of a demo", hint="Give --seed")
+        raise ConfigError(f"--set seed={options['seed']}", "the seed cannot be set with --set", hint="Use --seed")
     if "nodes" in options:
         options["clients"] = options.pop("nodes")
     model = ElementSpec(MODELS["mlp"], options={"hidden": 64, "dataset": dataset})

@@ -256,11 +256,11 @@ class Absence(msgspec.Struct, frozen=True):
         if why.startswith(_LOST):
             return f"{role} lost in round {self.last}: {why}"
         of = f" of {rounds}" if rounds is not None and rounds >= self.rounds else ""
-        return f"{role} left out of {self.rounds}{of} {'round' if self.rounds == 1 and not of else 'rounds'}: {why}"
+        return f"{role} excluded from {self.rounds}{of} {'round' if self.rounds == 1 and not of else 'rounds'}: {why}"
 
 
 def absences(metrics: Iterable[Metric]) -> dict[str, Absence]:
-    """Return the absences of each role that was left out of a round, in the order of their first."""
+    """Return the absences of each role that was excluded from a round, in order of first absence."""
     found: dict[str, dict[int, str]] = {}
     for metric in metrics:
         who, round = metric.values.get("left_out"), metric.values.get("round")

@@ -1,4 +1,4 @@
-"""The run directory, with everything that a run leaves behind.
+"""The run directory, which holds all output of a run.
 
 | file                | content                                                                            |
 |---------------------|------------------------------------------------------------------------------------|
@@ -7,6 +7,7 @@
 | `metrics.jsonl`     | every metric since the first round, one JSON object a line, as in the event stream |
 | `log.txt`           | statuses, dead letters, what is logged and printed, the traceback of what failed   |
 | `model.safetensors` | the last parameters, when the application has any, also of a run that has failed   |
+| `trace.jsonl`       | the timeline and traffic of the nodes; see `observe.trace_format`                  |
 | `curve.png`         | the curves of accuracy and loss, when matplotlib is installed                      |
 | `summary.json`      | how the run ended; written last, so that the other files are complete by then      |
 
@@ -136,7 +137,7 @@ class RunDirectory:
             raise ConfigError(
                 f"--runs-dir {runs_dir}",
                 f"the run directory cannot be created ({error.strerror or error})",
-                hint="Name a directory you may write to, as in: --runs-dir /tmp/runs",
+                hint="Choose a writable directory, such as --runs-dir /tmp/runs",
             ) from error
 
     def save_app(self, app: App) -> None:
@@ -206,7 +207,7 @@ class RunDirectory:
         except OSError as error:
             raise ConfigError(
                 str(self.path), f"the run cannot be recorded ({error.strerror or error})",
-                hint="Make room, or name another directory, as in: --runs-dir /tmp/runs",
+                hint="Free some disk space, or choose another directory, such as --runs-dir /tmp/runs",
             ) from error  # fmt: skip
 
     def finish(self, summary: Summary, final: Saveable | None) -> None:

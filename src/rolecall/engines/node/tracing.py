@@ -26,9 +26,11 @@ def start_tracing(node: Node, request: DeployRequest, conductor: RoleId, report:
         node.tracer = None
         return
     buffer = node.cache.trace = node.cache.trace or TraceBuffer(request.trace)
-    node_of = partial(_node_of, node) if node.network is None else None
-    tracer = node.tracer = NodeTracer(node.name, buffer, lambda: node.time_s, node_of, conductor.home)
-    if node.network is not None and isinstance(node.computing, Threads):  # which a simulated node does not have
+    has_links = node.network is not None
+    tracer = node.tracer = NodeTracer(
+        node.name, buffer, lambda: node.loop.time() - node.began_s, has_links, conductor.home
+    )
+    if has_links and isinstance(node.computing, Threads):  # which a simulated node does not have
         tracer.time_links()
     node.computing = _TracedComputing(node, tracer, node.computing)
     node.waits.on_ended = tracer.add_wait
@@ -62,11 +64,6 @@ async def _report_regularly(node: Node, tracer: NodeTracer, report: Callable[[Tr
                 report(batch)
 
 
-def _node_of(node: Node, role: RoleId) -> str:
-    instance = node.directory.get(role)
-    return role.home if instance is None else instance.node.name
-
-
 class _TracedComputing:
     """Records when the computations of a node run, without the time for which they wait for a thread or a core."""
 
@@ -78,12 +75,11 @@ class _TracedComputing:
 
     async def run(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...], cost: float | None) -> Any:
         times: list[float] = []
-        outer = COMPUTE_TIMES.get()
         COMPUTE_TIMES.set(times)
         try:
             result = await self._backend.run(role, function, args, cost)
         finally:
-            COMPUTE_TIMES.set(outer)
+            COMPUTE_TIMES.set(None)
             if len(times) > 1 and times[-1] > times[-2]:
                 node = self._node
                 begin_s, end_s = times[-2] - node.began_s, times[-1] - node.began_s

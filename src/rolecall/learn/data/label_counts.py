@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
-from typing import Final
+from collections import Counter
+from typing import Any, Final
 
 import numpy as np
 
+from rolecall.core.records import sound_text
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import class_labels
 from rolecall.learn.data.items import ItemDataset, _labels
@@ -14,6 +16,7 @@ from rolecall.learn.data.items import ItemDataset, _labels
 MAX_LABELS: Final = 100
 OTHER_LABELS: Final = "(other)"
 _NAME_CHARS: Final = 60
+_FEW_SAMPLES: Final = 500
 
 
 def count_labels(data: object) -> dict[str, int]:
@@ -29,21 +32,27 @@ def count_labels(data: object) -> dict[str, int]:
         return {}
     if labels is None or stored is None:
         return {}
-    values, counts = np.unique(labels, return_counts=True)
-    if stored.dtype.kind == "f" and len(values) > MAX_LABELS:  # a regression on whole numbers
-        return {}
+    counts = _count_values(labels)
+    if len(counts) > MAX_LABELS:
+        if stored.dtype.kind == "f":  # a regression on whole numbers
+            return {}
+        counts = dict(Counter(counts).most_common(MAX_LABELS))
     legend = getattr(data, "legend", None)
     names = {number: name for name, number in legend.get("class", {}).items()} if isinstance(legend, dict) else {}
     found: dict[str, int] = {}
-    if len(values) > MAX_LABELS:
-        kept = np.sort(np.argsort(-counts, kind="stable")[:MAX_LABELS])
-        values, counts = values[kept], counts[kept]
-    for value, count in zip(values.tolist(), counts.tolist(), strict=True):
-        name = str(names.get(value, value))[:_NAME_CHARS].encode(errors="backslashreplace").decode()
-        found[name] = found.get(name, 0) + count
+    for value in sorted(counts):
+        name = sound_text(str(names.get(value, value))[:_NAME_CHARS])
+        found[name] = found.get(name, 0) + counts[value]
     if rest := len(labels) - sum(found.values()):
         found[OTHER_LABELS] = found.get(OTHER_LABELS, 0) + rest
     return found
+
+
+def _count_values(labels: Array) -> dict[Any, int]:
+    if len(labels) <= _FEW_SAMPLES:  # the overhead of `np.unique` adds up over thousands of small clients
+        return Counter(labels.tolist())
+    values, counts = np.unique(labels, return_counts=True)
+    return dict(zip(values.tolist(), counts.tolist(), strict=True))
 
 
 def _find_stored_labels(data: object) -> Array | None:

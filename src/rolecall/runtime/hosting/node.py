@@ -398,6 +398,8 @@ class Node(NodeContext):
                 self._trace_status(self.tracer, instance)
 
     def _trace_status(self, tracer: NodeTracer, instance: RoleInstance) -> None:
+        if not instance.status.over:
+            tracer.buffer.places[instance.id] = self.name
         if instance.status is Status.FAILED:
             tracer.buffer.add_incident(self.time_s, "failed", self.name, instance.id, why=instance.why_lost)
         elif instance.status is Status.STARTING and not instance.arrived:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
+from itertools import repeat
 from typing import Any, Final, TypeVar
 
 from rolecall.core.ids import RoleId
@@ -42,6 +43,8 @@ class TraceBuffer:
         self.labels: deque[tuple[str, dict[str, int] | None]] = deque()
         self.received: deque[TraceBatch] = deque()
         """Batches from nodes in other processes."""
+        self.places: dict[RoleId, str] = {}
+        """The node of each role of this process."""
         self.reported_s = 0.0
 
     def add_incident(self, time_s: float, kind: IncidentKind, node: str, role: str = "", **more: str) -> None:
@@ -62,13 +65,15 @@ class TraceBuffer:
             totals = traffic.setdefault((source, target), [0, 0])
             totals[0] += size
             totals[1] += 1
-            if size:
+            if sent and time_s == sent[-1][0]:
+                sent[-1] = (sent[-1][0], sent[-1][1] + size)
+            elif size:
                 sent.append((time_s, size))
         return TraceBatch(
             spans=self._take_spans(),
             traffic=[(*pair, size, count) for pair, (size, count) in traffic.items()],
             sent=sent,
-            incidents=list(drain(self.incidents)),
+            incidents=drain(self.incidents),
             labels=dict(drain(self.labels)),
         )
 
@@ -79,10 +84,9 @@ class TraceBuffer:
         ]
 
 
-def drain(queue: deque[T]) -> Iterator[T]:
-    """Remove and yield the items that are in a queue now, while another thread may add more."""
-    for _ in range(len(queue)):
-        yield queue.popleft()
+def drain(queue: deque[T]) -> list[T]:
+    """Remove and return the items that are in a queue now, while another thread may add more."""
+    return list(map(deque.popleft, repeat(queue, len(queue))))
 
 
 class Activity:
@@ -131,22 +135,17 @@ class NodeTracer:
 
     Args:
         clock: returns the seconds since the run began.
-        node_of: returns the node of a role. It is given only where nodes have no links and pass messages by reference.
+        has_links: False where nodes pass messages by reference, so that no link counts them.
         conductor: the node of the conductor, whose messages are not traffic of the application.
     """
 
-    __slots__ = ("_conductor", "_followed", "_node_of", "_sending", "_waits", "buffer", "clock", "node")
+    __slots__ = ("_conductor", "_followed", "_has_links", "_sending", "_waits", "buffer", "clock", "node")
 
     def __init__(
-        self,
-        node: str,
-        buffer: TraceBuffer,
-        clock: Callable[[], float],
-        node_of: Callable[[RoleId], str] | None,
-        conductor: str,
+        self, node: str, buffer: TraceBuffer, clock: Callable[[], float], has_links: bool, conductor: str
     ) -> None:
         self.node, self.buffer, self.clock = node, buffer, clock
-        self._node_of, self._conductor = node_of, conductor
+        self._has_links, self._conductor = has_links, conductor
         self._waits: dict[RoleId, AbstractContextManager[None]] = {}
         self._sending: Activity | None = None
         self._followed: dict[str, asyncio.Task[None]] = {}
@@ -172,14 +171,15 @@ class NodeTracer:
 
     def count_passed(self, sender: RoleId, receiver: RoleId, size: int) -> None:
         """Count a message between two roles, unless links count it."""
-        if self._node_of is not None:
-            source, target = self._node_of(sender), self._node_of(receiver)
+        if not self._has_links:
+            places = self.buffer.places
+            source, target = places.get(sender) or sender.home, places.get(receiver) or receiver.home
             if source != target:
                 self.buffer.messages.append((self.clock(), source, target, size))
 
     def count_returned(self, sender: RoleId, receiver: RoleId, value: object) -> None:
         """Count a result or an item of a stream, unless links count it."""
-        if self._node_of is not None:
+        if not self._has_links:
             self.count_passed(sender, receiver, size_bytes(value))
 
     def count_sent(self, peer: str, size: int, link: Any) -> None:
