@@ -12,6 +12,7 @@ from rolecall.comparing.results import Comparison
 from rolecall.comparing.runs import ComparedRun
 from rolecall.core.records import Metric
 from rolecall.observe.notebook import render_history
+from tests.observe.traced_roles import make_app
 
 MARKUP = '"><script>alert(1)</script> $\\frac$'
 
@@ -71,3 +72,9 @@ def test_a_comparison_is_a_table_and_a_plot():
     failed = Page(Comparison([ComparedRun(name="a", contender="a", seed=0, points=[])])._repr_html_())
     assert "0 (1 failed)" in failed.texts
     assert "no runs" in Comparison([])._repr_html_()
+
+
+def test_the_history_of_a_run_displays_its_metrics():
+    page = Page(rc.run_sync(make_app(), engine="sim")._repr_html_())
+    assert page.texts[0].startswith("traced: ok after ")
+    assert page.texts[1:9] == ["round", "loss", "1", "1", "2", "0.5", "3", "0.3333"]

@@ -90,7 +90,7 @@ class Comparison:
         _require("best", by, ("accuracy", "loss", *COSTS))
         target = self.target if target is None else target
         if by in COSTS and target is None:
-            raise CallerError(f"Comparison.best: by={by!r} is the cost to a target accuracy. Pass, e.g., target=0.9.")
+            raise CallerError(f"Comparison.best: by={by!r} is the cost to a target accuracy. Give target=ACCURACY.")
 
         def rank(row: dict[str, Any]) -> tuple[float, ...]:
             cost = row[f"{by}_to_target"] if by in COSTS else row["loss"] if by == "loss" else 0.0
