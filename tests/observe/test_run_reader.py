@@ -54,6 +54,13 @@ def test_a_live_file_is_read_in_whole_lines(tmp_path):
     assert run.metrics[:3] == read_metrics(tmp_path)[:3]
 
 
+def test_files_that_an_editor_has_saved_are_read(tmp_path):
+    (tmp_path / "metrics.jsonl").write_text(METRICS + "\n", encoding="utf-8-sig", newline="\r\n")
+    (tmp_path / "summary.json").write_text('{"status": "ok"}', encoding="utf-8-sig")
+    run = read(tmp_path)
+    assert (len(run.metrics), run.summary, len(run.problems)) == (4, {"status": "ok"}, 1)
+
+
 def test_a_large_file_is_read_in_parts(tmp_path, monkeypatch):
     monkeypatch.setattr(run_reader, "READ_BYTES", 20)
     (tmp_path / "metrics.jsonl").write_text(METRICS)

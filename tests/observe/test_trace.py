@@ -18,7 +18,7 @@ from rolecall.learn.data.label_counts import count_labels
 from rolecall.observe import trace_format, trace_recorder
 from rolecall.observe.run_reader import RunReader
 from rolecall.observe.trace_recorder import TraceRecorder, is_private
-from tests.observe.traced_roles import FLOPS, PAYLOAD_BYTES, ROUNDS, make_app
+from tests.observe.traced_roles import FLOPS, PAYLOAD_BYTES, ROUNDS, Crashing, make_app
 
 COUNTS = {"client1/client": {"0": 2, "2": 1}, "client2/client": {"1": 1, "7": 3}}
 
@@ -163,6 +163,19 @@ async def test_a_move_is_recorded_and_the_role_computes_on_its_new_node(tmp_path
     assert run.nodes["client1"] == []
     places = Counter(span.node for span in run.spans if (span.role, span.kind) == ("client1/client", "computing"))
     assert places == {"client1": 1, "client2": ROUNDS - 1}
+
+
+def test_a_killed_node_and_its_restart_are_recorded(tmp_path):
+    roles = {"a": {"role": rc.RoleSpec(Crashing, {"marker": str(tmp_path / "marker")})}}
+    app = rc.App(name="crash", nodes={"a": rc.NodeSpec()}, roles=roles)
+    rc.run_sync(app, engine="processes", workers="each", on_failure="rerun", trace=tmp_path)
+    incidents = read(tmp_path).incidents
+    assert [(i.kind, i.node, i.role) for i in incidents] == [
+        ("lost", "a", ""),
+        ("joined", "a", ""),
+        ("restarted", "a", "a/role"),
+    ]
+    assert incidents[0].why
 
 
 def test_a_long_run_stays_bounded_and_keeps_its_totals(tmp_path, monkeypatch):

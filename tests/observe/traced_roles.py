@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import anyio
 import numpy as np
 
@@ -29,6 +31,18 @@ class Client(rc.Role):
         result = await self.compute(bytes, len(payload) // 2, cost=Flops(FLOPS))
         self.log(round=round, trained=len(self.data))
         return result
+
+
+class Crashing(rc.Role):
+    """Ends its process, the first time that it runs."""
+
+    def __init__(self, marker: str) -> None:
+        self.marker = marker
+
+    async def main(self) -> None:
+        if not await anyio.Path(self.marker).exists():
+            await anyio.Path(self.marker).touch()
+            os._exit(1)
 
 
 class Server(rc.Role):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 from bisect import bisect_right
 from itertools import accumulate
@@ -84,6 +85,8 @@ class _GrowingFile:
                 data += file.readline()
                 self.has_more = data.endswith(b"\n") and bool(file.read(1))
         *lines, rest = data.split(b"\n")
+        if lines and not self.offset:
+            lines[0] = lines[0].removeprefix(codecs.BOM_UTF8)
         self.has_partial_line = bool(rest)
         self.offset += len(data) - len(rest)
         self.lines_read += len(lines)
@@ -226,7 +229,7 @@ class RunReader:
         if self.summary is not None or not file.is_file():
             return False
         try:
-            self.summary = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
+            self.summary = msgspec.json.decode(file.read_bytes().removeprefix(codecs.BOM_UTF8), type=dict[str, Any])
         except _DAMAGE as error:
             self._problems["summary"] = f"summary.json is damaged ({error}), so the result of the run is unknown."
             return False
@@ -362,9 +365,9 @@ class RunReader:
         incidents = self._trace.incidents or ([] if self._header else self._logged_incidents)
         self.incidents = sorted(incidents, key=lambda incident: incident.time_s)
         places = {role: node for node, roles in graph.nodes.items() for role in roles}
-        for role in self._roles.values():
-            if role.home.rstrip("_") != "conductor" or role.home in graph.nodes:  # it logs failures, but is no node
-                places.setdefault(role, role.home)
+        for logged in self._roles.values():
+            if logged not in places and logged.home.rstrip("_") != "conductor":  # it logs failures, but is no node
+                places[logged] = logged.home
         self.nodes = {node: [] for node in graph.nodes}
         for incident in self.incidents:
             self.nodes.setdefault(incident.node, [])
