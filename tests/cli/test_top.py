@@ -80,6 +80,9 @@ def test_the_commands_reach_a_run_that_a_script_started(rolecall, script):
     finally:
         os.kill(pid, signal.SIGKILL)
     until(lambda: rounds() > wait["round"])
+    [lost] = ask("status").of("lost")
+    assert lost["node"] == "c2"
+    assert f"c2: dead: {lost['why']}" in rolecall("status", "c2").out
 
     ask("pause", run["id"])
     assert rolecall("stop", run["id"]).out == f"{run['id']} has ended.\n"
