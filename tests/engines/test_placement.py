@@ -30,6 +30,7 @@ from rolecall.engines.placement.usage import ContainerUsage, HostUsage, NodeUsag
 from rolecall.errors import ConfigError
 from rolecall.sim import Stuck
 
+from ..conftest import SOAK
 from .placement_roles import Blocked, Fixed, Stubborn, WithData, Worker, etree_with_root, large, workers
 
 WORKER = rc.RoleSpec(Worker)
@@ -66,7 +67,10 @@ async def simulate(app, offload, seconds=60, slow=(), **options):
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("offload", "conductor"),
-    [("thresholds", "outside"), ("thresholds,targets=spare", "node"), ("shortest-round", "outside")],
+    [
+        ("thresholds,targets=spare", "node"),
+        *([("thresholds", "outside"), ("shortest-round", "outside")] if SOAK else []),
+    ],
 )
 async def test_the_coordinator_leaves_a_starved_root_and_rounds_recover(offload, conductor):
     app, starved_s, log = etree_with_root(rounds=20, device="edge"), 10.0, Log()
