@@ -28,4 +28,8 @@ CASES: dict[str, Case] = {
     "fedbuff": Case(_EPOCHS | {"buffer_size": 3, "lr": 1.0}),
     "fedat": Case(_EPOCHS | {"mu": 0.01}),
     "hermes": Case(_EPOCHS),
+    "fedavg-compressed": Case(_ALL_CLIENTS | {"upload": "ef(topk(0.3))", "download": "ef(topk(0.3))"}, demo="fedavg"),
+    "hfl-cell": Case(_GRADIENTS | {"rounds": 14, "steps": 2}, "device5", "cell2", demo="hfl"),
+    "etree-head": Case(_EPOCHS | {"rounds": 9, "organize_every": None}, "node4", "node1", demo="etree"),
+    "ps-shard": Case(_GRADIENTS | {"shards": 2}, coordinator="shard2", demo="ps"),
 }

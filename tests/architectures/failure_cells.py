@@ -74,8 +74,9 @@ def build(name, case, seed):
 
 
 def with_policies(app, case, fault, away_s):
-    """Return the application with the policies that a fault calls for."""
-    return app
+    """Return the application with the policies that a fault calls for: "reassign", unless the worker is to stay dead."""
+    app = rc.with_policy(app, "reassign", backoff_s=away_s)
+    return rc.with_policy(app, "resign", f"{case.worker}/*") if fault == "worker dies" else app
 
 
 def simulate(app, seed, disturb=None, limit_s=3600.0):
@@ -127,8 +128,16 @@ def run_disturbed(name, case, fault, seed):
 
     outcome = simulate(app, seed, disturb, limit_s=100 * usual_s + 600)
     outcome.fault_s = fault_s
-    outcome.healed_s = fault_s + (away_s if fault in ("worker returns", "partition heals") else 0.0)
+    outcome.healed_s = fault_s + (away_s if fault in ("worker returns", "partition heals", "coordinator dies") else 0)
     return outcome
+
+
+def check_server_results(outcome):
+    """Assert that each round is recorded once, and that the reported score is that of the returned model."""
+    history = outcome.history
+    rounds = [round for round, _ in history.curve("train_loss", role=history.app.model)]
+    assert rounds == list(range(1, history.app.parameters["rounds"] + 1))
+    assert history.last("accuracy") == outcome.accuracy
 
 
 def check_cell(name, case, fault, seed):
@@ -148,7 +157,10 @@ def check_cell(name, case, fault, seed):
         assert len(later) >= 2, f"{case.worker} has not worked after the fault"
     if fault in ("worker dies", "worker returns", "coordinator dies"):
         lost = case.coordinator if fault == "coordinator dies" else case.worker
-        said = [f"{r.source}: {r.text}" for r in outcome.records if getattr(r, "level", "") in ("warning", "error")]
-        assert any(lost in line and "lost" in line for line in said), said
+        assert lost in outcome.history.lost_nodes
+        actions = {failure.action for failure in outcome.history.failures if failure.node == lost}
+        assert actions and ("resign" in actions) == (fault == "worker dies"), outcome.history.failures
+    if outcome.history.app.start:
+        check_server_results(outcome)
     assert abs(outcome.accuracy - accuracy) <= TOLERANCE, f"{outcome.accuracy:.3f}, undisturbed {accuracy:.3f}"
     return outcome

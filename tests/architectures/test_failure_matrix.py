@@ -7,9 +7,12 @@ By default each architecture has one fault, and each fault several architectures
 from __future__ import annotations
 
 import os
+import re
+from pathlib import Path
 
 import pytest
 
+from rolecall.architectures import CATALOGUE
 from tests.conftest import SOAK
 
 from . import failure_cases_peers, failure_cases_servers
@@ -23,10 +26,17 @@ def list_cells():
     for family, cases in ("servers", failure_cases_servers.CASES), ("peers", failure_cases_peers.CASES):
         for row, name in enumerate(cases):
             for seed in range(SEEDS or 1):
-                for fault in FAULTS if SEEDS else [FAULTS[2 + row % 3]]:
+                for fault in FAULTS if SEEDS else [FAULTS[row % len(FAULTS)]]:
                     yield pytest.param(name, fault, seed, id=f"{family}-{name}-{fault.replace(' ', '_')}-{seed}")
 
 
 @pytest.mark.parametrize(("name", "fault", "seed"), list(list_cells()))
 def test_a_run_recovers(name, fault, seed):
     check_cell(name, CASES[name], fault, seed)
+
+
+def test_the_matrix_and_its_page_have_every_demo():
+    assert set(CATALOGUE) <= set(CASES)
+    page = (Path(__file__).parents[2] / "docs/algorithms/failures.md").read_text()
+    rows = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `")]
+    assert sorted(name for row in rows for name in re.findall("`([^`]+)`", row)) == sorted(CATALOGUE)
