@@ -1,7 +1,6 @@
 """Every demo architecture with every fault: the run ends, within 3 points of its undisturbed accuracy.
 
-By default each architecture has one fault, and each fault several architectures. `ROLECALL_SOAK=1` runs all cells with
-20 seeds, and `ROLECALL_MATRIX_SEEDS=N` with N seeds.
+By default a sample runs. `ROLECALL_SOAK=1` runs all cells with 20 seeds, and `ROLECALL_MATRIX_SEEDS=N` with N seeds.
 """
 
 from __future__ import annotations
@@ -20,13 +19,22 @@ from .failure_cells import FAULTS, check_cell
 
 CASES = failure_cases_servers.CASES | failure_cases_peers.CASES
 SEEDS = int(os.environ.get("ROLECALL_MATRIX_SEEDS") or (20 if SOAK else 0))
+SAMPLE = {
+    "worker dies": ["etree-head", "ring-allreduce"],
+    "worker returns": ["ssp", "dpsgd"],
+    "worker joins late": ["fedat", "gossip"],
+    "worker hangs": ["scaffold", "prsgd"],
+    "partition heals": ["hfl", "moshpit"],
+    "coordinator dies": ["fedbuff", "easgd"],
+}
 
 
 def list_cells():
-    for family, cases in ("servers", failure_cases_servers.CASES), ("peers", failure_cases_peers.CASES):
-        for row, name in enumerate(cases):
-            for seed in range(SEEDS or 1):
-                for fault in FAULTS if SEEDS else [FAULTS[row % len(FAULTS)]]:
+    for seed in range(SEEDS or 1):
+        for name in CASES:
+            family = "servers" if name in failure_cases_servers.CASES else "peers"
+            for fault in FAULTS:
+                if SEEDS or name in SAMPLE[fault]:
                     yield pytest.param(name, fault, seed, id=f"{family}-{name}-{fault.replace(' ', '_')}-{seed}")
 
 

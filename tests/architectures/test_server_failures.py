@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import io
+
 import anyio
 import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import CATALOGUE, etree, fedavg, hfl, ps
+from rolecall.architectures import CATALOGUE, diloco, etree, fedasync, fedavg, hermes, hfl, ps, scaffold
 from rolecall.architectures.base import GradientTrainer, Learner, RoundCoordinator, Trainer
 from rolecall.comparing.contenders import find_contender
-from rolecall.core.records import Metric
+from rolecall.core.records import Metric, RoleFailure
 from rolecall.errors import ApplicationFailed, ConfigError, TooFewClients
-from rolecall.learn import ArrayDataset, Update
+from rolecall.learn import ArrayDataset, FedAdam, Update
+from rolecall.observe.events import Summary
+from rolecall.observe.progress import PlainProgress
 from rolecall.sim import Crash, Pause
 from tests.conftest import SOAK
 
@@ -30,8 +34,8 @@ def build(builder, clients=6, **options):
     return builder(small.MODEL, data, **(usual | options))
 
 
-def run(app, faults=None, records=None, limit_s=10_000):
-    """Run an application; `faults` maps a round to the faults that begin when its model has been tested."""
+def run(app, faults=None, records=None, delay_s=0.002):
+    """Run an application; `faults` maps a round to the faults that begin `delay_s` after its model has been tested."""
     waiting = dict(faults or {})
 
     async def main():
@@ -40,10 +44,10 @@ def run(app, faults=None, records=None, limit_s=10_000):
             def inject(record):
                 if isinstance(record, Metric) and record.role.name == "coordinator" and "accuracy" in record.values:
                     for fault in waiting.pop(record.values["round"], ()):
-                        sim.world.loop.at(sim.world.loop.now_s() + 0.002, None, sim.now, fault)
+                        sim.world.loop.at(sim.world.loop.now_s() + delay_s, None, sim.now, fault)
 
             sim.observe(inject)
-            with anyio.fail_after(limit_s):
+            with anyio.fail_after(10_000):
                 return await sim.finished()
 
     history = rc.simulate(main, seed=small.SEED, threads="inline")
@@ -217,10 +221,57 @@ def test_the_other_shards_take_over_from_a_lost_one(for_s, caplog):
     np.testing.assert_allclose(history.final.flat, run(app).final.flat, rtol=1e-9)
 
 
+# ---------------------------------------------------------------------------------------------------- restored servers
+
+STATEFUL = {
+    "server optimizer": (fedavg.app, {"optimizer": FedAdam()}, "server"),
+    "codecs": (fedavg.app, {"upload": "ef(topk(0.5))", "download": "ef(topk(0.5))"}, "server"),
+    "secure sum": (fedavg.app, {"secure": "secagg"}, "server"),
+    "control variates": (scaffold.app, {}, "server"),
+    "inner optimizers": (diloco.app, {"local_steps": 2}, "server"),
+    "cells": (hfl.app, {"steps": 2}, "macro"),
+    "tree": (etree.app, {"organize_every": 2}, "node1"),
+    "barrier": (ps.app, {}, "server"),
+    "shards": (ps.app, {"shards": 2}, "server"),
+}
+
+
+@pytest.mark.parametrize("name", STATEFUL)
+@pytest.mark.parametrize("delay_s", [0.002, 0.015, 0.03] if SOAK else [0.015])
+def test_a_restored_coordinator_counts_no_update_twice(name, delay_s):
+    builder, options, node = STATEFUL[name]
+    app = rc.with_policy(build(builder, 4, rounds=5, **options), "rerun", backoff_s=0.1)
+    history, expected = run(app, {2: [crash(node)]}, delay_s=delay_s), run(app)
+    assert list(history.lost_nodes) == [node]
+    np.testing.assert_allclose(history.final.flat, expected.final.flat, rtol=1e-12)
+    np.testing.assert_allclose(history.curve("loss"), expected.curve("loss"), rtol=1e-12)
+    assert history.best_round == expected.best_round
+    np.testing.assert_allclose(history.best.flat, expected.best.flat, rtol=1e-12)
+    assert sum(samples for (samples,) in logged(history, "trained")) == sum(n for (n,) in logged(expected, "trained"))
+
+
+@pytest.mark.parametrize("builder", [fedasync.app, hermes.app])
+def test_asynchronous_workers_work_for_a_server_that_was_reassigned(builder):
+    app = rc.with_policy(build(builder, 4, rounds=8, devices=[1, 0.7]), "reassign", backoff_s=0.1)
+    history = run(app, {3: [crash("server")]}, delay_s=0.03)
+    [failure] = [failure for failure in history.failures if failure.role == "server/coordinator"]
+    later = {m.values["pushed"] for m in history.metrics if "pushed" in m.values and m.time_s > failure.time_s}
+    assert len(later) == 4
+    pushes = logged(history, "pushed", "clock")
+    assert len(set(pushes)) == len(pushes) == 8 * 4
+    assert sum(history.states["server/coordinator"].progress.clocks.values()) == 8 * 4
+
+
+def test_a_repeated_round_costs_privacy():
+    app = rc.with_policy(build(fedavg.app, 4, rounds=4, privacy="local(1.0)"), "rerun", backoff_s=0.1)
+    history = run(app, {2: [crash("server")]}, delay_s=0.015)
+    assert history.last("epsilon") > run(app).last("epsilon")
+
+
 # --------------------------------------------------------------------------------------------------------- min_clients
 
 
-@pytest.mark.parametrize("name", [name for name in CASES if name in CATALOGUE] if SOAK else ["fedavg", "asp"])
+@pytest.mark.parametrize("name", [name for name in CASES if name in CATALOGUE] if SOAK else ["fedavg", "hfl", "asp"])
 def test_min_clients_ends_a_run_that_loses_its_clients_one_by_one(name):
     prefix = CASES[name].worker[:-1]
     options = {"local_steps": 1} if name == "diloco" else {}
@@ -253,6 +304,14 @@ def test_a_run_with_too_few_clients_keeps_its_results(tmp_path):
     assert [round for round, _ in resumed.curve("accuracy")] == [1, 2, 3, 4, 5]
 
 
+def test_no_policy_restarts_a_coordinator_that_has_too_few_clients():
+    app = rc.with_policy(build(fedavg.app, rounds=6, min_clients=6), "rerun")
+    records = []
+    with pytest.raises(ApplicationFailed, match="min_clients is 6"):
+        run(rc.with_policy(app, "resign", "client*/*"), {1: [crash("client2")]}, records)
+    assert not any("restarting" in line for line in warnings_in(records))
+
+
 def test_a_round_waits_for_clients_to_return():
     app = build(fedavg.app, rounds=5, min_clients=6, min_clients_wait_s=10)
     history = run(app, {2: [crash("client2", for_s=5)]})
@@ -278,3 +337,40 @@ def test_the_last_mean_of_the_clients_is_without_a_lost_one():
     living = [history.last("train_loss", f"client{number}/trainer") for number in (1, 3)]
     assert history.last("train_loss", "client*/trainer") == pytest.approx(np.mean(living))
     assert history.last("train_loss", "client2/trainer") is not None
+
+
+def test_every_figure_of_a_history_after_losses():
+    data = small.shares(4)[1]
+    history = run(build(fedavg.app, 4, rounds=6, devices=[0.1]), {1: [crash("client2")], 3: [crash("client4")]})
+    assert sorted(history.lost_nodes) == ["client2", "client4"]
+    assert [(failure.role, failure.cause, failure.action) for failure in history.failures] == [
+        ("client2/trainer", "lost", "resign"),
+        ("client4/trainer", "lost", "resign"),
+    ]
+    assert [clients for _, clients in history.curve("clients")] == [4, 3, 3, 2, 2, 2]
+    assert [failures for _, failures in history.curve("failures")] == [0, 1, 0, 1, 0, 0]
+    assert not {"client2/trainer", "client4/trainer"} & history.states.keys()
+    model = small.regression()
+    assert history.last("loss") == pytest.approx(model.evaluate(history.final, data).loss)
+    assert dict(history.curve("loss"))[history.best_round] == pytest.approx(model.evaluate(history.best, data).loss)
+    sizes = [len(part) for part in small.shares(4)]
+    assert history.records()[-1]["samples"] == 6 * (sizes[0] + sizes[2]) + sizes[1] + 3 * sizes[3]
+    losses = [history.last("train_loss", f"client{number}/trainer") for number in (1, 3)]
+    assert history.last("train_loss") == pytest.approx(np.average(losses, weights=[sizes[0], sizes[2]]))
+
+
+def test_the_end_of_a_run_lists_lost_nodes_and_failures():
+    failures = [
+        RoleFailure(1.0, rc.RoleId("a/trainer"), "a", "lost", "rerun", "it has crashed", 1, "a"),
+        RoleFailure(2.0, rc.RoleId("a/trainer"), "a", "lost", "rerun", "it has crashed", 2, "a"),
+        RoleFailure(3.0, rc.RoleId("b/coordinator"), "b", "lost", "reassign", "it has crashed", 1, "c"),
+        RoleFailure(4.0, rc.RoleId("d/worker"), "d", "hung", "resign", "no progress"),
+    ]
+    figures = {"status": "ok", "architecture": "x", "rounds": 1, "accuracy": None, "wall_s": 1.0, "digest": None}
+    out = io.StringIO()
+    PlainProgress(out).finished(Summary(**figures, lost_nodes={"b": "", "a": ""}, failures=failures))
+    assert out.getvalue().splitlines()[:2] == [
+        "warning: lost nodes: a, b",
+        "warning: failures: a/trainer rerun (lost, 2 restarts); b/coordinator reassigned to c (lost, 1 restart); "
+        "d/worker resigned (hung)",
+    ]
