@@ -74,7 +74,7 @@ def build(name, case, seed):
 
 
 def with_policies(app, case, fault, away_s):
-    """Return the application with the policies that a fault calls for: "reassign", unless the worker is to stay dead."""
+    """Return the application with the policy "reassign", except for a worker that is to stay dead."""
     app = rc.with_policy(app, "reassign", backoff_s=away_s)
     return rc.with_policy(app, "resign", f"{case.worker}/*") if fault == "worker dies" else app
 
