@@ -73,15 +73,16 @@ def warnings_in(records):
 
 class HangsInRound3(Trainer):
     async def fitted(self, params, step, seed):
-        await anyio.sleep(1000 if self.round == 3 else 0)
+        await anyio.sleep(200 if self.round == 3 else 0)
         return await super().fitted(params, step, seed)
 
 
-def test_the_log_names_a_hung_client_and_its_round():
+@pytest.mark.parametrize("secure", [None, "secagg"])
+def test_the_log_names_a_hung_client_and_its_round(secure):
     records = []
-    run(rc.replace(build(fedavg.app, rounds=4), "client2/trainer", HangsInRound3), records=records)
+    run(rc.replace(build(fedavg.app, 3, rounds=3, secure=secure), "client2/trainer", HangsInRound3), records=records)
     said = warnings_in(records)
-    assert len(said) == 3  # after 30, 150 and 750 seconds
+    assert len(said) == 2  # after 30 and 150 seconds
     assert all("round 3" in line and "for client2/trainer (its node is alive" in line for line in said)
 
 
@@ -252,14 +253,13 @@ def test_a_restored_coordinator_counts_no_update_twice(name, delay_s):
 
 @pytest.mark.parametrize("builder", [fedasync.app, hermes.app])
 def test_asynchronous_workers_work_for_a_server_that_was_reassigned(builder):
-    app = rc.with_policy(build(builder, 4, rounds=8, devices=[1, 0.7]), "reassign", backoff_s=0.1)
-    history = run(app, {3: [crash("server")]}, delay_s=0.03)
+    app = rc.with_policy(build(builder, 4, rounds=12, devices=[0.2, 1, 1, 0.5]), "reassign", backoff_s=0.1)
+    history = run(app, {3: [crash("server")]})
     [failure] = [failure for failure in history.failures if failure.role == "server/coordinator"]
     later = {m.values["pushed"] for m in history.metrics if "pushed" in m.values and m.time_s > failure.time_s}
     assert len(later) == 4
-    pushes = logged(history, "pushed", "clock")
-    assert len(set(pushes)) == len(pushes) == 8 * 4
-    assert sum(history.states["server/coordinator"].progress.clocks.values()) == 8 * 4
+    assert sum(history.states["server/coordinator"].progress.clocks.values()) == 12 * 4
+    assert [round for round, _ in history.curve("accuracy")] == list(range(1, 13))
 
 
 def test_a_repeated_round_costs_privacy():

@@ -124,7 +124,7 @@ class SecureSummation(Tolerant):
         """
         token, clients = os.urandom(_TOKEN_BYTES), self.secure_trainers
         async with AsyncExitStack() as stack:
-            stages = _Stages(self, params, {who: clients[who] for who in chosen if who in clients})
+            stages = _Stages(self, params, round, {who: clients[who] for who in chosen if who in clients})
             for who, client in stages.clients.items():
                 stream = client.train_securely(params, round, token, format)
                 stages.streams[who] = await stack.enter_async_context(stream)
@@ -181,8 +181,9 @@ class SecureSummation(Tolerant):
 class _Stages:
     """The clients that remain in a sum, with their streams, and the errors of those that have dropped out."""
 
-    def __init__(self, role: Tolerant, params: Tensors, clients: dict[rc.RoleId, SecureTraining]) -> None:
+    def __init__(self, role: Tolerant, params: Tensors, round: int, clients: dict[rc.RoleId, SecureTraining]) -> None:
         self._role = role
+        self._round = round
         self.params = params
         self.clients = clients
         self.streams: dict[rc.RoleId, ItemStream[SecureReply]] = {}
@@ -191,6 +192,7 @@ class _Stages:
     async def run(self, orders: Mapping[str, SecureOrder], accept: Callable[[rc.RoleId, SecureReply], None]) -> None:
         """Send each client its order, if it has one, and pass the replies to `accept`, one at a time."""
         lock, errors = anyio.Lock(), dict[rc.RoleId, Exception]()
+        missing = dict.fromkeys(self.clients)
 
         async def ask(who: rc.RoleId) -> None:
             try:
@@ -200,10 +202,12 @@ class _Stages:
             except Exception as error:
                 errors[who] = error
                 await self.streams[who].aclose()
+            del missing[who]
 
-        async with anyio.create_task_group() as tasks:
-            for who in self.clients:
-                tasks.start_soon(ask, who)
+        with self._role.waiting_for(missing.keys, self._round, "secure sum"):
+            async with anyio.create_task_group() as tasks:
+                for who in self.clients:
+                    tasks.start_soon(ask, who)
         self.failures |= {who: errors[who] for who in self.clients if who in errors}
         self.clients = {who: client for who, client in self.clients.items() if who not in errors}
 
