@@ -34,7 +34,7 @@ def make_client_minimum(min_clients: int | float | None, of: int, wait_s: float 
     if min_clients is None:
         return None
     given: object = min_clients
-    is_count = isinstance(given, Integral) and not isinstance(given, bool) and 1 <= min_clients <= of
+    is_count = type(given) is not bool and isinstance(given, Integral) and 1 <= min_clients <= of
     if not is_count and not (isinstance(given, float) and 0 < given <= 1):
         hint = f"Give a number of clients from 1 to {of}, or a float above 0 and at most 1 for a fraction of them"
         raise ConfigError("min_clients", f"it is {min_clients!r}", hint=hint)
@@ -87,7 +87,7 @@ def with_min_clients(
     common: Mapping[str, Any],
     clients: int,
     parameters: BuilderParameters,
-    guard: type[MinimumGuard] = MinimumGuard,
+    guard: type[rc.Role] = MinimumGuard,
 ) -> rc.RoleSpec:
     """Return a coordinator with the extension `guard`, if its builder was given `min_clients`."""
     least, wait_s = common.get("min_clients"), common.get("min_clients_wait_s", 0.0)

@@ -171,7 +171,7 @@ class ShardCoordinator(rc.Extension, GradientServer):
                 if not lost and self.shards.ids == self._all_shards.ids:
                     raise
                 why = summary_of(lost[0]) if lost else "the shards have changed"
-                self.progress = copy.deepcopy(self._progress_before)  # also forgives those who failed for the shard
+                self._rewind_progress()
             self.logger.warning("round %d starts again from the last model: %s", self.state.round + 1, why)
             self._excluded = ()
             self._stalenesses = []
@@ -182,6 +182,13 @@ class ShardCoordinator(rc.Extension, GradientServer):
         params = await super().round(round, params)
         self._progress_before = copy.deepcopy(self.progress)
         return params
+
+    def _rewind_progress(self) -> None:
+        """Forget the jobs of the interrupted round, also those that have failed because of the shard."""
+        before = self._progress_before
+        self.progress.version = before.version
+        self.progress.clocks = dict(before.clocks)
+        self.progress.excluded = dict(before.excluded)
 
     def fault(self, sent: Push, like: Tensors) -> str | None:
         return None  # the shards have checked the gradient
