@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 
 import anyio
 import numpy as np
@@ -129,16 +130,17 @@ def test_a_cell_that_returns_gets_its_devices_back():
     assert [clients for round, clients in logged(history, "round", "clients") if round in (4, 12)] == [1, 2]
 
 
+TREES = [
+    {"clusters": (2,), "steps": (1,)},
+    {"clusters": (4, 2), "steps": (1, 1)},
+    {"clusters": (2,), "steps": (1,), "organize_every": 4},
+    {"clusters": (2,), "steps": (1,), "organize_every": 4, "relocate": True},
+]
+
+
 @pytest.mark.parametrize(
-    "options",
-    [
-        {"clusters": (2,), "steps": (1,)},
-        {"clusters": (4, 2), "steps": (1, 1)},
-        {"clusters": (2,), "steps": (1,), "organize_every": 4},
-        {"clusters": (2,), "steps": (1,), "organize_every": 4, "relocate": True},
-    ],
+    ("options", "for_s"), list(itertools.product(TREES, [None, 0.15])) if SOAK else [(TREES[1], 0.15), (TREES[2], 0.15)]
 )
-@pytest.mark.parametrize("for_s", [None, 0.15])
 def test_every_living_leaf_trains_once_a_round_after_a_head_is_lost(options, for_s):
     app = build(etree.app, 8, rounds=12, **options)
     head = "node5"
@@ -214,7 +216,7 @@ def test_with_a_deadline_a_hung_cluster_is_excluded_and_a_hung_root_ends_the_run
 # -------------------------------------------------------------------------------------------------------------- shards
 
 
-@pytest.mark.parametrize("for_s", [None, 0.0001, 3])
+@pytest.mark.parametrize("for_s", [None, 0.0001, 3] if SOAK else [3])
 def test_the_other_shards_take_over_from_a_lost_one(for_s, caplog):
     app = build(ps.app, 3, rounds=7, shards=2, devices=[0.005])
     history = run(rc.with_policy(app, "continue", "shard*/shard"), {2: [crash("shard2", for_s=for_s)]})
@@ -237,7 +239,7 @@ STATEFUL = {
 }
 
 
-@pytest.mark.parametrize("name", STATEFUL)
+@pytest.mark.parametrize("name", STATEFUL if SOAK else ["server optimizer", "codecs", "tree"])
 @pytest.mark.parametrize("delay_s", [0.002, 0.015, 0.03] if SOAK else [0.015])
 def test_a_restored_coordinator_counts_no_update_twice(name, delay_s):
     builder, options, node = STATEFUL[name]
@@ -251,7 +253,7 @@ def test_a_restored_coordinator_counts_no_update_twice(name, delay_s):
     assert sum(samples for (samples,) in logged(history, "trained")) == sum(n for (n,) in logged(expected, "trained"))
 
 
-@pytest.mark.parametrize("builder", [fedasync.app, hermes.app])
+@pytest.mark.parametrize("builder", [fedasync.app, hermes.app] if SOAK else [hermes.app])
 def test_asynchronous_workers_work_for_a_server_that_was_reassigned(builder):
     app = rc.with_policy(build(builder, 4, rounds=12, devices=[0.2, 1, 1, 0.5]), "reassign", backoff_s=0.1)
     history = run(app, {3: [crash("server")]})
@@ -262,6 +264,7 @@ def test_asynchronous_workers_work_for_a_server_that_was_reassigned(builder):
     assert [round for round, _ in history.curve("accuracy")] == list(range(1, 13))
 
 
+@pytest.mark.skipif(not SOAK, reason="importing the accountant takes seconds")
 def test_a_repeated_round_costs_privacy():
     app = rc.with_policy(build(fedavg.app, 4, rounds=4, privacy="local(1.0)"), "rerun", backoff_s=0.1)
     history = run(app, {2: [crash("server")]}, delay_s=0.015)
@@ -271,7 +274,7 @@ def test_a_repeated_round_costs_privacy():
 # --------------------------------------------------------------------------------------------------------- min_clients
 
 
-@pytest.mark.parametrize("name", [name for name in CASES if name in CATALOGUE] if SOAK else ["fedavg", "hfl", "asp"])
+@pytest.mark.parametrize("name", [name for name in CASES if name in CATALOGUE] if SOAK else ["hfl", "asp"])
 def test_min_clients_ends_a_run_that_loses_its_clients_one_by_one(name):
     prefix = CASES[name].worker[:-1]
     options = {"local_steps": 1} if name == "diloco" else {}
