@@ -174,16 +174,6 @@ class Explorer(Carrier):
         return [repr(self.replay), repr(self.visited.all)]
 
 
-class Entangled(rc.Role):
-    """Keeps the optimizer of one element in another."""
-
-    net: torch.nn.Linear = rc.element(default=lambda: torch.nn.Linear(1, 1))
-    optimizers: dict[str, Any] = rc.element(default=dict)
-
-    async def setup(self) -> None:
-        self.optimizers.setdefault("net", torch.optim.SGD(self.net.parameters()))
-
-
 class Slow(Carrier):
     """Has a round of 100 s, at whose end an element gets its first struct; and a message that cannot travel."""
 
@@ -222,15 +212,6 @@ class Silo(rc.Role):
 
 class Pinned(rc.Role):
     movable = False
-
-
-class Student(rc.Role):
-    """Fills an element by itself."""
-
-    teacher: Any = rc.element(optional=True)
-
-    async def setup(self) -> None:
-        self.teacher = torch.nn.Linear(1, 1)
 
 
 class Holder(rc.Role):

@@ -49,7 +49,7 @@ async def test_what_cannot_go_along_keeps_the_role_from_being_paused(monkeypatch
     records: list[Record] = []
     history = await rc.run(carrying("refused"), engine="sim", observers=[records.append])
     assert history.returned["b/porter.refused"] == (
-        "a/holder.things: what the element contains cannot go to another node: an object of type _thread.lock belongs "
+        "a/holder.things: its content cannot be sent to another node: an object of type _thread.lock belongs "
         "to this process (cannot pickle '_thread.lock' object). Give the element `snapshot()` and `restore()`."
     )
     changes = [record.status for record in records if isinstance(record, StatusChange) and record.role == "a/holder"]
@@ -73,14 +73,6 @@ def test_a_role_needs_no_file_on_the_other_node_and_leaves_no_memory_behind(
     assert history.returned["b/porter.carry"] == ["[1. 1.]", "1"]
 
 
-@pytest.mark.parametrize(
-    ("holder", "why"),
-    [
-        ("Silo", "reads other data"),
-        ("Pinned", "movable = False"),
-        ("Student", "has put a Linear"),
-        ("Entangled", "refers to the element net"),
-    ],
-)
+@pytest.mark.parametrize(("holder", "why"), [("Silo", "reads other data"), ("Pinned", "movable = False")])
 def test_a_role_that_would_be_another_over_there_stays(holder: str, why: str) -> None:
     assert why in rc.run_sync(carrying("refused", holder=holder)).returned["b/porter.refused"]

@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import ast
-import datetime
-import decimal
-import fractions
 import hashlib
 import importlib
 import importlib.util
 import os
-import pathlib
 import pkgutil
 import sys
 import sysconfig
 import threading
 import traceback
 import types
-from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from functools import lru_cache
@@ -34,6 +29,7 @@ from rolecall.core.errors import ConfigError, nearest, summary_of
 from rolecall.core.files import script_name
 from rolecall.core.tracebacks import is_runtime, is_users
 from rolecall.runtime.hosting.contents import SCRATCH
+from rolecall.wire.serialization.objects import names_in
 
 _imported: ContextVar[str | None] = ContextVar("rolecall_imported", default=None)
 _importing: Final = threading.RLock()
@@ -311,16 +307,6 @@ def _own_names(module: types.ModuleType) -> list[str]:
 
 # ------------------------------------------------------------------------------------------------ names in applications
 
-HARMLESS: Final = {
-    f"{kind.__module__}:{kind.__qualname__}": kind
-    for kind in (
-        int, float, complex, list, dict, set, bytearray, range, slice, Counter, OrderedDict, defaultdict, deque,
-        datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone,
-        decimal.Decimal, fractions.Fraction, pathlib.PosixPath, pathlib.PurePosixPath,
-    )
-}  # fmt: skip
-"""Classes of Python's own that any node makes objects of, whatever its import policy."""
-
 _FACTORIES_OF_TEXT: Final = (
     "rolecall.learn.codecs:make_codec",
     "rolecall.learn.codecs.names:make_codec",
@@ -358,12 +344,6 @@ def _references(spec: dict[str, Any], path: KeyPath) -> Iterator[tuple[KeyPath, 
                 from rolecall.learn.codecs.text import imported_names  # which most applications do not need
 
                 yield from ((inner, name) for name in imported_names(item))
-
-
-def names_in(table: list[Any]) -> list[str]:
-    """Return the names that a packed object imports; see `rolecall.app.portable.packed`."""
-    names = (str(entry[1]) for entry in table if entry[0] in ("name", "object", "called"))
-    return [name for name in names if name not in HARMLESS]
 
 
 def modules(tree: dict[str, Any]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -11,6 +11,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from rolecall.app import importing
 from rolecall.app.node_role import NodeRole
 from rolecall.app.resolution import Deployment, one_more
 from rolecall.app.spec import App, RoleSpec
@@ -20,17 +21,9 @@ from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import ConfigError, NotAllowed, RolecallError, UnknownRole
 from rolecall.core.ids import RoleId
 from rolecall.engines.node.reports import TypedValue
-from rolecall.engines.node.shipments import (
-    Pieces,
-    Shipment,
-    ShippedContent,
-    ShippedValue,
-    require_portable,
-    segments_of,
-)
-from rolecall.runtime.hosting.contents import require_separate
+from rolecall.engines.node.shipments import Pieces, Shipment, ShippedValue, segments_of
 from rolecall.runtime.hosting.context import Target
-from rolecall.runtime.hosting.elements import change_elements, each_element, load_elements, own_elements
+from rolecall.runtime.hosting.elements import load_elements, restore_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
@@ -40,19 +33,17 @@ from rolecall.wire.serialization.extensions import keeping_torch
 
 
 class MovedState(msgspec.Struct, frozen=True):
-    """All that moves with a role: its state, the contents of its elements, and whether its main routine goes on.
+    """All that moves with a role: its snapshot, and whether its main routine continues.
 
-    `sizes` are those of the segments that they are in. `former` are the nodes that it has been on, `rounds` what its
-    routines have begun since the last checkpoint, `classes` the names that the contents import.
+    `sizes` are those of the segments of the snapshot. `former` are the nodes that it has been on, `rounds` what its
+    routines have begun since the last checkpoint.
     """
 
     sizes: list[int]
     snapshot: ShippedValue
-    contents: dict[str, ShippedContent]
     main_goes_on: bool
     former: list[str]
     rounds: dict[str, int]
-    classes: list[str]
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -114,14 +105,14 @@ class MovingAgent(NodeRole):
             RolecallError: it cannot leave, or the other node cannot have it; the role goes on here.
         """
         instance, target = self._instance(role), self._mover(to)
-        called, elements = self._node.local_name(role), instance.hosting.elements
+        called = self._node.local_name(role)
         targets = {name: self._node.target(called, name) for name in self._node.configured(called)}
         found = {name: target for name, target in targets.items() if target}
         if not type(instance.role).movable:
             raise ConfigError(str(role), "its class says `movable = False`, so it stays on its node")
         await instance.activate()
         if not self._is_local:
-            await each_element(instance, await own_elements(instance, elements), require_portable)
+            await self._node.computing.load(role, instance.elements.require_portable, ())
         await target.prepare_role(role, self._spec_of(role), found)
         async with anyio.create_task_group() as tasks:
             for partner in self._partners(role):
@@ -129,16 +120,15 @@ class MovingAgent(NodeRole):
         paused_s = await instance.withdraw()
         try:
             shipment = self._shipment()
+            contents = await self._node.computing.load(role, instance.elements.capture_all, (self._is_local,))
             with keeping_torch():
-                snapshot = shipment.add(instance.snapshot(), snapshot_type(type(instance.role)), f"{role}: state")
-            own = await own_elements(instance, elements)
-            await self._node.computing.load(role, require_separate, (own, role))
-            contents = await each_element(instance, own, shipment.add_content)
+                taken = instance.snapshot_with(contents)
+                snapshot = shipment.add(taken, snapshot_type(type(instance.role)), f"{role}: state")
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
             goes_on, begun = instance.main_goes_on, self._node.gate.begun if self._node.gate is not None else {}
             rounds = {routine: count for routine, count in begun.items() if routine.startswith(f"{role}.")}
-            state = MovedState(shipment.sizes, snapshot, contents, goes_on, former, rounds, sorted(shipment.classes))
+            state = MovedState(shipment.sizes, snapshot, goes_on, former, rounds)
             await target.take_state(role, state)
         except BaseException:
             instance.stay()
@@ -272,17 +262,24 @@ class MovingAgent(NodeRole):
         """Give a role that has been made here its state; messages for it are taken from now on."""
         arrival = self._arrival(role)
         instance, segments = self._made(arrival, role), await arrival.segments(state.sizes)
-        if state.classes:
-            named = {"contents": {"$object": [["name", name] for name in state.classes]}}
-            await self._admit(self._require_app(), role, RoleSpec(self._spec_of(role).class_, named))
-        changes = {n: partial(c.load, segments, state.classes, f"{role}.{n}") for n, c in state.contents.items()}
-        await change_elements(instance, changes)
-        instance.restore(state.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state"))
+        snapshot = state.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state")
+        if snapshot.elements is not None:
+            names, app = snapshot.elements.names, self._require_app()
+            await self._admit_names(role, names)
+            admitted = await anyio.to_thread.run_sync(_import_all, names, role, app.import_from) if names else {}
+            await restore_elements(instance, instance.hosting.elements, snapshot.elements, admitted)
+        instance.restore(snapshot)
         instance.arrived, arrival.main_goes_on = True, state.main_goes_on
         self._former[role] = state.former
         if self._node.gate is not None:
             self._node.gate.begun.update(state.rounds)
         self._node.arrive(instance)
+
+    async def _admit_names(self, role: RoleId, names: list[str]) -> None:
+        """Raise `ConfigError` unless this node may import the classes and functions that a snapshot names."""
+        if names:
+            named = {"contents": {"$object": [["name", name] for name in names]}}
+            await self._admit(self._require_app(), role, RoleSpec(self._spec_of(role).class_, named))
 
     @service(concurrent=True)
     async def take_messages(self, role: RoleId, waiting: Waiting) -> None:
@@ -378,6 +375,10 @@ class MovingAgent(NodeRole):
         if self._is_local:
             return TypedValue(local=value)
         return TypedValue.encoded(value, hint, where)
+
+
+def _import_all(names: list[str], role: RoleId, search: Sequence[str]) -> dict[str, Any]:
+    return {name: importing.load(name, f"{role}: snapshot", search) for name in names}
 
 
 def _message_types(declared: Declarations) -> dict[str, Any]:

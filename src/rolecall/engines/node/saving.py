@@ -10,6 +10,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from rolecall.app.importing import ImportPolicy
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
 from rolecall.core.channels import service
@@ -33,6 +34,8 @@ from rolecall.runtime.hosting.rounds import RoundGate
 
 class SavingAgent(MovingAgent):
     """Hands the states of its roles to the conductor, and holds their routines while it takes a checkpoint."""
+
+    _policy: ImportPolicy
 
     def __init__(self, app: App | None = None) -> None:
         super().__init__(app)
@@ -144,14 +147,16 @@ class SavingAgent(MovingAgent):
             self._node.gate.go_on(rounds)
 
     @service(allow="manager", concurrent=True)
-    async def snapshots(self) -> dict[RoleId, TypedValue]:
-        """Return what the roles would go on from, as far as there is anything, when the conductor has all records."""
+    async def snapshots(self, roles: list[RoleId] | None = None) -> dict[RoleId, TypedValue]:
+        """Return the snapshots of some roles or of all, except empty ones, once the conductor has all records."""
         found: dict[RoleId, TypedValue] = {}
         for instance in self._roles:
+            if roles is not None and instance.id not in roles:
+                continue
             if instance.is_dormant and instance.hosting.snapshot is None:  # it is as it would start
                 continue
             snapshot = instance.snapshot()
-            if snapshot.state is not None or snapshot.extra is not None or snapshot.draws:
+            if snapshot.state is not None or snapshot.extra is not None or snapshot.draws or snapshot.elements:
                 made_of = snapshot_type(type(instance.role))
                 found[instance.id] = TypedValue.encoded(snapshot, made_of, f"{instance.id}: state")
         await self._all_reported()
@@ -163,4 +168,6 @@ class SavingAgent(MovingAgent):
         for role, value in saved.items():
             instance = self._instance(role)
             snapshot = value.of_type(snapshot_type(type(instance.role)), f"{role}: state")
+            if self._policy.strict and snapshot.elements is not None:
+                await self._admit_names(role, snapshot.elements.names)
             instance.hosting = msgspec.structs.replace(instance.hosting, snapshot=snapshot)

@@ -2,29 +2,14 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rolecall.app.importing import names_in
-from rolecall.app.portable import NotPortable, packed, unpacked
-from rolecall.core.errors import ConfigError
-from rolecall.runtime.hosting.contents import (
-    Content,
-    ContentKind,
-    annotated_type,
-    content_of,
-    kind_of,
-    load_content,
-    require_same_class,
-)
 from rolecall.wire import Segment, decode, encode
-from rolecall.wire.serialization.extensions import keeping_torch
 from rolecall.wire.serialization.limits import Malformed, WireLimits
 
 PART_BYTES: Final = 64 << 20
@@ -52,59 +37,12 @@ class ShippedValue(msgspec.Struct, frozen=True):
         return decode(segments[self.first : self.end], hint, where=where, limits=_ANY_SIZE)
 
 
-class ShippedContent(msgspec.Struct, frozen=True):
-    """The `Content` of an element: as the type that its method is annotated with, else as the table of an object."""
-
-    shipped: ShippedValue
-    kind: ContentKind
-    of: str
-    is_table: bool = False
-
-    def load(self, segments: Sequence[Segment], classes: Sequence[str], where: str, value: Any) -> Any:
-        """Return an element of another node with this content, or the content in its place.
-
-        Raises:
-            ConfigError: it holds objects of other than the `classes` that the node has admitted.
-            DataError: the element does not take it.
-        """
-        if self.kind != "whole":
-            require_same_class(value, self.of, where)
-        if not self.shipped.end:
-            found = self.shipped.local
-        elif not self.is_table:  # a copy, since arrays arrive read-only
-            found = copy.deepcopy(self.shipped.opened(segments, annotated_type(value), where))
-        else:
-            table = self.shipped.opened(segments, Any, where)
-            if others := set(names_in(table)).difference(classes):
-                raise ConfigError(where, f"its content has objects of {min(others)}, which was not announced")
-            found = unpacked(table)
-        return load_content(value, Content(self.kind, found, self.of), where)
-
-
-def require_portable(value: Any, where: str) -> None:
-    """Raise `ConfigError` for an element that is plain data and cannot travel, before its role is paused for it."""
-    if kind_of(value) == "whole":
-        with suppress(RuntimeError):  # the role is changing it; the shipment itself will tell
-            _table_of(value, where)
-
-
-def _table_of(content: Any, where: str) -> list[Any]:
-    """Return a content as `rolecall.app.portable` sends objects; raise `ConfigError` if it cannot travel."""
-    try:
-        return packed(content, _ANY_SIZE.tensors)
-    except NotPortable as error:
-        hint = error.hint or "Give the element `snapshot()` and `restore()`"
-        raise ConfigError(where, f"what the element contains cannot go to another node: {error}", hint=hint) from None
-
-
 class Shipment:
     """Values for another node; one in this process gets them as they are."""
 
     def __init__(self, *, local: bool) -> None:
         self._local = local
         self.segments: list[Segment] = []
-        self.classes: set[str] = set()
-        """The names that the contents import on the other node."""
 
     @property
     def sizes(self) -> list[int]:
@@ -118,17 +56,6 @@ class Shipment:
         first = len(self.segments)
         self.segments += encode(value, hint, where=where)
         return ShippedValue(first, len(self.segments))
-
-    def add_content(self, value: Any, where: str) -> ShippedContent | None:
-        """Add the content of an element, if it has any; raise `ConfigError` or `NotEncodable` if it cannot travel."""
-        if (content := content_of(value)) is None:
-            return None
-        if self._local or (content.kind == "methods" and annotated_type(value) is not Any):
-            with keeping_torch():
-                return ShippedContent(self.add(content.value, Any, where), content.kind, content.of)
-        table = _table_of(content.value, where)
-        self.classes.update(names_in(table))
-        return ShippedContent(self.add(table, Any, where), content.kind, content.of, is_table=True)
 
     def parts(self) -> Iterator[Pieces]:
         """Yield the bytes of all segments in order, as they lie in memory."""

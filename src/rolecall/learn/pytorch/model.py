@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 import numpy as np
 
@@ -102,6 +102,8 @@ class TorchModel:
     """Whether replicas use the same module, which then stays as it is."""
     _loaded: Tensors | None = None
     """The parameters that were loaded since the module is shared."""
+    _changed: Literal["nothing", "parameters", "anything"] = "nothing"
+    """What may have changed since `track_changes`."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Refuse a `fit` that no role would call."""
@@ -200,6 +202,7 @@ class TorchModel:
     def module(self) -> nn.Module:
         """The module with the current parameters; it is the model's own, so read it only."""
         self._unshare()
+        self._changed = "anything"
         return self._module
 
     @property
@@ -249,6 +252,7 @@ class TorchModel:
         """
         self._checked(params, "params")
         self._make = None
+        self._changed = "parameters" if params.spec == self._spec and self._changed != "anything" else "anything"
         if self._is_shared and params.spec == self._spec:
             self._loaded = params
             return
@@ -294,6 +298,16 @@ class TorchModel:
     def restore(self, state: Tensors) -> None:
         """Make `state` the module's: that of `snapshot()`, or at least what travels."""
         self.load(state)
+
+    def track_changes(self) -> None:
+        """Take the present state as the one that `snapshot_changes` compares with; a role's host calls this."""
+        vars(self).pop("_changed", None)
+
+    def snapshot_changes(self) -> Tensors | None:
+        """Return what `restore` needs in addition to the state at `track_changes`, or None if nothing has changed."""
+        if self._changed == "anything" or type(self).snapshot is not TorchModel.snapshot:
+            return self.snapshot()
+        return self.parameters() if self._changed == "parameters" else None
 
     def whole(self, params: Tensors) -> Tensors:
         """Return the module's whole state with `params` in it."""

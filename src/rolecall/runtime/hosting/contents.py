@@ -1,23 +1,16 @@
-"""The contents of elements, apart from how they are made: saved to files, restored from them, taken along in a move.
-
-With a `directory` files are there, wherever links lead, and `DataError` is raised for those that are not.
-"""
+"""What the content of an object is, and how it is read from and loaded into the object."""
 
 from __future__ import annotations
 
-import copy
-import gc
-import os
 import random
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from functools import partial
-from pathlib import Path
 from types import NoneType
-from typing import Any, Final, Literal, TypeAlias, get_args
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 import numpy as np
@@ -25,157 +18,19 @@ import numpy as np
 from rolecall.core.annotations import function_hints
 from rolecall.core.errors import DataError
 from rolecall.core.tensors import Tensors
-from rolecall.wire import encode, load_value, save_value
-from rolecall.wire.serialization.extensions import is_torch, keeping_torch
+from rolecall.wire.serialization.extensions import is_torch
+from rolecall.wire.serialization.inspection import fingerprint
 
 SCRATCH: Final = "ROLECALL_SCRATCH"
 """The environment variable that names a directory whose file system ends with this process, as in a container."""
 
-
-def save(path: str, value: Any, directory: str | None = None) -> None:
-    """Write the content of an element to a safetensors file; parameters keep their names there.
-
-    That is the `state_dict()` of a torch module; its `snapshot()`, where it has `restore(snapshot)` too; its
-    `parameters()`, where it has `load(parameters)`; or else the element itself.
-
-    Raises:
-        NotEncodable: the content cannot travel.
-        DataError: the file cannot be written.
-    """
-    with keeping_torch():
-        save_value(_place(path, directory), _content(value))
-
-
-def restored(path: str, value: Any, directory: str | None = None, declared: Any = Any) -> Any:
-    """Return the element with the content of a file, or the content in its place where it is its own content.
-
-    Parameters are read from any safetensors file that has all of them, in any order. Other content gets the types that
-    `snapshot()` is annotated with, or that the element is `declared` with.
-
-    Raises:
-        DataError: the file is missing or damaged, or the element does not take what is in it.
-        WrongType: it holds something of another type than the element would save.
-    """
-    content: Any = load_value(_place(path, directory), _content_type(value, declared))
-    before = _content(value) if isinstance(content, Tensors) else None
-    return _with_content(value, before, copy.deepcopy(content), path)  # a copy may be written
-
-
-def _with_content(value: Any, before: Any, content: Any, where: str) -> Any:
-    pair = _pair(value)
-    if not _is_module(value) and pair is None:
-        return content
-    if isinstance(before, Tensors) and _kinds(before) == _kinds(content):
-        content = before.replace(content)  # in the order of the model's own
-    try:
-        if _is_module(value):
-            value.load_state_dict(content.torch())
-        elif pair is not None:
-            getattr(value, pair[1])(content)
-    except Exception as error:  # of the element
-        raise DataError(where, f"does not fit {type(value).__name__}: {error}") from error
-    return value
-
-
-def require_savable(path: str, value: Any, directory: str | None = None) -> None:
-    """Raise what saving would, before the work whose result is to be saved.
-
-    Raises:
-        NotEncodable: the content cannot travel.
-        DataError: the directory does not exist, cannot be written, or would be gone afterwards.
-    """
-    parent = _place(path, directory).parent
-    if not parent.is_dir():
-        raise DataError(path, f"there is no directory {parent} to save it in")
-    scratch = os.environ.get(SCRATCH)
-    hint = (
-        "Save it in a directory of `containers.mounts` with `:rw` that `containers.user` may write" if scratch else ""
-    )
-    if not os.access(parent, os.W_OK):
-        raise DataError(path, f"this node may not write to {parent}", hint)
-    if scratch and parent.stat().st_dev == Path(scratch).stat().st_dev:
-        raise DataError(path, "the file would be removed with its container", hint)
-    encode(_content(value), where=type(value).__qualname__)
-
-
-def _kinds(tensors: Tensors) -> set[tuple[str, str, tuple[int, ...]]]:
-    return {(entry.name, entry.dtype, entry.shape) for entry in tensors.spec}
-
-
-def _place(path: str, directory: str | None) -> Path:
-    """Return where a file of an element is: below `directory`, wherever links lead, or anywhere with None.
-
-    Raises:
-        DataError: it is elsewhere.
-    """
-    if directory is None:
-        return Path(path)
-    root = Path(directory).resolve()
-    place = Path(root, path).resolve()
-    if root not in place.parents:
-        hint = "Name a file there; the command that starts the node decides that"
-        raise DataError(path, f"it is outside of {root}, where this node saves and restores elements", hint)
-    return place
-
-
-def _content(value: Any) -> Any:
-    if _is_module(value):
-        return Tensors(value.state_dict())
-    pair = _pair(value)
-    return value if pair is None else getattr(value, pair[0])()
-
-
-def _content_type(value: Any, declared: Any) -> Any:
-    """Return the type that the content of an element is read as: as annotated, else that of its content now."""
-    if _pair(value) is not None and not _is_module(value):
-        declared = annotated_type(value)
-        if declared is not Any:
-            return declared
-    if get_args(declared) and not _is_module(value):
-        return declared
-    return Any if (now := _content(value)) is None else type(now)
-
-
-def annotated_type(value: Any) -> Any:
-    """Return the type that `snapshot()` or `parameters()` of an element is annotated with, else `Any`."""
-    if (pair := _pair(value)) is not None:
-        with suppress(NameError, AttributeError):  # it is there for type checkers only, or written in C
-            return function_hints(getattr(type(value), pair[0]), type(value)).get("return") or Any
-    return Any
-
-
-def _pair(value: Any) -> tuple[str, str] | None:
-    """Return the methods that give and take the content of an element that has them."""
-    for give, take in (("snapshot", "restore"), ("parameters", "load")):
-        if hasattr(value, give) and hasattr(value, take):
-            return give, take
-    return None
-
-
-def _is_module(value: Any) -> bool:
-    """Whether it is a torch module, whose `parameters()` are not what its `load_state_dict` takes."""
-    module = getattr(getattr(sys.modules.get("torch"), "nn", None), "Module", None)
-    return module is not None and isinstance(value, module)
-
-
-# ------------------------------------------------------------------------------------------------------- to other nodes
-
-
 ContentKind: TypeAlias = Literal["whole", "methods", "state", "fingerprint"]
+"""The content is the object itself; the result of its `snapshot()` or `parameters()`; the state of an object that
+torch, numpy or Python provide; or the `fingerprint()` of data, which every node reads by itself."""
 
-
-class Content(msgspec.Struct, frozen=True):
-    """The part of an element that goes along in a move; `of` is the name of the element's class.
-
-    By its kind, `value` is the element itself; the result of its `snapshot()` or `parameters()`; the state of an object
-    that torch, numpy or Python provide; or the `fingerprint()` of data, which the other node reads by itself.
-    """
-
-    kind: ContentKind
-    value: Any
-    of: str
-
-
+SCALARS: Final = (NoneType, bool, int, float, str, bytes)
+_SEARCHED_ITEMS: Final = 2_000
+"""How many items of an element's containers are searched for parts."""
 _DATA: Final = (
     NoneType, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, deque, np.ndarray, np.generic,
     Tensors, msgspec.Struct,
@@ -184,10 +39,10 @@ _DATA: Final = (
 
 
 def kind_of(value: Any) -> ContentKind | None:
-    """Return how an element goes to another node, None where it is only made anew there."""
-    if _pair(value) is not None and not _is_module(value):
+    """Return the kind of an object's content, or None if it has none."""
+    if content_methods(value) is not None and not is_module(value):
         return "methods"
-    if _inner_state(value) is not None:
+    if _state_accessors(value) is not None:
         return "state"
     if callable(getattr(value, "fingerprint", None)):
         return "fingerprint"
@@ -201,74 +56,100 @@ def _is_dataset(value: Any) -> bool:
     return isinstance(value, of_torch) or all(hasattr(value, name) for name in ("x", "y", "__len__"))
 
 
-def require_separate(elements: Mapping[str, Any], role: str) -> None:
-    """Raise `DataError` where an element that travels whole refers to a torch module among the others, or its weights.
+def is_module(value: Any) -> bool:
+    """Return whether it is a torch module, whose `parameters()` are not what its `load_state_dict` takes."""
+    return isinstance(value, getattr(sys.modules.get("torch.nn"), "Module", ()))
 
-    The other node makes that module anew, so that an optimizer in a dictionary would go on to train a copy.
+
+def is_optimizer(value: Any) -> bool:
+    """Return whether it is a torch optimizer."""
+    return isinstance(value, getattr(sys.modules.get("torch.optim"), "Optimizer", ()))
+
+
+def list_optimized(optimizer: Any) -> list[Any]:
+    """Return the tensors that an optimizer updates."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def content_methods(value: Any) -> tuple[str, str] | None:
+    """Return the names of the methods that return and load the content of an object, if it has them."""
+    for give, take in (("snapshot", "restore"), ("parameters", "load")):
+        if hasattr(value, give) and hasattr(value, take):
+            return give, take
+    return None
+
+
+def annotated_type(value: Any) -> Any:
+    """Return the type that `snapshot()` or `parameters()` of an object is annotated with, else `Any`."""
+    if (pair := content_methods(value)) is not None:
+        with suppress(NameError, AttributeError):  # it is there for type checkers only, or written in C
+            return function_hints(getattr(type(value), pair[0]), type(value)).get("return") or Any
+    return Any
+
+
+def find_parts(name: str, value: Any) -> dict[str, Any]:
+    """Return the objects in an element whose content is loaded in place, by path, such as `nets['critic']`.
+
+    That is the element itself, or the modules, optimizers, generators and the like in its containers.
     """
-    modules = {name: value for name, value in elements.items() if _is_module(value)}
-    owners = {id(part): name for name, module in modules.items() for part in (module, *module.parameters())}
-    for name, value in elements.items():
-        for part in _parts(value) if owners and kind_of(value) == "whole" else ():
-            if id(part) in owners:
-                problem = f"it refers to the element {owners[id(part)]}, and would refer to a copy after a move"
-                hint = "Make it a plain attribute in `setup()`, and return its state from the role's `snapshot()`"
-                raise DataError(f"{role}.{name}", problem, hint)
+    found: dict[str, Any] = {}
+    seen, todo = set[int](), deque([(name, value)])
+    while todo and len(seen) < _SEARCHED_ITEMS:
+        path, item = todo.popleft()
+        if type(item) in SCALARS or id(item) in seen:
+            continue
+        seen.add(id(item))
+        kind = kind_of(item)
+        if kind == "whole":
+            todo.extend(_list_items(path, item))
+        elif kind is not None:
+            found[path] = item
+    return found
 
 
-def _parts(value: Any) -> Iterator[Any]:
-    """Yield a value and the objects in its containers, records and objects of torch."""
-    seen, todo = set[int](), [value]
-    while todo:
-        if id(part := todo.pop()) not in seen:
-            seen.add(id(part))
-            yield part
-            if isinstance(part, _DATA) or is_dataclass(type(part)) or hasattr(type(part), "state_dict"):
-                todo += filter(gc.is_tracked, gc.get_referents(part))
+def _list_items(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, dict | list | tuple):
+        if len(value) < _SEARCHED_ITEMS:
+            items = value.items() if isinstance(value, dict) else enumerate(value)
+            yield from ((f"{path}[{key!r}]", item) for key, item in items if type(key) in SCALARS)
+    else:
+        names = [field.name for field in fields(value)] if is_dataclass(type(value)) else ()
+        for name in getattr(value, "__struct_fields__", names):
+            yield f"{path}.{name}", getattr(value, name, None)
 
 
-def content_of(value: Any) -> Content | None:
-    """Return the content of an element, if it has any."""
-    kind, state, of = kind_of(value), _inner_state(value), type(value).__qualname__
-    if kind == "state" and state is not None:
-        return Content(kind, state[0](), of)
-    return (
-        None if kind is None else Content(kind, value.fingerprint() if kind == "fingerprint" else _content(value), of)
-    )
+def read_content(value: Any) -> Any:
+    """Return the content of an object; it may share memory with the object."""
+    kind = kind_of(value)
+    if kind == "methods" and (pair := content_methods(value)) is not None:
+        return getattr(value, pair[0])()
+    if kind == "state" and (accessors := _state_accessors(value)) is not None:
+        return accessors[0]()
+    return value.fingerprint() if kind == "fingerprint" else value
 
 
-def require_same_class(value: Any, of: str, where: str) -> None:
-    """Raise `DataError` unless an element that was made anew is of the class whose content has come."""
-    found, later = type(value).__qualname__, getattr(type(value), "cls_to_become", None)  # of torch's lazy layers
-    if of not in (found, later and later.__qualname__):
-        hint = "Keep it in a plain attribute, and return its state from the role's `snapshot()`"
-        raise DataError(where, f"the role has put a {of} there, and its configuration makes a {found}", hint)
-
-
-def load_content(value: Any, content: Content, where: str) -> Any:
-    """Return a new element with the content that it had elsewhere, or the content in its place.
+def load_content(value: Any, content: Any, where: str) -> None:
+    """Load into an object what `read_content` has returned for another.
 
     Raises:
-        DataError: the element does not take it, or is other data than it was.
+        DataError: the content does not fit the object, or the object is other data.
     """
-    if content.kind == "whole":
-        return content.value
-    if content.kind == "methods":
-        return _with_content(value, None, content.value, where)
-    if content.kind == "fingerprint" and value.fingerprint() != content.value:
-        hint = "Give that node the same files, and seed what splits them; or leave the role where its data are"
+    kind = kind_of(value)
+    if kind == "fingerprint" and value.fingerprint() != content:
+        hint = "Give that node the same files and seed the partition, or leave the role on the node that has its data"
         raise DataError(where, "the other node reads other data than the role has", hint)
-    if (state := _inner_state(value)) is not None:
-        try:
-            state[1](content.value)
-        except Exception as error:  # of the element
-            raise DataError(where, f"does not fit {type(value).__name__}: {error}") from error
-    return value
+    try:
+        if kind == "methods" and (pair := content_methods(value)) is not None:
+            getattr(value, pair[1])(content)
+        elif kind == "state" and (accessors := _state_accessors(value)) is not None:
+            accessors[1](content)
+    except Exception as error:  # of the element
+        raise DataError(where, f"does not fit {type(value).__name__}: {error}") from error
 
 
-def _inner_state(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
-    """Return what gives and takes the state of optimizers, schedulers and the like, and of generators of numbers."""
-    if _is_module(value):
+def _state_accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
+    """Return the getter and the setter for the state of a module, optimizer, scheduler or random generator."""
+    if is_module(value):
         return partial(_module_state, value), partial(_load_module_state, value)
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         return value.state_dict, value.load_state_dict
@@ -289,6 +170,7 @@ def _module_state(module: Any) -> dict[str, Any]:
     state, parts = module.state_dict(), dict(module.named_modules())
     return {
         "state": state,
+        "constant": {},  # the checksums of entries that were taken out of "state"
         "modes": {name: part.training for name, part in parts.items()},
         "parameters": {name: (value.requires_grad, _dense(value.grad)) for name, value in module.named_parameters()},
         "buffers": {name: value for name, value in module.named_buffers() if name not in state},
@@ -297,7 +179,7 @@ def _module_state(module: Any) -> dict[str, Any]:
             for name, part in parts.items()
             if hasattr(type(part), "metric_state")
         },
-        "own": [module.snapshot()] if _pair(module) == ("snapshot", "restore") else [],
+        "own": [module.snapshot()] if content_methods(module) == ("snapshot", "restore") else [],
     }
 
 
@@ -308,6 +190,11 @@ def _dense(gradient: Any) -> Any:
 def _load_module_state(module: Any, kept: dict[str, Any]) -> None:
     for own in kept["own"]:  # first: it may make the layers that the state has
         module.restore(own)
+    built = module.state_dict() if kept["constant"] else {}
+    for name, checksum in kept["constant"].items():
+        if name not in built or fingerprint(built[name]) != checksum:
+            raise ValueError(f"its frozen entry {name!r} now has other values. Build it from the same weights and seed")
+        kept["state"][name] = built[name]
     for name, value in (*module.named_parameters(), *module.named_buffers()):
         if name in kept["state"] and kept["state"][name].dtype != value.dtype:
             value.data = value.data.to(kept["state"][name].dtype)

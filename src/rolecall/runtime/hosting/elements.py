@@ -9,22 +9,26 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache, partial
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
+import anyio
 import msgspec
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.context import Computation
 from rolecall.core.elements import ElementDeclaration, check_element
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
+from rolecall.core.on_use import OnUse
 from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
-from rolecall.runtime.hosting.contents import require_savable, restored, save
+from rolecall.runtime.hosting.baselines import Baseline
+from rolecall.runtime.hosting.contents import kind_of
+from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
+from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 from rolecall.runtime.messaging.failures import contained
 
 # ------------------------------------------------------------------------------------------------------------ elements
 
-T = TypeVar("T")
 Spawn: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, None]], str], None]
 
 
@@ -43,6 +47,15 @@ class ElementSource(msgspec.Struct, frozen=True, kw_only=True):
     save: str | None = None
     restore: str | None = None
     identity: Callable[[], str] | None = None
+
+
+class ElementOwner(RoleLifecycle):
+    """A role with elements."""
+
+    __slots__ = ("baselines_",)
+
+    baselines = OnUse(dict[str, Baseline])
+    """What its own elements were when they were built, except for those that were None or have no content."""
 
 
 class EncodedOption(msgspec.Struct, frozen=True):
@@ -77,7 +90,7 @@ def _drawing(source: ElementSource, seed: int) -> AbstractContextManager[None]:
     return building_element(seed, PrivateRandom(seed).drawing(once=True))
 
 
-async def load_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSource], has_moved: bool = False) -> None:
+async def load_elements(instance: ElementOwner, sources: Mapping[str, ElementSource], has_moved: bool = False) -> None:
     """Fill every element the class declares; the eager ones now, the others as what loads them.
 
     A role that `has_moved` brings the contents of its own eager elements, and needs no file to restore them from.
@@ -92,72 +105,66 @@ async def load_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSo
             raise ElementError(instance.id, name, f"the role declares no such element.{nearest(name, declared)}")
     for name, declaration in declared.items():
         source = sources.get(name) or _default(instance, declaration)
-        if has_moved and declaration.load == "eager" and source.shared is None:
-            source = msgspec.structs.replace(source, restore=None)
-        setattr(instance.role, name, await _filled(instance, declaration, source))
+        skips_file = has_moved and declaration.load == "eager" and source.shared is None
+        setattr(instance.role, name, await _filled(instance, declaration, source, skips_file))
 
 
-async def save_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSource]) -> None:
-    """Write the elements that are configured with `save:`; what cannot be written becomes a dead letter."""
-    for name, source in sources.items():
-        if source.save is None:
-            continue
-        value = getattr(instance.role, name)
-        if isinstance(value, _Lazy):
-            if not value.loaded:
-                continue  # what was never asked for is what it was
-            value = await value()
-        try:
-            write = partial(save, directory=instance.node.options.files)
-            await instance.node.computing.save(instance.id, write, (source.save, value))
-        except Exception as error:
-            instance.node.dead_letter("element", instance.id, name, error)
-
-
-async def own_elements(instance: RoleLifecycle, sources: Mapping[str, ElementSource]) -> dict[str, Any]:
-    """Return the elements that a role has loaded and does not share, by name."""
-    found = {}
+def loaded_elements(instance: ElementOwner, sources: Mapping[str, ElementSource]) -> RoleElements:
+    """Return the elements that a role has loaded."""
+    values, held = {}, vars(instance.role)
     for name, declared in instance.declared.elements.items():
-        value = getattr(instance.role, name)
-        is_shared = name in sources and sources[name].shared is not None
-        if declared.load == "fresh" or is_shared or (isinstance(value, _Lazy) and not value.loaded):
+        if declared.load == "fresh" or name not in held:
             continue
-        found[name] = await value() if isinstance(value, _Lazy) else value
-    return found
+        if not isinstance(held[name], _Lazy):
+            values[name] = held[name]
+        elif held[name].loaded:
+            values[name] = held[name].value
+    shared = {name for name, source in sources.items() if source.shared is not None}
+    return RoleElements(instance.id, type(instance.role), values, instance.baselines, shared)
 
 
-async def each_element(
-    instance: RoleLifecycle, elements: Mapping[str, Any], take: Callable[[Any, str], T | None]
-) -> dict[str, T]:
-    """Return what a function makes of some elements of a role, without None.
+async def restore_elements(
+    instance: ElementOwner, sources: Mapping[str, ElementSource], contents: ElementContents, admitted: Mapping[str, Any]
+) -> None:
+    """Give the newly built elements of a role the contents in a snapshot; raise `DataError` if they do not fit.
 
-    It is called with the element and its full name, in a worker thread.
+    `admitted` are classes and functions, by name, that the node accepts in addition to those of every snapshot.
     """
-    found: dict[str, T] = {}
-    for name, value in elements.items():
-        taken = await instance.node.computing.load(instance.id, take, (value, f"{instance.id}.{name}"))
-        if taken is not None:
-            found[name] = taken
-    return found
-
-
-async def change_elements(instance: RoleLifecycle, changes: Mapping[str, Callable[[Any], Any]]) -> None:
-    """Put what functions return in the places of elements; they get the element.
-
-    They are called in a worker thread.
-    """
-    for name, change in changes.items():
-        before = getattr(instance.role, name)
-        value = await before() if isinstance(before, _Lazy) else before
-        value = await instance.node.computing.load(instance.id, change, (value,))
-        if isinstance(before, _Lazy):
-            before.replace(value)
+    for name in contents.elements:
+        if isinstance(held := vars(instance.role).get(name), _Lazy):
+            await held()
+    for name, problem in contents.omitted.items():
+        instance.node.log("warning", instance.id, f"the element {name!r} was not saved, and is reset: {problem}")
+    elements = loaded_elements(instance, sources)
+    for name in sorted(set(contents.elements).difference(elements.values)):
+        instance.node.log("warning", instance.id, f"the saved element {name!r} is ignored: the role has none")
+    replaced = await instance.node.computing.load(instance.id, elements.restore, (contents, admitted))
+    for name, value in replaced.items():
+        if isinstance(held := getattr(instance.role, name), _Lazy):
+            held.replace(value)
         else:
             setattr(instance.role, name, value)
 
 
-async def _filled(instance: RoleLifecycle, declared: ElementDeclaration, source: ElementSource) -> Any:
-    builder = _Builder(instance, declared, source)
+async def save_elements(instance: ElementOwner, sources: Mapping[str, ElementSource]) -> None:
+    """Write the elements that are configured with `save:`; the run fails at its end if one cannot be written."""
+    paths = {name: source.save for name, source in sources.items() if source.save is not None}
+    if not paths:
+        return
+    elements = loaded_elements(instance, sources)
+    with anyio.CancelScope(shield=True):  # the time limit of `teardown()` must not skip a file
+        for name, path in paths.items():
+            if name not in elements.values:  # a lazy element that was never used is unchanged
+                continue
+            try:
+                write = partial(save_element, path, elements, name, instance.node.options.files)
+                await instance.node.computing.save(instance.id, write, ())
+            except Exception as error:
+                instance.node.dead_letter("element", instance.id, name, error)
+
+
+async def _filled(instance: ElementOwner, declared: ElementDeclaration, source: ElementSource, skips_file: bool) -> Any:
+    builder = _Builder(instance, declared, source, skips_file)
     if declared.load == "lazy":
         return _Lazy(builder, instance.spawn)
     if declared.load == "fresh":
@@ -168,7 +175,7 @@ async def _filled(instance: RoleLifecycle, declared: ElementDeclaration, source:
     return await builder.load()
 
 
-def _default(instance: RoleLifecycle, declared: ElementDeclaration) -> ElementSource:
+def _default(instance: ElementOwner, declared: ElementDeclaration) -> ElementSource:
     if declared.default is not None:
         return ElementSource(make=declared.default)
     if declared.optional:
@@ -193,6 +200,12 @@ class LoadedOnce:
         """Whether it is there."""
         loading = self._loading
         return loading is not None and loading.done() and not loading.cancelled() and loading.exception() is None
+
+    @property
+    def value(self) -> Any:
+        """The value, once it is loaded."""
+        assert self._loading is not None
+        return self._loading.result()
 
     def replace(self, value: Any) -> None:
         """Replace the value."""
@@ -227,6 +240,11 @@ class _Lazy:
         """Whether it has been asked for and is there."""
         return self._once.loaded
 
+    @property
+    def value(self) -> Any:
+        """The element, once it is loaded."""
+        return self._once.value
+
     async def __call__(self) -> Any:
         return await self._once.get()
 
@@ -238,8 +256,12 @@ class _Lazy:
 class _Builder:
     """Builds one element of one role."""
 
-    def __init__(self, instance: RoleLifecycle, declared: ElementDeclaration, source: ElementSource) -> None:
+    def __init__(
+        self, instance: ElementOwner, declared: ElementDeclaration, source: ElementSource, skips_file: bool
+    ) -> None:
         self._instance, self._declared, self._source = instance, declared, source
+        self._skips_file = skips_file
+        self._baseline: Baseline | None = None
         self.where = f"{instance.id}: element {declared.name}"
 
     @property
@@ -257,12 +279,23 @@ class _Builder:
         """Return the element: the node's shared one, or a new one."""
         key, node = self._source.shared, self._instance.node
         if key is None:
-            return await self._build(self._seed)
+            value = await self._build(self._seed)
+            self._record_baseline(value)
+            return value
         if key not in node.shared_elements:
             node.shared_elements[key] = LoadedOnce(partial(self._build, self._seed), node.spawn, self.where)
         value = await node.shared_elements[key].get()
         check_element(self._instance.id, self._declared, value)
         return value
+
+    def _record_baseline(self, value: Any) -> None:
+        """Record what the element is now, so that snapshots can leave out what does not change."""
+        if value is None or kind_of(value) is None:
+            return
+        name = self._declared.name
+        baseline = self._instance.baselines[name] = self._baseline or Baseline(name, value)
+        if not (self._skips_file and self._source.restore):  # else a restart would build another element than this one
+            baseline.track(value, with_checksums=self._instance.node.gate is not None or is_packaged(type(value)))
 
     async def _build(self, seed: int, /, **options: Any) -> Any:
         load = partial(self._instance.node.computing.load, self._instance.id)
@@ -305,17 +338,25 @@ class _Builder:
             if source.initialize is not None:
                 initialized = self._called(source.initialize, value)
                 value = value if initialized is None else initialized
+        name = self._declared.name
         try:
-            if source.restore is not None:
-                value = restored(source.restore, value, files, self._declared.types[0])
+            if source.restore is not None and not self._skips_file:
+                self._baseline = Baseline(name, value)
+                value = restore_element(source.restore, self._with_others(value), name, files, self._declared.types[0])
             check_element(self._instance.id, self._declared, value)
             if source.save is not None:
-                require_savable(source.save, value, files)
+                require_savable(source.save, self._with_others(value), name, files)
         except ElementError:
             raise
         except RolecallError as error:
             raise self._error(str(error)) from error
         return value
+
+    def _with_others(self, value: Any) -> RoleElements:
+        """Return the new element with those that the role has loaded before it."""
+        name, others = self._declared.name, loaded_elements(self._instance, {})
+        baselines = {**others.baselines, name: self._baseline or Baseline(name, value)}
+        return RoleElements(others.role, others.role_class, {**others.values, name: value}, baselines, ())
 
     def _called(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
         name = getattr(function, "__qualname__", repr(function))

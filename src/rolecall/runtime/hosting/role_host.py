@@ -5,30 +5,21 @@ from __future__ import annotations
 import copy
 import inspect
 import logging
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import lru_cache, partial
 from types import MappingProxyType
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import anyio
 import msgspec
 import numpy as np
 
-from rolecall.core.annotations import function_hints, signature_of, type_name
+from rolecall.core.annotations import signature_of, type_name
 from rolecall.core.channels import MAILBOX_BYTES, MAILBOX_MESSAGES, Bound, ChannelOptions, Inbox
 from rolecall.core.declarations import declarations
 from rolecall.core.endpoints import EventOverflow, GroupCall, Subscription, TaskHandle
-from rolecall.core.errors import (
-    CallerError,
-    ConfigError,
-    DeclarationError,
-    NotAllowed,
-    RelationshipError,
-    RolecallError,
-    RoleLost,
-)
+from rolecall.core.errors import CallerError, ConfigError, NotAllowed, RelationshipError, RolecallError, RoleLost
 from rolecall.core.groups import Group, Within
 from rolecall.core.ids import RoleId
 from rolecall.core.on_use import OnUse
@@ -36,11 +27,24 @@ from rolecall.core.randomness import PrivateRandom, generator, is_packaged, seed
 from rolecall.core.records import Metric, MetricValue, Status
 from rolecall.core.role import Role, State
 from rolecall.core.topics import Topic
+from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.hosting.context import NodeContext
-from rolecall.runtime.hosting.elements import ElementSource, LoadedOnce, load_elements, save_elements
+from rolecall.runtime.hosting.elements import (
+    ElementOwner,
+    ElementSource,
+    LoadedOnce,
+    load_elements,
+    loaded_elements,
+    restore_elements,
+    save_elements,
+)
 from rolecall.runtime.hosting.group_calls import LateAnswers, LocalGroupCall
-from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.relationships import Relations
+from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
+from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
+from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
+from rolecall.runtime.hosting.snapshot import save_snapshot as save_snapshot
+from rolecall.runtime.hosting.snapshot import snapshot_type as snapshot_type
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
 from rolecall.runtime.messaging.invocation import Invocation
@@ -48,68 +52,8 @@ from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import admitted
 from rolecall.runtime.messaging.topics import LocalInbox, LocalTopic, QueueSubscription
 from rolecall.wire import size_bytes
-from rolecall.wire.serialization.inspection import load_value, save_value
-
-S = TypeVar("S")
-E = TypeVar("E")
-
-
-class RoleSnapshot(msgspec.Struct, Generic[S, E], frozen=True, kw_only=True):
-    """The state of a role at one moment, as a copy.
-
-    Attributes:
-        state: the declared `rc.State`, None where the class declares none.
-        extra: what `snapshot()` of the role returned.
-        draws: how often the role has drawn from each of its sequences of random numbers.
-    """
-
-    state: S
-    extra: E
-    draws: dict[str, int] = {}
-
-
-def save_snapshot(path: str | os.PathLike[str], snapshot: RoleSnapshot[Any, Any]) -> None:
-    """Write a snapshot to a safetensors file, at once or not at all; blocks, so call it in a worker thread.
-
-    Raises:
-        NotEncodable: something in it cannot travel.
-        DataError: the file cannot be written.
-    """
-    save_value(path, snapshot)
-
-
-def load_snapshot(path: str | os.PathLike[str], role_class: type[Role]) -> RoleSnapshot[Any, Any]:
-    """Return the snapshot of a role of this class that `save_snapshot` wrote; blocks as that does.
-
-    What `snapshot()` returned comes back as its annotation says; without one, structs come back as dicts.
-
-    Raises:
-        DataError: the file is missing or damaged.
-        WrongType: it was taken from a role with another state.
-    """
-    loaded: RoleSnapshot[Any, Any] = load_value(path, snapshot_type(role_class))
-    return loaded
-
-
-def snapshot_type(role_class: type[Role]) -> Any:
-    """Return what the snapshots of a role class are, with the types of its state and of what `snapshot()` returns."""
-    state = declarations(role_class).state
-    return RoleSnapshot[None if state is None else state.type, _extra_type(role_class)]  # type: ignore[misc]
-
 
 _signature = lru_cache(maxsize=256)(signature_of)  # thousands of nodes may have the same role
-
-
-def _extra_type(role_class: type[Role]) -> Any:
-    try:
-        return function_hints(role_class.snapshot, role_class).get("return", Any)
-    except NameError as error:
-        place = f"{type_name(role_class)}.snapshot"
-        raise DeclarationError(place, f"its annotation cannot be resolved: {error}") from error
-
-
-# ---------------------------------------------------------------------------------------------------------------- roles
-
 
 _CONSTRUCTOR_WAIT_S: Final = 0.1
 _ACTIVE_HOOKS: Final = ("setup", "main", "teardown", "snapshot", "restore")
@@ -163,7 +107,7 @@ class _Mailboxes(dict[str, Mailbox]):
         return made
 
 
-class RoleInstance(RoleLifecycle):
+class RoleInstance(ElementOwner):
     """One incarnation of a role on a node; implements `core.groups.Host` for it."""
 
     __slots__ = ("_activation", "_groups", "_inboxes", "_topics", "arrived", "hosting", "late_", "relations", "started")
@@ -261,6 +205,8 @@ class RoleInstance(RoleLifecycle):
     async def load_elements(self) -> None:
         """Load the elements, after which the role is not dormant."""
         await load_elements(self, self.hosting.elements)
+        if self.hosting.snapshot is not None and self.hosting.snapshot.elements is not None:
+            await restore_elements(self, self.hosting.elements, self.hosting.snapshot.elements, {})
         self._activation = None
 
     async def activate(self) -> None:
@@ -294,6 +240,7 @@ class RoleInstance(RoleLifecycle):
     def detach(self) -> None:
         """Forget the role object after its end: reference cycles would keep its models until a full collection."""
         self.role = Role()
+        self.baselines.clear()
         self.late.take_all()
         for mailbox in self.mailboxes.values():
             mailbox.handler = self.role.main
@@ -362,6 +309,7 @@ class RoleInstance(RoleLifecycle):
             if self.status is Status.MOVED:
                 await self._tear_down()
         self.role.__dict__ = {"_host": self}  # cycles would keep its models and data until the next full collection
+        self.baselines.clear()
         self.cleared.set()
 
     def hold_events(self, subscriber: RoleId) -> None:
@@ -493,13 +441,33 @@ class RoleInstance(RoleLifecycle):
         state: State[Any] | None = self.declared.state
         return None if state is None else state.read(self.role)
 
+    @property
+    def elements(self) -> RoleElements:
+        """The elements that the role has loaded."""
+        return loaded_elements(self, self.hosting.elements)
+
     def snapshot(self) -> RoleSnapshot[Any, Any]:
-        """Return what another instance of the role can go on from. Pause the role first where handlers may run."""
+        """Return a copy of what a new instance needs to resume. Pause the role first if handlers may be running."""
+        if self.status in (Status.DECLARED, Status.STARTING) and self.hosting.snapshot is not None:
+            return self.hosting.snapshot  # it has not been restored yet
+        if self.is_dormant or self.status in (Status.DECLARED, Status.STARTING):
+            return self.snapshot_with(self.hosting.snapshot and self.hosting.snapshot.elements)
+        contents = self.elements.capture_changes()
+        for name, problem in contents.omitted.items() if contents is not None else ():
+            baseline = self.baselines.setdefault(name, Baseline(name, None))
+            if not baseline.is_reported:
+                baseline.is_reported = True
+                text = f"the element {name!r} cannot be saved, and would be reset by a resume or a restart: {problem}"
+                self.node.log("error", self.id, text)
+        return self.snapshot_with(contents)
+
+    def snapshot_with(self, contents: ElementContents | None) -> RoleSnapshot[Any, Any]:
+        """Return a snapshot with element contents that have been captured already."""
         state, extra = copy.deepcopy((self.state_value(), self.role.snapshot()))
-        return RoleSnapshot(state=state, extra=extra, draws=dict(self.draws))
+        return RoleSnapshot(state=state, extra=extra, draws=dict(self.draws), elements=contents)
 
     def restore(self, snapshot: RoleSnapshot[Any, Any]) -> None:
-        """Restore the snapshot of an earlier instance, which may be used again.
+        """Restore the state in a snapshot, which may be used again; the elements have been restored before.
 
         Raises:
             ConfigError: it was taken from a role with another state.

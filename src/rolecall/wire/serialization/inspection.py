@@ -201,26 +201,60 @@ def _json_array(value: Any) -> Any:
 T = TypeVar("T")
 
 _VALUE = "rolecall.value"
+_ATTACHMENT = "rolecall.attachment"
 
 # A file is as large as its owner made it.
 _LIMITS = WireLimits(message_bytes=1 << 62, segments=1 << 30, tensors=1 << 30)
 
 
-def save_value(path: str | os.PathLike[str], value: Any) -> None:
-    """Write any value that can travel to a safetensors file, at once or not at all; the directory must exist.
+def save_value(path: str | os.PathLike[str], value: Any, *, attachment: Any = None) -> None:
+    """Write any encodable value to a safetensors file, atomically; the directory must exist.
 
-    `Tensors` keep their names and shapes. The arrays of other values become tensors of one dimension named `1`, `2`,
-    ... Other programs can read both. Raises `NotEncodable` for a value that cannot travel, and `DataError` where the
-    file cannot be written.
+    `Tensors` keep their names and shapes. The arrays of other values become one-dimensional tensors named `1`, `2`,
+    and so on. Other programs can read both. An `attachment` is a second value, which `load_value` ignores.
+
+    Raises:
+        NotEncodable: the value cannot be encoded.
+        DataError: the file cannot be written.
     """
     try:
-        if isinstance(value, Tensors):
+        if isinstance(value, Tensors) and attachment is None:
             value.save(path)
-        else:
-            segments, dtypes = _encoded(value, str(path))
-            write_whole(Path(path), [_header(segments, dtypes), *segments[1:]])
+            return
+        metadata: dict[str, str] = {}
+        entries: dict[str, Any] = {}
+        arrays: list[Segment] = []
+
+        def add(name: str, raw: Segment, dtype: str) -> None:
+            stored, width = (SAFETENSORS[dtype], DTYPES[dtype].itemsize) if dtype in SAFETENSORS else ("U8", 1)
+            start = next(reversed(entries.values()))["data_offsets"][1] if entries else 0
+            entries[name] = {"dtype": stored, "shape": [len(raw) // width], "data_offsets": [start, start + len(raw)]}
+            arrays.append(raw)
+
+        segments, dtypes = _encoded(value, str(path))
+        metadata[_VALUE] = base64.b64encode(segments[0]).decode()
+        for number, (raw, dtype) in enumerate(zip(segments[1:], dtypes, strict=True), 1):
+            add(str(number), raw, dtype)
+        if attachment is not None:
+            segments = encode(attachment, where=str(path))
+            metadata[_ATTACHMENT] = str(len(segments))
+            for number, raw in enumerate(segments):
+                add(f"{_ATTACHMENT}.{number}", raw, "uint8")
+        write_whole(Path(path), [safetensors_header(metadata, entries), *arrays])
     except OSError as error:
         raise DataError(path, f"cannot be written: {error.strerror or error}") from error
+
+
+def load_attachment(path: str | os.PathLike[str], type: type[T]) -> T | None:
+    """Return the attachment of a file that `save_value` wrote, or None; raises as `load_value` does."""
+    metadata, entries = read_safetensors(Path(path))
+    if _ATTACHMENT not in metadata:
+        return None
+    try:
+        segments = [entries[f"{_ATTACHMENT}.{number}"]["data"] for number in range(int(metadata[_ATTACHMENT]))]
+        return decode(segments, type, limits=_LIMITS, where=str(path))
+    except (KeyError, ValueError, Malformed) as error:
+        raise DataError(path, f"the file is damaged: {error}") from error
 
 
 @overload
@@ -237,7 +271,7 @@ def load_value(path: str | os.PathLike[str], type: Any = Any) -> Any:
     if _VALUE not in metadata:
         return _as(type, Tensors.load(path), str(path))
     try:
-        arrays = [entries[str(i)]["data"] for i in range(1, len(entries) + 1)]
+        arrays = [entries[str(i)]["data"] for i in range(1, len(entries) - int(metadata.get(_ATTACHMENT, 0)) + 1)]
         return decode([base64.b64decode(metadata[_VALUE]), *arrays], type, limits=_LIMITS, where=str(path))
     except (KeyError, ValueError, Malformed) as error:
         raise DataError(path, f"holds no value that rolecall saved, or a part of one: {error}") from error
@@ -253,17 +287,6 @@ def _encoded(value: Any, where: str) -> tuple[list[Segment], list[str]]:
         return encode(value, where=where), dtypes
     finally:
         outgoing.dtypes = None
-
-
-def _header(segments: list[Segment], dtypes: list[str]) -> bytes:
-    """Return the header of a file with a value; an array of a dtype that safetensors has no name for is bytes there."""
-    entries: dict[str, Any] = {}
-    start = 0
-    for i, (raw, dtype) in enumerate(zip(segments[1:], dtypes, strict=True), 1):
-        stored, width = (SAFETENSORS[dtype], DTYPES[dtype].itemsize) if dtype in SAFETENSORS else ("U8", 1)
-        entries[str(i)] = {"dtype": stored, "shape": [len(raw) // width], "data_offsets": [start, start + len(raw)]}
-        start += len(raw)
-    return safetensors_header({_VALUE: base64.b64encode(segments[0]).decode()}, entries)
 
 
 # ---------------------------------------------------------------------------------------------- reading
