@@ -21,7 +21,13 @@ from rolecall.app.topologies import edges_of
 from rolecall.core.errors import ConfigError
 from rolecall.wire.serialization.codec import encodable
 from rolecall.wire.serialization.limits import DEFAULT_LIMITS
-from rolecall.wire.serialization.objects import NotPortable, ObjectPacker, ObjectUnpacker, describe_object
+from rolecall.wire.serialization.objects import (
+    NotPortable,
+    ObjectPacker,
+    ObjectUnpacker,
+    describe_object,
+    name_in_torch,
+)
 
 _ARRAYS: Final = ("array", "scalar", "tensor")
 

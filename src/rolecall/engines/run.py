@@ -26,13 +26,13 @@ from rolecall.app.spec import App, OnFailure, with_fields
 from rolecall.app.validation import validate
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, RolecallError, nearest
 from rolecall.core.ids import RoleId
-from rolecall.core.records import Metric, Observer, Record
+from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.tracebacks import shorten_traceback
-from rolecall.engines.conductor.run_state import RunResult, RunState, left_by
+from rolecall.engines.conductor.run_state import RunResult, RunState, leaving, left_by
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
-from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
-from rolecall.engines.recovery.resuming import restore_frozen
+from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, to_resume
+from rolecall.engines.recovery.resuming import carry_settings, restore_frozen
 from rolecall.observe.failures import causes
 from rolecall.observe.trace_recorder import record_trace
 from rolecall.observe.trackers import tracked
@@ -90,7 +90,7 @@ async def run(
             those of a swarm; `nodes`, each where somebody has started it. A node of the application may name another
             than `sim` for itself.
         seed: replaces the application's, and that of a run that goes on.
-        overrides: parameters to override, such as `"rounds=3"`.
+        overrides: parameters to override, such as `"rounds=3"`. A resumed run keeps the earlier ones.
         observers: called with every record (metrics, changes of status, dead letters, log lines) as it comes. What one
             raises is logged and costs nobody else a record; after ten errors it is told no more.
         verify_messages: encode and decode every message, as between nodes, and check that nothing changes after it was
@@ -129,8 +129,9 @@ async def run(
     require_engine(engine)
     if resume is not None:
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
-    if resume is not None and seed is None and not isinstance(app, Deployment):
-        seed = await anyio.to_thread.run_sync(seed_of, resume, checkpoints)
+    overrides = [overrides] if isinstance(overrides, str) else list(overrides)
+    if resume is not None and not isinstance(app, Deployment):
+        seed, overrides = await anyio.to_thread.run_sync(carry_settings, app, resume, checkpoints, seed, overrides)
     if isinstance(app, Deployment) and seed is None and heartbeat_timeout_s is None and not (overrides or on_failure):
         deployed = app
     else:
@@ -139,6 +140,7 @@ async def run(
     kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     is_script = deployed is not app  # commands prepare their applications
     if kept is not None:
+        kept.overrides = overrides
         deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
     engine, options = _engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:
@@ -189,9 +191,13 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
     """Run an application on an engine; also a run that fails leaves its history, in the error."""
     began, metrics = time.perf_counter(), list[Metric]()
 
+    unsaved: list[DeadLetter] = []
+
     def collect(record: Record) -> None:
         if isinstance(record, Metric):
             metrics.append(record)
+        elif isinstance(record, DeadLetter) and record.kind == "element":
+            unsaved.append(record)
 
     def history(result: RunResult) -> History:
         metrics.sort(key=lambda metric: metric.time_s)  # nodes in other processes report late
@@ -211,6 +217,12 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         )
         engine_class = getattr(found, ENGINES.get(engine, "MixedEngine"))
         ended = await engine_class(state, on_control, **options).run()
+        if unsaved:
+            first = unsaved[0]
+            not_saved = ApplicationFailed(
+                first.role, f"saving its element {first.channel!r}", RolecallError(first.reason)
+            )
+            raise leaving(not_saved, ended)
         finished = history(ended)
         ended.release()
         return finished

@@ -15,6 +15,7 @@ from rolecall.app.spec import App
 from rolecall.app.structure import calls
 from rolecall.core.channels import service
 from rolecall.core.ids import RoleId
+from rolecall.core.records import Status
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, BestModels, BestRound
 from rolecall.engines.node.models import HeldModel, whole_model
@@ -119,6 +120,7 @@ class SavingAgent(MovingAgent):
         """Let the routines of an application wait for a checkpoint after some rounds, where the run takes any."""
         started = frozenset(call.call for call in calls(app))
         limit = request.hold_at
+        self._node.cache.takes_snapshots = limit is not None or request.snapshot_every is not None
         self._best_models = BestModels({call.role for call in calls(app)} | ({app.model} if app.model else set()))
         self._node.round_watcher = self._best_models
         self._node.gate = None if limit is None else RoundGate(started, limit, self._waits, request.is_asynchronous)
@@ -164,10 +166,12 @@ class SavingAgent(MovingAgent):
 
     @service(allow="manager")
     async def restore_roles(self, saved: dict[RoleId, TypedValue]) -> None:
-        """Give roles that have not been set up yet their states in a checkpoint."""
+        """Give roles their snapshots: for their start, or at once if they have been started and are idle."""
         for role, value in saved.items():
             instance = self._instance(role)
             snapshot = value.of_type(snapshot_type(type(instance.role)), f"{role}: state")
             if self._policy.strict and snapshot.elements is not None:
                 await self._admit_names(role, snapshot.elements.names)
             instance.hosting = msgspec.structs.replace(instance.hosting, snapshot=snapshot)
+            if instance.status is not Status.DECLARED:
+                await instance.roll_back(snapshot)

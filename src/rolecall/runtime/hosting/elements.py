@@ -138,7 +138,43 @@ async def restore_elements(
     elements = loaded_elements(instance, sources)
     for name in sorted(set(contents.elements).difference(elements.values)):
         instance.node.log("warning", instance.id, f"the saved element {name!r} is ignored: the role has none")
-    replaced = await instance.node.computing.load(instance.id, elements.restore, (contents, admitted))
+    _replace_elements(instance, await instance.node.computing.load(instance.id, elements.restore, (contents, admitted)))
+
+
+async def roll_back_elements(
+    instance: ElementOwner, sources: Mapping[str, ElementSource], contents: ElementContents | None
+) -> None:
+    """Give the elements of a working role the contents that they had in a snapshot.
+
+    A snapshot has only changes, so it is applied to newly built elements first. Their contents are then loaded into
+    the role's own objects where possible, since its attributes may refer to those.
+    """
+    for name in contents.elements if contents is not None else ():
+        if isinstance(held := vars(instance.role).get(name), _Lazy):
+            await held()
+    live, load = loaded_elements(instance, sources), partial(instance.node.computing.load, instance.id)
+    touched = {name for each in (contents, live.capture_changes()) if each is not None for name in each.elements}
+    names = [name for name in live.own if name in touched and kind_of(live.values[name]) not in (None, "fingerprint")]
+    if not names:
+        return
+    values, baselines = dict(live.values), dict(live.baselines)
+    for name in names:
+        declared = instance.declared.elements[name]
+        builder = _Builder(instance, declared, sources.get(name) or _default(instance, declared), skips_file=False)
+        values[name], baselines[name] = await builder.build_tracked()
+    shared = live.values.keys() - live.own
+    rebuilt = RoleElements(live.role, live.role_class, values, baselines, shared)
+    if contents is not None:
+        values = {**values, **await load(rebuilt.restore, (contents, {}))}
+        rebuilt = RoleElements(live.role, live.role_class, values, baselines, shared)
+    if all(rebuilt.parts[name].keys() <= live.parts[name].keys() for name in names):
+        _replace_elements(instance, await load(live.copy_from, (rebuilt, names)))
+    else:
+        instance.baselines.update(baselines)
+        _replace_elements(instance, {name: values[name] for name in names})
+
+
+def _replace_elements(instance: ElementOwner, replaced: Mapping[str, Any]) -> None:
     for name, value in replaced.items():
         if isinstance(held := getattr(instance.role, name), _Lazy):
             held.replace(value)
@@ -280,7 +316,8 @@ class _Builder:
         key, node = self._source.shared, self._instance.node
         if key is None:
             value = await self._build(self._seed)
-            self._record_baseline(value)
+            if value is not None and kind_of(value) is not None:
+                self._instance.baselines[self._declared.name] = self._track(value)
             return value
         if key not in node.shared_elements:
             node.shared_elements[key] = LoadedOnce(partial(self._build, self._seed), node.spawn, self.where)
@@ -288,14 +325,17 @@ class _Builder:
         check_element(self._instance.id, self._declared, value)
         return value
 
-    def _record_baseline(self, value: Any) -> None:
+    async def build_tracked(self) -> tuple[Any, Baseline]:
+        """Return a new element and its baseline, without giving either to the role."""
+        value = await self._build(self._seed)
+        return value, self._track(value)
+
+    def _track(self, value: Any) -> Baseline:
         """Record what the element is now, so that snapshots can leave out what does not change."""
-        if value is None or kind_of(value) is None:
-            return
-        name = self._declared.name
-        baseline = self._instance.baselines[name] = self._baseline or Baseline(name, value)
+        baseline = self._baseline or Baseline(self._declared.name, value)
         if not (self._skips_file and self._source.restore):  # else a restart would build another element than this one
-            baseline.track(value, with_checksums=self._instance.node.gate is not None or is_packaged(type(value)))
+            baseline.track(value, with_checksums=self._instance.node.cache.takes_snapshots or is_packaged(type(value)))
+        return baseline
 
     async def _build(self, seed: int, /, **options: Any) -> Any:
         load = partial(self._instance.node.computing.load, self._instance.id)

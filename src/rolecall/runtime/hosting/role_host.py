@@ -36,6 +36,7 @@ from rolecall.runtime.hosting.elements import (
     load_elements,
     loaded_elements,
     restore_elements,
+    roll_back_elements,
     save_elements,
 )
 from rolecall.runtime.hosting.group_calls import LateAnswers, LocalGroupCall
@@ -460,6 +461,13 @@ class RoleInstance(ElementOwner):
                 text = f"the element {name!r} cannot be saved, and would be reset by a resume or a restart: {problem}"
                 self.node.log("error", self.id, text)
         return self.snapshot_with(contents)
+
+    async def roll_back(self, snapshot: RoleSnapshot[Any, Any]) -> None:
+        """Return a role that has been started, and is idle, to a snapshot."""
+        if not self.is_dormant:
+            await roll_back_elements(self, self.hosting.elements, snapshot.elements)
+        self.draws.clear()
+        self.restore(snapshot)
 
     def snapshot_with(self, contents: ElementContents | None) -> RoleSnapshot[Any, Any]:
         """Return a snapshot with element contents that have been captured already."""

@@ -44,6 +44,8 @@ class RunCache:
         self.started_kinds: set[Hashable] = set()
         self.trace: TraceBuffer | None = None
         """The trace records of these nodes, if the run is traced."""
+        self.takes_snapshots = False
+        """Whether the run takes snapshots, so that it pays to record what elements are when they are built."""
         self._templates: dict[str, dict[str, _Template]] = {}
         self._objects: dict[int, Any] = {}
         self._decoding = threading.Lock()

@@ -165,6 +165,11 @@ class RoleElements:
         """Return the content of one element for its file; raise `ConfigError` if it cannot be encoded."""
         return _Capture(self, "file").run([name])
 
+    def copy_from(self, other: RoleElements, names: Sequence[str]) -> dict[str, Any]:
+        """Load the contents of another role's elements into these, and return the values that replace elements."""
+        contents = _Capture(other, "local move").run(names)
+        return {} if contents is None else self.restore(contents, {})
+
     def require_portable(self) -> None:
         """Raise `ConfigError` for a plain value that cannot leave this process; the role may be working meanwhile."""
         with suppress(RuntimeError):  # the role is changing it; the capture itself will tell
@@ -381,9 +386,8 @@ def _add_entangled(changed: set[str], values: Mapping[str, Any], packers: Mappin
     mutable = {name: packer.list_mutable() for name, packer in packers.items()}
     for name in packers:
         if isinstance(values[name], list | dict | set):
-            changed.update(
-                *({name, other} for other in packers if other != name and id(values[name]) in mutable[other])
-            )
+            holders = [other for other, ids in mutable.items() if id(values[name]) in ids]
+            changed.update(holders if len(holders) > 1 else ())
     while True:
         held = set[int]().union(*(ids for name, ids in mutable.items() if name in changed))
         more = {name for name, ids in mutable.items() if name not in changed and not held.isdisjoint(ids)}

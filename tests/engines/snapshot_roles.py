@@ -1,0 +1,186 @@
+"""A role whose elements are generated from a seed, and a driver that interrupts its work in several ways."""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import random
+import threading
+from dataclasses import dataclass, field
+from typing import Any
+
+import anyio
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall.learn import ArrayDataset
+
+ROUNDS = 6
+
+
+@dataclass
+class Box:
+    items: list[Any] = field(default_factory=list)
+
+
+class Progress(msgspec.Struct):
+    round: int = 0
+    seen: list[str] = []
+
+
+def make_net() -> nn.Module:
+    return nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Linear(3, 1))
+
+
+def make_learner(rng: random.Random, net: nn.Module, *, with_lambda: bool) -> dict[str, Any]:
+    scale = nn.Parameter(torch.ones(1))
+    parameters = [*net.parameters(), scale]
+    is_adam = rng.random() < 0.5
+    optimizer = torch.optim.Adam(parameters, 0.1) if is_adam else torch.optim.SGD(parameters, 0.01, momentum=0.9)
+    if with_lambda:
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.8**step)
+    else:
+        schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
+    return {"net": net, "scale": scale, "optimizer": optimizer, "schedule": schedule}
+
+
+def make_value(rng: random.Random, depth: int, *, is_built: bool) -> Any:
+    """Return a random tree of containers."""
+    seed = rng.randrange(100)
+    leaves = [
+        lambda: random.Random(seed),
+        lambda: np.random.default_rng(seed),
+        lambda: np.random.RandomState(seed),
+        lambda: torch.Generator().manual_seed(seed),
+        lambda: np.arange(3.0),
+        lambda: torch.ones(2, dtype=torch.bfloat16),
+        lambda: collections.Counter("aab"),
+        lambda: collections.deque([1], maxlen=3),
+        lambda: {seed},
+        lambda: make_learner(rng, make_net(), with_lambda=is_built),
+    ]
+    if depth == 0:
+        return rng.choice(leaves)()
+    items = [make_value(rng, rng.randrange(depth), is_built=is_built) for _ in range(3)]
+    items.append(rng.choice(items))  # a shared reference
+    return rng.choice([list, tuple, Box, lambda items: dict(enumerate(items))])(items)
+
+
+def make_tree(variant: int) -> Box:
+    return Box([make_value(random.Random(variant), 2, is_built=True)])
+
+
+def advance(value: Any) -> Any:
+    """Change everything in a value, and return what depends on all of its content."""
+    match value:
+        case {"optimizer": optimizer, "net": net, "scale": scale, "schedule": schedule}:
+            loss = (scale * net(torch.arange(8.0).reshape(4, 2)) - 1).square().mean()
+            loss.backward()  # gradients accumulate, so that they are content too
+            optimizer.step()
+            schedule.step()
+            return loss.item(), net[1].running_mean.tolist(), schedule.get_last_lr()
+        case random.Random() | np.random.Generator() | np.random.RandomState():
+            return value.random()
+        case torch.Generator():
+            return torch.rand(1, generator=value).item()
+        case np.ndarray() | torch.Tensor():
+            value += 1
+            return repr(value)
+        case collections.Counter():
+            value["c"] += 1
+            return repr(value)
+        case collections.deque():
+            value.append(sum(value))
+            return repr(value)
+        case set():
+            value.add(max(value) + 1)
+            return sorted(value)
+    items = value.items if isinstance(value, Box) else value.values() if isinstance(value, dict) else value
+    return type(value).__name__, [advance(item) for item in items]
+
+
+class Generated(rc.Role):
+    """Works for some rounds, and records what its elements contain in each."""
+
+    state = rc.State(Progress)
+    net: nn.Module = rc.element(default=make_net)
+    built: Box = rc.element()
+    grown: Any = rc.element(optional=True)
+    lazy: rc.Lazy[np.random.Generator] = rc.element(default=lambda: np.random.default_rng(0))
+
+    def __init__(self, variant: int, rounds: int = ROUNDS, pause_s: float = 0.0) -> None:
+        self.variant, self.rounds, self.pause_s = variant, rounds, pause_s
+
+    async def main(self) -> None:
+        self.log(begins=self.state.round)
+        while self.state.round < self.rounds:
+            await self.safe_point()
+            await anyio.sleep(self.pause_s)
+            lazy = await self.lazy()
+            if self.grown is None:
+                rng = random.Random(-self.variant)
+                with torch.random.fork_rng():
+                    torch.manual_seed(self.variant)
+                    own = make_value(rng, 2, is_built=False)
+                self.grown = [own, make_learner(rng, self.net, with_lambda=False), self.built.items]
+            seen = repr([advance(self.built), advance(self.grown), advance(lazy), self.net[0].weight.tolist()])
+            self.state = Progress(self.state.round + 1, [*self.state.seen, seen])
+
+
+class Saved(Generated):
+    """Keeps everything in one element, for one file."""
+
+    async def main(self) -> None:
+        while self.state.round < self.rounds:
+            self.state = Progress(self.state.round + 1, [*self.state.seen, repr(advance(self.built))])
+
+
+class Mover(rc.Role):
+    nodes: rc.Group[rc.NodeRole] = rc.many()
+
+    @rc.task
+    async def move(self) -> None:
+        await anyio.sleep(2.5)
+        await self.nodes[rc.RoleId("a/node")].move(rc.RoleId("a/role"), "b")
+
+
+def make_tuned() -> nn.Module:
+    return nn.Sequential(nn.Linear(512, 512).requires_grad_(False), nn.Linear(512, 1))
+
+
+def make_step() -> float:
+    return 5.0
+
+
+def make_things() -> dict[str, Any]:
+    return {}
+
+
+class Tuning(rc.Role):
+    """Trains the head of a large frozen model, beside large constant data."""
+
+    state = rc.State(Progress)
+    net: nn.Module = rc.element(default=make_tuned)
+    data: ArrayDataset = rc.element(default=lambda: ArrayDataset(np.ones((512, 512), np.float32), np.zeros(512, int)))
+    table: np.ndarray = rc.element(default=lambda: np.ones(1 << 17))
+    step: float = rc.element(default=lambda: 1.0)
+    things: dict[str, Any] = rc.element(default=lambda: {"lock": threading.Lock()})
+
+    def __init__(self, rounds: int, changes: str = "") -> None:
+        self.rounds, self.changes = rounds, changes
+
+    async def main(self) -> None:
+        while self.state.round < self.rounds:
+            await self.safe_point()
+            self.net[1].bias.data += self.step
+            if self.changes == "frozen":
+                self.net[0].weight.data += 1
+            elif self.changes == "things":
+                self.things["count"] = 1
+            elif self.changes == "foreign":
+                self.things = {"parser": argparse.Namespace()}
+            sums = repr((self.net[1].bias.item(), self.net[0].weight.sum().item()))
+            self.state = Progress(self.state.round + 1, [*self.state.seen, sums])
