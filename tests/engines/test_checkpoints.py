@@ -141,7 +141,7 @@ def test_a_run_that_begins_anew_leaves_the_checkpoints_of_the_one_before(tmp_pat
 def test_a_script_starts_as_it_goes_on(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     options: dict[str, Any] = {"checkpoints": tmp_path / "new", "resume": "last"}
     assert rounds_of(rc.run_sync(counters(counter(rounds=2)), **options)) == [1, 2]
-    assert "has no checkpoint yet, so the run begins anew" in caplog.text
+    assert "has no checkpoint yet, so the run starts from the beginning" in caplog.text
     assert rounds_of(rc.run_sync(counters(counter(rounds=3)), **options)) == [3]
 
 

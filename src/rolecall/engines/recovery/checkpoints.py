@@ -1,4 +1,4 @@
-"""Checkpoints on disk: what all roles of a run go on from, as they were between two rounds.
+"""Checkpoints on disk: the snapshots of all roles of a run, taken between two rounds.
 
 | file                          | content                                                                      |
 |-------------------------------|------------------------------------------------------------------------------|
@@ -10,7 +10,7 @@
 A run that fails adds `failed-checkpoint.safetensors`: the states in the middle of the round that has failed.
 
 Each takes the place of the one before when it is whole. The first of a run that begins anew moves those of another run
-to a directory beside them, `earlier`, so that none is lost where somebody forgot to go on from it. Only the last such
+to a directory beside them, `earlier`, so that none is lost where somebody forgot to resume. Only the last such
 directory is kept; one with another name stays.
 """
 
@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 
 
 class Checkpoints:
-    """Where a run keeps its checkpoints, and what it goes on from; its methods read and write files.
+    """Where a run keeps its checkpoints, and what it resumes from; its methods read and write files.
 
     Args:
         every: the rounds from one to the next; with None, there is about one a minute.
@@ -163,7 +163,7 @@ class Checkpoints:
         logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", file)
 
     def last(self) -> Checkpoint | None:
-        """Return the last checkpoint of this run, else the one that it goes on from; raise `DataError` if damaged."""
+        """Return the last checkpoint of this run, else the one that it resumed from; raise `DataError` if damaged."""
         return read_checkpoint(self._written) if self._written is not None else self.resumed
 
     def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
@@ -183,7 +183,7 @@ class Checkpoints:
         )
 
     def _begin(self) -> Path | None:
-        """Take over the best of the run that this goes on from; return where what another has left is now."""
+        """Take over the best of the run that this one resumes; return where what another has left is now."""
         aside = None
         left = self._files()
         if left:
@@ -191,7 +191,7 @@ class Checkpoints:
             for file in left:
                 file.rename(aside / file.name)
             logger.warning(
-                "checkpoints: those of an earlier run are now in %s; resume=%r goes on from them", aside, str(aside)
+                "checkpoints: those of an earlier run are now in %s; resume=%r resumes from them", aside, str(aside)
             )
         if self._source is not None:
             for best in (_CHECKPOINT.format("best"), _MODEL["best"]):
@@ -229,7 +229,7 @@ def checkpoints_for(
     """Return where a run keeps its checkpoints by the options of `rc.run`, None where it keeps none.
 
     Raises:
-        ConfigError: the options do not fit together, there is no such checkpoint, or the application cannot go on from
+        ConfigError: the options do not fit together, there is no such checkpoint, or the application cannot resume from
             one.
         DataError: the checkpoint is damaged.
     """
@@ -239,7 +239,7 @@ def checkpoints_for(
         raise ConfigError("checkpoint_every", f"it is {every!r}", hint="Give a number of rounds, 1 or more")
     if (role := stateless(deployed)) is not None:
         raise ConfigError(
-            "checkpoints", f"{role} keeps no state, so that it could not go on from one",
+            "checkpoints", f"{role} keeps no state, so it could not resume from one",
             hint="Declare `state = rc.State(...)` there, and await `self.safe_point()` between rounds",
         )  # fmt: skip
     file = None if resume is None else find_checkpoint(resume, directory)
@@ -273,7 +273,7 @@ def continue_time(metrics: Iterable[Metric], earlier: Sequence[Metric]) -> list[
 
 
 def stateless(deployed: Deployment) -> RoleId | None:
-    """Return a role that works on its own and has no state to go on from, None where there is none."""
+    """Return a role that works on its own and has no state to resume from, None where there is none."""
     started = {RoleId(call.role) for call in calls(deployed.app)}
     for hosting in (*deployed.samples(), *filter(None, map(deployed.find, started))):
         made = hosting.role_class
@@ -284,10 +284,10 @@ def stateless(deployed: Deployment) -> RoleId | None:
 
 
 def to_resume(resume: str | Path | None, directory: str | Path | None) -> str | Path | None:
-    """Return `resume`, or None where it is "last" and there is no checkpoint yet: a script starts as it goes on."""
+    """Return `resume`, or None where it is "last" and there is no checkpoint yet: a script can always pass it."""
     if str(resume) != "last" or directory is None or Path(directory, _CHECKPOINT.format("last")).exists():
         return resume
-    logger.warning("resume last: %s has no checkpoint yet, so the run begins anew", directory)
+    logger.warning("resume last: %s has no checkpoint yet, so the run starts from the beginning", directory)
     return None
 
 
@@ -324,7 +324,7 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
     if file.parent.is_dir():
         untested = file.name == _CHECKPOINT.format("best") and (file.parent / _CHECKPOINT.format("last")).exists()
         hint = "No accuracy or loss was logged with the number of a saved round. Use the last"
-        hint = hint if untested else "Its log says why; begin it anew"
+        hint = hint if untested else "The run's log says why. Start it again without resume"
         if not untested and (failed := file.parent / _CHECKPOINT.format("failed")).exists():
             hint = f"Its run has failed; resume from {failed}"
         raise ConfigError(f"resume {resume}", f"there is no checkpoint {file}", hint=hint)
@@ -344,7 +344,7 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
 
 
 def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
-    """Raise `ConfigError` where a model, or its optimizer, cannot go on from what a role has kept.
+    """Raise `ConfigError` where a model, or its optimizer, cannot resume from what a role has kept.
 
     One role of each class is asked, for its parameters and for the memory of its optimizer.
     """
@@ -362,7 +362,7 @@ def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
                 model = built(hosting.elements["model"], 0)
                 problem = _other_shape(model, found) if kept == "params" else _other_optimizer(model, found)
                 if problem is not None:
-                    hint = "Go on with the model and the optimizer of that run, or begin anew without resume"
+                    hint = "Use the model and the optimizer of that run, or start again without resume"
                     raise ConfigError("resume", f"{hosting.id}: {problem}", hint=hint)
 
 

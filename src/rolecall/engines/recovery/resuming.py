@@ -121,7 +121,7 @@ def require_same_frozen(saved: Mapping[str, int], whole: Tensors, role: RoleId) 
 
     if names := find_differences(saved, compute_checksums(whole, saved)):
         problem = f"{role}: the checkpoint was trained with other frozen weights: {_list_some(names)}"
-        hint = "Keep that run's model.safetensors beside the checkpoint, or use its base model and seed, or begin anew"
+        hint = "Keep that run's model.safetensors beside the checkpoint, use its base model and seed, or start again"
         raise ConfigError("resume", problem, hint=hint)
 
 
