@@ -130,6 +130,21 @@ class Generated(rc.Role):
             self.state = Progress(self.state.round + 1, [*self.state.seen, seen])
 
 
+class Crashing(Generated):
+    """Fails once, in the middle of its fourth round."""
+
+    on_failure = "rerun"
+
+    async def setup(self) -> None:
+        self.is_restarted = self.state.round > 0
+
+    async def safe_point(self) -> None:
+        await super().safe_point()
+        if self.state.round == 3 and not self.is_restarted:
+            advance(self.built)
+            raise RuntimeError("crash")
+
+
 class Saved(Generated):
     """Keeps everything in one element, for one file."""
 

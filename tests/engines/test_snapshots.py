@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.conftest import SOAK
 
 import rolecall as rc
 from rolecall.core.records import LogLine
+from tests.conftest import SOAK
 
 HERE = str(Path(__file__).parent)
-VARIANTS = range(40 if SOAK else 4)
+VARIANTS = range(40 if SOAK else 3)
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +51,7 @@ def begins(history):
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_a_resumed_and_a_moved_role_continue_as_an_undisturbed_one(variant, tmp_path):
+def test_a_resumed_a_moved_and_a_restarted_role_continue_as_an_undisturbed_one(variant, tmp_path):
     expected = seen(run(generated(variant)))
     assert len(set(expected)) == 6
     run(generated(variant, 2), checkpoints=tmp_path)
@@ -60,6 +60,8 @@ def test_a_resumed_and_a_moved_role_continue_as_an_undisturbed_one(variant, tmp_
     assert (begins(resumed), seen(resumed)) == ([0, 2, 4], expected)
     moved = run(generated(variant, start="b/mover.move"))
     assert (begins(moved), seen(moved)) == ([0, 3], expected)
+    restarted = run(generated(variant, name="Crashing"))
+    assert (begins(restarted), seen(restarted)) == ([0, 3], expected)
 
 
 @pytest.mark.parametrize("variant", VARIANTS)

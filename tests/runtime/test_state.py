@@ -196,3 +196,21 @@ async def test_a_role_and_its_extension_have_each_their_state(world) -> None:
         assert (second.role.state.round, second.role.counts.round) == (1, 2)
         await second.role.probe()
         assert first.role.counts.round == 2
+
+
+async def test_a_working_role_is_rolled_back_in_place(world) -> None:
+    class Drawing(rc.Role):
+        generator: np.random.Generator = rc.element(default=lambda: np.random.default_rng(0))
+        notes: list[int] = rc.element(default=list)
+
+    async with world() as w:
+        w.nodes["a"].cache.takes_snapshots = True
+        role = await w.role("a/role", Drawing)
+        generator, instance = role.generator, w.instance("a/role")
+        generator.random()
+        snapshot = instance.snapshot()
+        expected = generator.random()
+        role.notes.append(1)
+        await instance.roll_back(snapshot)
+        assert role.generator is generator
+        assert (generator.random(), role.notes) == (expected, [])
