@@ -93,8 +93,8 @@ async def test_a_peer_that_restarts_skips_to_the_round_of_the_others(name, optio
 @pytest.mark.simulation
 async def test_the_model_of_a_run_that_has_split_is_that_of_the_larger_group():
     async with rc.simulation(build("prsgd", {}, rounds=20), heartbeat_timeout_s=2) as sim:
-        sim.at(3.5).pause("node1", for_s=5.0)
-        with anyio.fail_after(100):
+        sim.at(3.5).isolate("node1", how="silence")
+        with anyio.fail_after(200):
             history = await sim.finished()
     assert history.models["node1/worker"] != history.final == history.models["node2/worker"]
     assert ("node2", "node1/worker") in [(node, who) for node, _, who in logged(history, "left_out")]

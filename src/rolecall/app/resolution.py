@@ -102,7 +102,10 @@ def one_more(app: App, role: RoleId, spec: RoleSpec) -> tuple[ResolvedRole, dict
         ConfigError: something cannot be imported, or its options and elements do not fit.
     """
     alone = checked_alone(app, role, spec)
-    return _resolved(alone, role.home, role.name, spec), Relationships(app).resolved(role)
+    resolved = _resolved(alone, role.home, role.name, spec)
+    return msgspec.structs.replace(resolved, on_failure=spec.on_failure or app.on_failure), Relationships(app).resolved(
+        role
+    )
 
 
 def checked_alone(app: App, role: RoleId, spec: RoleSpec, doing: str = "assign") -> App:
@@ -128,7 +131,10 @@ def _resolved(app: App, node: str, name: str, spec: RoleSpec) -> ResolvedRole:
         for slot, element in spec.elements.items()
     }
     options = imported(spec.options, app.source.where((*path, "options")), search)
-    return ResolvedRole(id=RoleId.of(node, name), role_class=role_class, options=options, elements=elements)
+    on_failure = spec.on_failure or app.on_failure
+    return ResolvedRole(
+        id=RoleId.of(node, name), role_class=role_class, options=options, elements=elements, on_failure=on_failure
+    )
 
 
 def _element_source(slot: str, spec: ElementSpec, where: str, search: tuple[str, ...]) -> ElementSource:

@@ -96,7 +96,7 @@ class _Relations:
             names = ", ".join(members.first)
             yield Problem(path, f"{wanted.name!r} is one role, and here are {members.count} ({names})", role=role)
         for other, member in members.classes.items():
-            if not _is_a(other, wanted.role_class):
+            if not wanted.optional and not _is_a(other, wanted.role_class):
                 text = f"{type_name(other)} ({member}) is no {type_name(wanted.role_class)}, as {role} declares"
                 yield Problem(path, text)
                 return

@@ -13,10 +13,11 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.changing_graphs import present_among
 from rolecall.architectures.base.exchange import PeerCaller
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, Replica, carried, neighbours, peers_app
+from rolecall.architectures.base.peers import Common, carried, neighbours, peers_app
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
@@ -60,6 +61,12 @@ class ExchangeAggregator(PeerCaller):
             self.state.params = params
 
     @rc.service
+    async def overwrite(self, params: Tensors) -> None:
+        """Replace the node's model with the one that its worker has downloaded."""
+        async with self.changing:
+            self.state.params = params
+
+    @rc.service
     async def value(self) -> Tensors:
         return self.params
 
@@ -84,7 +91,9 @@ class ExchangeAggregator(PeerCaller):
     @rc.task
     async def average(self) -> bool:
         """Average with a neighbour that is free; return whether there was one."""
-        for attempt in range(self.tries if self.neighbours.others and self.mode != "passive" else 0):
+        for attempt in range(self.tries if self.mode != "passive" else 0):
+            if not self.neighbours.others:
+                break
             self.state.asked += 1
             began_s = anyio.current_time()
             if await self.averaged_with(self.neighbours.choice(self.state.asked)):
@@ -121,7 +130,7 @@ class ExchangeAggregator(PeerCaller):
         return self.state.params
 
 
-class ADPSGDWorker(Replica):
+class ADPSGDWorker(RejoiningReplica):
     """Makes steps while its aggregator, which holds the model, averages; they count when both have ended.
 
     After the last one it averages once more, so that what it holds in the end is more than its own last step.
@@ -136,10 +145,23 @@ class ADPSGDWorker(Replica):
         """The model that the logged scores refer to; the aggregator's may have been averaged again since."""
         return self.latest
 
+    @property
+    def current_params(self) -> Tensors:
+        return self.model.parameters() if self.latest is None else self.latest
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        await super().adopt_model(msgspec.structs.replace(found, params=None))  # the aggregator holds the model
+        self.latest = found.params
+        await self.aggregator.overwrite(self.current_params)
+
     async def main(self) -> None:
         await self.aggregator.start(self.model.parameters())
         while self.state.round < self.rounds:
             await self.safe_point()
+            await self.rejoin_peers()
+            if self.state.round < self.state.downloaded_round:
+                await self.skip_round()
+                continue
             params = await self.aggregator.value()
             averaging = await self.aggregator.average.start()
             trained = await self.run_local_steps(params, self.state.round)

@@ -2,22 +2,34 @@
 
 `x <- x - lr * (1/n) sum_i g_i(x)`, or what the model's optimizer makes of the mean gradient. Three kinds of all-reduce
 differ in the way of the parts between the members.
+
+A lost worker ends the run, unless there is a deadline or a failure policy. Then the coordinator re-forms the group: it
+aborts the step, has the workers that are behind download the model of one that is ahead, and repeats the step with the
+workers that are left. Workers that return or join late are added in the same way.
 """
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Literal, Unpack
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import Any, Literal, Unpack
 
+import anyio
 import msgspec
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import RejoiningReplica, may_return, tolerates_losses, wait_for_majority
 from rolecall.architectures.base.collectives import AllReduceAggregator, Vector
+from rolecall.architectures.base.collectives_elastic import ATTEMPTS
+from rolecall.architectures.base.matchmaking import PATIENCE
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, Replica, peers_app
-from rolecall.architectures.base.tolerance import merging, overrides
+from rolecall.architectures.base.peers import Common, peers_app
+from rolecall.architectures.base.tolerance import Tolerant, merging, overrides
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
+from rolecall.core.errors import summary_of
 from rolecall.learn import Gradient, apply_gradient, lr_at
 
 __all__ = (
@@ -26,6 +38,7 @@ __all__ = (
     "CoordinatorState",
     "RingAllReduce",
     "StepCoordinator",
+    "StepProgress",
     "StopsWithWorkers",
     "TreeAllReduce",
     "app",
@@ -121,23 +134,92 @@ class TreeAllReduce(AllReduceAggregator):
         return result
 
 
-class AllReduceWorker(Replica):
+class StepProgress(msgspec.Struct, frozen=True):
+    """How far a worker is.
+
+    Attributes:
+        has_gradient: it has computed the gradient of the step that was called last.
+        tolerates_losses: its deadline or its policy lets the run continue without other workers.
+    """
+
+    round: int
+    has_gradient: bool
+    formation: int
+    aggregator: rc.RoleId
+    tolerates_losses: bool
+
+
+class AllReduceWorker(RejoiningReplica):
     """Holds a replica of the model, bit for bit that of all others, and makes one step with them at each call."""
 
     on_failure = "fail"
+    shares_optimizer = True
     aggregator: AllReduceAggregator = rc.one()
+    _formation = 0
+    _partners: Collection[rc.RoleId] | None = None  # empty between `abort_step` and `join_formation`
+    _attempt: anyio.CancelScope | None = None
+    _gradient_round: int | None = None
 
     @rc.task
     async def step(self, round: int) -> None:
-        mine = await self.gradient(self.params, round)
-        values = await merging(self, mine.values, mine.values.replace, mine.buffers) if mine.buffers else mine.values
-        mean = await self.aggregator.reduce(values, round)
-        buffers = mean.only("statistics", "counter") if mine.buffers else mine.buffers
-        gradient = Gradient(mean, mine.samples, mine.loss, buffers)
-        step = partial(apply_gradient, lr=lr_at(self.lr, round + 1), memory=self.state.memory)
-        found = await self.compute(step, self.model, self.params, gradient, cost=0)
-        self.state.memory = found.memory
-        await self.finish_round(found.update.params)
+        if self._partners is not None and round < self.state.round:
+            return  # an earlier call, which had to wait, has made this step
+        if self._partners is not None and (round > self.state.round or not self._partners):
+            raise rc.Refused(f"it is not ready for step {round}")
+        stepped = None
+        with anyio.CancelScope() as attempt:
+            self._attempt = attempt
+            mine = await self.gradient(self.params, round)
+            self._gradient_round = round
+            values = (
+                await merging(self, mine.values, mine.values.replace, mine.buffers) if mine.buffers else mine.values
+            )
+            mean = await self.aggregator.reduce(values, round)
+            buffers = mean.only("statistics", "counter") if mine.buffers else mine.buffers
+            gradient = Gradient(mean, mine.samples, mine.loss, buffers)
+            step = partial(apply_gradient, lr=lr_at(self.lr, round + 1), memory=self.state.memory)
+            found = await self.compute(step, self.model, self.params, gradient, cost=0)
+            if not attempt.cancel_called:  # else the coordinator has been told that this step was not made
+                self.state.memory = found.memory
+                stepped = found.update.params
+        if stepped is None:
+            raise rc.Refused(f"step {round} was aborted")
+        await self.finish_round(stepped)
+
+    @rc.service(concurrent=True)
+    async def tell_progress(self) -> StepProgress:
+        """Return how far the worker is."""
+        return self._describe_progress()
+
+    @rc.service(concurrent=True)
+    async def abort_step(self) -> StepProgress:
+        """Abandon the step under way, and make none until `join_formation`; return how far the worker is."""
+        self._partners = ()
+        if self._attempt is not None:
+            self._attempt.cancel()
+        return self._describe_progress()
+
+    def _describe_progress(self) -> StepProgress:
+        round = self.state.round
+        has_gradient = self._gradient_round == round
+        return StepProgress(round, has_gradient, self._formation, self.aggregator.id, tolerates_losses(self))
+
+    @rc.service(concurrent=True)
+    async def join_formation(
+        self, formation: int, aggregators: dict[rc.RoleId, rc.RoleId], round: int, source: rc.RoleId
+    ) -> None:
+        """Prepare to make step `round` with some workers, given with their aggregators; `source` has its model."""
+        self._formation = formation
+        self._gradient_round = None
+        if self.state.round < round and await self.download_model(source) is None:
+            raise rc.Refused(f"it could not download the model of {source}")
+        while self.state.round < round:
+            await self.skip_round()
+        await self.aggregator.reform(list(aggregators.values()), formation)
+        self._partners = aggregators.keys()
+
+    def trains_with(self, who: rc.RoleId) -> bool:
+        return not self._partners or who in self._partners
 
     @rc.service
     async def last_round(self) -> int:
@@ -151,38 +233,211 @@ class CoordinatorState(msgspec.Struct):
     round: int = 0
 
 
-class StepCoordinator(rc.Role):
-    """Calls all workers for step after step; their gradients do not pass through it."""
+class StepCoordinator(Tolerant):
+    """Calls all workers for step after step; their gradients do not pass through it.
+
+    Args:
+        deadline_s: how long a step waits for late workers. One that is late or fails is excluded from one round, from
+            two the next time, then from four, and so on.
+    """
 
     workers: rc.Group[AllReduceWorker] = rc.many()
     state = rc.State(CoordinatorState)
 
-    def __init__(self, rounds: int = 100) -> None:
-        check_ranges(self, rounds=rounds)
+    def __init__(self, rounds: int = 100, deadline_s: float | None = None) -> None:
+        check_ranges(self, rounds=rounds, deadline_s=deadline_s)
         self.rounds = rounds
+        self.deadline_s = deadline_s
+
+    @cached_property
+    def _formation(self) -> _Formation:
+        return _Formation(self.workers, may_change=tolerates_losses(self))
 
     @rc.task(resumable=True)
     async def run(self) -> None:
-        workers = self.workers
+        formation = self._formation
+        formation.members = self.workers
+        if formation.may_change:  # after a restart, the workers may be in other rounds than this role
+            await self._reform()
         while self.state.round < await self.count_rounds():
             await self.safe_point()
-            await workers.call(AllReduceWorker.step, self.state.round)
-            self.state.round += 1
+            if not formation.is_outdated(self.state.round):
+                await self._try_step()
+            if formation.is_outdated(self.state.round):
+                await self._reform()
+        if formation.excluded_until:  # so that they end with the model too
+            formation.excluded_until.clear()
+            await self._reform()
 
     async def count_rounds(self) -> int:
         """Return how many rounds the run has; asked before each."""
         return self.rounds
+
+    @workers.on_leave
+    async def note_lost_worker(self, who: rc.RoleId) -> None:
+        self._formation.lost.add(who)
+        self._formation.has_changed = True
+
+    @workers.on_late_join
+    async def note_new_worker(self, who: rc.RoleId) -> None:
+        self._formation.lost.discard(who)
+        self._formation.excluded_until.pop(who, None)
+        self._formation.has_changed = True
+
+    async def _try_step(self) -> None:
+        formation = self._formation
+        # Where the run continues, a worker that has made the step must not be cancelled in its test.
+        late = "ignore" if formation.may_change else "cancel"
+        members = formation.members.within(quorum=1.0, deadline_s=self.deadline_s, late=late)
+        try:
+            await members.call(AllReduceWorker.step, self.state.round)
+        except rc.errors.QuorumMissed as missed:
+            if not formation.may_change:
+                progress = await self._ask_progress()
+                formation.may_change = bool(progress) and all(one.tolerates_losses for one in progress.values())
+                if not formation.may_change:
+                    raise
+            await self._recover(missed)
+        else:
+            self.state.round += 1
+            formation.failed_attempts = 0
+
+    async def _ask_progress(self) -> rc.Replies[StepProgress]:
+        members = self._formation.members.within(quorum=0, deadline_s=self.deadline_s)
+        return await members.call(AllReduceWorker.tell_progress)
+
+    async def _recover(self, missed: rc.errors.QuorumMissed) -> None:
+        """Exclude the workers because of which a step has failed, and re-form."""
+        formation, round = self._formation, self.state.round
+        culprits = _find_culprits(missed.failures, formation.members)
+        if not culprits and any(isinstance(error, rc.errors.DeadlineExceeded) for error in missed.failures.values()):
+            culprits = await self._find_late_workers()
+        if len(culprits) == len(formation.members):
+            raise missed
+        self._exclude(culprits)
+        await self._reform()
+        formation.failed_attempts = 0 if culprits or self.state.round > round else formation.failed_attempts + 1
+        if formation.failed_attempts == ATTEMPTS:
+            problem = f"{self.id}: step {round} failed {ATTEMPTS} times with the same workers: {summary_of(missed)}"
+            raise rc.errors.CallerError(f"{problem}. Raise deadline_s if the all-reduce takes longer.") from missed
+
+    async def _find_late_workers(self) -> dict[rc.RoleId, BaseException]:
+        """Return the workers without a gradient. While they are more than half, wait for some more deadlines."""
+        members, round = self._formation.members, self.state.round
+        deadline_s = self.deadline_s or 0.0
+        late: list[rc.RoleId] = []
+        for waited in range(PATIENCE):
+            if waited:
+                await anyio.sleep(deadline_s)
+            progress = await self._ask_progress()
+            ready = {who for who, one in progress.items() if one.has_gradient or one.round > round}
+            late = [who for who in members if who not in ready]
+            if len(late) <= len(ready):
+                break
+        return {who: rc.errors.DeadlineExceeded(who, deadline_s) for who in late}
+
+    def _exclude(self, failures: Mapping[rc.RoleId, BaseException]) -> None:
+        self.leave_out(failures, self.state.round + 1)
+        formation = self._formation
+        for who, error in failures.items():
+            if not isinstance(error, rc.errors.NodeLost):  # that one is back when it joins again
+                formation.excluded_until[who] = self.state.round + 2 ** formation.exclusions[who]
+                formation.exclusions[who] += 1
+
+    async def _reform(self) -> None:
+        """Bring the workers that answer to the same round, and make them the members.
+
+        Raises:
+            QuorumMissed: no worker is left.
+        """
+        formation = self._formation
+        for _ in range(len(self.workers) + ATTEMPTS):
+            await wait_for_majority(
+                self, lambda: [who for who in formation.lost if may_return(self, who)], lambda: len(self.workers)
+            )
+            formation.has_changed = False
+            formation.readmit(self.state.round)
+            progress = await self._abort_steps()
+            formation.number = 1 + max(formation.number, *(one.formation for one in progress.values()))
+            source = max(progress, key=lambda who: progress[who].round)
+            self.state.round = progress[source].round
+            aggregators = {who: one.aggregator for who, one in progress.items() if who in self.workers}
+            formation.members = self.workers.only(aggregators)
+            deadline_s = None if self.deadline_s is None else PATIENCE * self.deadline_s  # for the download
+            joining = formation.members.within(quorum=0, deadline_s=deadline_s)
+            joined = await joining.call(
+                AllReduceWorker.join_formation, formation.number, aggregators, self.state.round, source
+            )
+            if aggregators and not joined.failures:
+                return
+            if source in self.workers:
+                self._exclude(joined.failures)
+        raise rc.errors.CallerError(f"{self.id}: the workers keep failing while they re-form. See the log for why.")
+
+    async def _abort_steps(self) -> rc.Replies[StepProgress]:
+        workers = self.workers
+        admitted = workers.only(who for who in workers if who not in self._formation.excluded_until) or workers
+        for patience in 1, PATIENCE:
+            deadline_s = None if self.deadline_s is None else patience * self.deadline_s
+            progress = await admitted.within(quorum=1, deadline_s=deadline_s).call(AllReduceWorker.abort_step)
+            if len(progress.failures) <= len(progress):  # else it may be this node that is cut off
+                break
+        self._exclude(progress.failures)
+        return progress
+
+
+@dataclass
+class _Formation:
+    """The workers that make the steps, and what the coordinator remembers about the others."""
+
+    members: rc.Group[AllReduceWorker]
+    may_change: bool
+    number: int = 0
+    has_changed: bool = False
+    failed_attempts: int = 0
+    lost: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
+    excluded_until: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
+    exclusions: Counter[rc.RoleId] = field(default_factory=Counter[rc.RoleId])
+
+    def is_outdated(self, round: int) -> bool:
+        return self.may_change and (self.has_changed or any(until <= round for until in self.excluded_until.values()))
+
+    def readmit(self, round: int) -> None:
+        self.excluded_until = {who: until for who, until in self.excluded_until.items() if until > round}
+
+
+def _find_culprits(
+    failures: Mapping[Any, BaseException], members: rc.Group[AllReduceWorker]
+) -> dict[rc.RoleId, BaseException]:
+    """Return the workers that have failed by themselves, or whose node another has lost."""
+    culprits: dict[rc.RoleId, BaseException] = {}
+    for who, error in failures.items():
+        if isinstance(error, rc.errors.RoleLost):
+            culprits |= {member: error for member in members if member.home == rc.RoleId(error.role).home}
+        elif not isinstance(error, rc.errors.DeadlineExceeded | rc.Refused):
+            culprits[who] = error
+    return culprits
 
 
 class StopsWithWorkers(StepCoordinator):
     """Extends the coordinator: ends when the workers stop early, which they all do after the same step."""
 
     async def count_rounds(self) -> int:
-        return min(self.rounds, await self.workers.at(0).last_round())
+        members = self._formation.members
+        for who in members:
+            asked = members.only([who]).within(quorum=0, deadline_s=self.deadline_s)
+            for last_round in (await asked.call(AllReduceWorker.last_round)).values():
+                return min(self.rounds, last_round)
+        return self.rounds
 
 
 def app(
-    model: AnyModel, data: AnyData, *, kind: Literal["ring", "butterfly", "tree"] = "ring", **common: Unpack[Common]
+    model: AnyModel,
+    data: AnyData,
+    *,
+    kind: Literal["ring", "butterfly", "tree"] = "ring",
+    deadline_s: float | None = None,
+    **common: Unpack[Common],
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data.
 
@@ -190,6 +445,8 @@ def app(
         model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
         data: a data set for each node; or one, or the name of one.
         kind: the way in which the members sum.
+        deadline_s: how long a step waits for late workers, None for as long as they take. With a deadline, the run
+            also continues without workers that are lost.
         common: see `base.peers.Common`. A round is one step; `local_steps` other than 1 is refused.
     """
     kinds = {"ring": RingAllReduce, "butterfly": ButterflyAllReduce, "tree": TreeAllReduce}
@@ -211,13 +468,17 @@ def app(
         model,
         data,
         common,
+        options={} if deadline_s is None else parameters.refer(deadline_s=deadline_s),
         beside={"aggregator": rc.RoleSpec(kinds[kind])},
         related={"aggregator": {"members": "node*/aggregator"}},
         parameters=parameters,
         unused=["local_steps"],
     )
     extensions = [] if common.get("early_stopping") is None else [StopsWithWorkers]
-    coordinator = rc.RoleSpec(StepCoordinator, parameters.refer_to(common, "rounds"), extensions=extensions)
+    options = parameters.refer_to(common, "rounds") | (
+        {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)
+    )
+    coordinator = rc.RoleSpec(StepCoordinator, options, extensions=extensions)
     rounds = common.get("rounds", 60)  # a worker of the user's may not refer to it
     return msgspec.structs.replace(
         app,
@@ -225,4 +486,5 @@ def app(
         roles={**app.roles, "node1": {"coordinator": coordinator}},
         relationships={**app.relationships, "node1/coordinator": {"workers": "node*/worker"}},
         start="node1/coordinator.run",
+        on_failure=None if deadline_s is None else "continue",
     )

@@ -61,13 +61,9 @@ class CooperativeWorker(Peer):
 class MixingWorker(CooperativeWorker, AdaptThenCombine):
     """Mixes with its neighbours. The weight of a neighbour that is lost or late stays with the worker's own model.
 
-    A worker that has restarted takes a neighbour's model, and skips the rounds that it has missed.
-
     Args:
         weights: the weight of each neighbour by its role, or one for all; None for those of Metropolis and Hastings.
     """
-
-    sources: rc.Group[MixingWorker] = rc.many("neighbours")
 
     def __init__(
         self,
@@ -84,24 +80,6 @@ class MixingWorker(CooperativeWorker, AdaptThenCombine):
         check_ranges(self, tau=tau)
         self.tau = tau
         self.weights = weights
-
-    async def one_round(self, params: Tensors, round: int) -> Tensors:
-        # After a restart, its neighbours have agreed on the rounds from which they exchange with it again.
-        rejoined = self.state.rejoined
-        first = min((rejoined.get(who, 0) for who in self.sources.others), default=0) if rejoined else 0
-        if first > round + 1:
-            for source in self.sources.others:
-                replies = await self.call_peers(self.sources.only([source]), round + 1, MixingWorker.send_params)
-                if await self.averageable(replies, params, round + 1):
-                    self.state.downloaded_round = first
-                    self.log(round=round + 1, caught_up=first)
-                    return replies[source]
-        return await super().one_round(params, round)
-
-    @rc.service(concurrent=True, allow="sources")
-    async def send_params(self) -> Tensors:
-        """Return this worker's model, for a neighbour that has restarted."""
-        return self.params
 
     async def mix(self, params: Tensors, round: int) -> Tensors:
         return await self.mix_with_neighbours(params, round)

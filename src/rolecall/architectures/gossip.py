@@ -14,6 +14,7 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import CommonModel
 from rolecall.architectures.base.changing_graphs import AnyTopology, ChangingGraph, present_among, refer_to_graph
 from rolecall.architectures.base.exchange import PeerCaller
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
@@ -117,6 +118,14 @@ class GossipNode(SharingPeer):
         await self.push_model(params, round)
         await anyio.sleep_until(due_s)
         return await self.merge(params, await self.aggregator.fetch())
+
+    def describe_model(self) -> CommonModel:
+        return msgspec.structs.replace(super().describe_model(), extra=self.state.age)
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        await super().adopt_model(found)
+        if isinstance(found.extra, int):
+            self.state.age = found.extra
 
     async def push_model(self, params: Tensors, round: int) -> None:
         """Push a model, or what the sharing method makes of it, with the node's age."""

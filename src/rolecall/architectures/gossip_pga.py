@@ -18,8 +18,9 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import CommonModel
 from rolecall.architectures.base.changing_graphs import AnyTopology
-from rolecall.architectures.base.collectives_catch_up import CatchUpPeer, CommonModel
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, refer_to_training
 from rolecall.architectures.base.ranges import check_at_least
@@ -55,7 +56,6 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, AdaptThenCombine):
     """Gossips in each round, and averages with all workers every `period` rounds; logs each adapted `period`."""
 
     state = rc.State(PGAState)
-    always_meets_all = False
 
     def __init__(
         self,
@@ -94,7 +94,8 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, AdaptThenCombine):
     def describe_model(self) -> CommonModel:
         return msgspec.structs.replace(super().describe_model(), extra=msgspec.to_builtins(self.state.schedule))
 
-    def adopt_model(self, found: CommonModel) -> None:
+    async def adopt_model(self, found: CommonModel) -> None:
+        await super().adopt_model(found)
         if found.extra is not None:
             self.state.schedule = msgspec.convert(found.extra, GlobalAverageSchedule)
 

@@ -15,17 +15,19 @@ from typing import Unpack
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.changing_graphs import name_members
 from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives_parts import refer_to_codec
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, PeerState, peers_app, refer_to_training
 from rolecall.architectures.base.ranges import check_at_least
 from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 from rolecall.learn.codecs import Codec
 
-__all__ = ("MoshpitState", "MoshpitWorker", "app")
+__all__ = ("MoshpitState", "MoshpitWorker", "app", "list_planned_peers")
 
 
 class MoshpitState(PeerState):
@@ -39,7 +41,9 @@ class MoshpitWorker(CatchUpPeer):
     """Makes `local_steps` steps, then averages `averages` times, each time in a group of at most `group_size`."""
 
     state = rc.State(MoshpitState)
-    always_meets_all = False
+    grid_peers: rc.Group[MoshpitWorker] = rc.many("members")
+    planned_peers: list[rc.RoleId] | None = rc.element(optional=True)
+    """All peers of the application. Those that are away at the start need a cell too, so that all have one grid."""
 
     def __init__(
         self,
@@ -59,7 +63,7 @@ class MoshpitWorker(CatchUpPeer):
 
     async def setup(self) -> None:
         await super().setup()
-        peers = self.members.ids
+        peers = sorted({*self.members, *(self.planned_peers or ())}, key=natural_key)
         side = max(2, min(self.group_size, len(peers)))
         if self.state.side != side:
             self.state.side = side
@@ -71,11 +75,24 @@ class MoshpitWorker(CatchUpPeer):
         for step in range(round * self.averages, (round + 1) * self.averages):
             mean = await self.average_models(params, step, self.enter_group(step))
             params = params if mean is None else mean
-        if mean is None:  # only now, because the other groups of this round wait for this peer
-            params = await self.catch_up(params, round)
-            for step in range((round + 1) * self.averages, self.state.downloaded_round * self.averages):
-                self.enter_group(step)  # the grid moves on in the skipped rounds
-        return params
+        # Only now, because the other groups of this round wait for this peer.
+        return await self.catch_up(params, round) if mean is None else params
+
+    async def skip_round(self) -> None:
+        for step in range(self.state.round * self.averages, (self.state.round + 1) * self.averages):
+            self.enter_group(step)  # the grid moves on
+        await super().skip_round()
+
+    async def agree_on_skipping(self, model_round: int) -> int:
+        # A group that is still in an earlier round would wait for this peer until the deadline, or forever.
+        others = self.grid_peers.others.within(quorum=0, deadline_s=self.deadline_s)
+        rounds = await others.call(MoshpitWorker.tell_round)
+        return min([model_round, *(round for round in rounds.values() if round is not None)])
+
+    @rc.service(concurrent=True, allow="members")
+    async def tell_round(self) -> int | None:
+        """Return how many rounds this peer has finished or will skip; None if it is too slow to be waited for."""
+        return None if self._was_late and self.deadline_s is not None else self.model_round
 
     def enter_group(self, step: int) -> list[rc.RoleId]:
         """Return this peer's group in an averaging step, from 0, and deal all groups their new positions."""
@@ -87,6 +104,11 @@ class MoshpitWorker(CatchUpPeer):
         dealt = self.common_rng("positions", step).permuted(grid, axis=axis)
         self.state.cells = [cells[cell] for cell in dealt.ravel().tolist()]
         return [who for cell in line if (who := cells[cell]) is not None]
+
+
+def list_planned_peers(count: int) -> list[rc.RoleId]:
+    """Return the element `planned_peers` for the nodes that the builder makes."""
+    return name_members("worker", count)
 
 
 def _count_dimensions(side: int, peers: int) -> int:
@@ -125,6 +147,8 @@ def app(
     """
     _check_options("moshpit", group_size, averages)
     parameters = BuilderParameters("moshpit", rounds=100, lr=0.3)
+    elements = refer_to_codec(codec, parameters) | refer_to_training(epochs, keep_optimizer, common, parameters)
+    planned = rc.ElementSpec(factory=list_planned_peers, options={"count": "$count"})
     return peers_app(
         "moshpit",
         MoshpitWorker,
@@ -132,7 +156,7 @@ def app(
         data,
         common,
         options=parameters.refer(group_size=group_size, averages=averages, deadline_s=deadline_s),
-        elements=refer_to_codec(codec, parameters) | refer_to_training(epochs, keep_optimizer, common, parameters),
+        elements={**elements, "planned_peers": planned},
         related={"worker": {"members": "node*/worker"}},
         parameters=parameters,
     )

@@ -92,14 +92,14 @@ class RNAWorker(SharedStepPeer):
             gradient, _ = await self.compute_next_gradient(self.params)
             state.cached[version] = gradient
             state.last_version = version
-            self.notify()
+            self.wake_waiters()
 
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
         await self._wait_for_initiator(round)
         cached = self.state.cached
         self.state.cached = {}
         self.state.last_contribution = round
-        self.notify()
+        self.wake_waiters()
         if not cached:
             return params, 0.0  # with weight zero only its layout counts
         weights = [1 / (1 + round - version) for version in cached]

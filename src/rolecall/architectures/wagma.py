@@ -7,27 +7,37 @@ everybody, and waits for that.
 
 With `w'` the model after the step and S the members of the group, a worker whose `w'` is in the sum goes on with
 `sum / S`, one that comes too late with `(sum + w') / (S + 1)`.
+
+A lost worker ends the run, unless there is a deadline or a failure policy. Then the workers agree on who takes part
+before each global average, and the groups until the next one are formed of these workers.
 """
 
 from __future__ import annotations
 
-from typing import Unpack
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar, Unpack
 
 import anyio
 import msgspec
 
 import rolecall as rc
 from rolecall.architectures.allreduce import ButterflyAllReduce
+from rolecall.architectures.base.catching_up import CommonModel, tolerates_losses
+from rolecall.architectures.base.changing_graphs import present_among
 from rolecall.architectures.base.collectives import AllReduceAggregator
+from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Peer, peers_app
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.tolerance import Tolerant, merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, validate_updates
 
 __all__ = ("Contribution", "GroupAggregator", "GroupMean", "WAGMAWorker", "app", "group_of")
+
+T = TypeVar("T")
 
 
 class Contribution(msgspec.Struct, frozen=True):
@@ -44,15 +54,17 @@ class GroupMean(msgspec.Struct, frozen=True):
     steps: dict[rc.RoleId, int]
 
 
-class GroupAggregator(rc.Role):
+class GroupAggregator(Tolerant):
     """Keeps a worker's last model, and averages the last models of a group; the first of each does that for all."""
 
     members: rc.Group[GroupAggregator] = rc.many()
 
-    def __init__(self, size: int = 4) -> None:
+    def __init__(self, size: int = 4, deadline_s: float | None = None) -> None:
+        check_ranges(self, deadline_s=deadline_s)
         if size < 2 or size & (size - 1):
             raise ConfigError("GroupAggregator", f"size is {size}", hint="Give a power of two, at least 2")
         self.size = size
+        self.deadline_s = deadline_s
         self.last: Contribution | None = None
         self.all: rc.Group[GroupAggregator] | None = None
         self.means = dict[int, GroupMean]()
@@ -69,6 +81,14 @@ class GroupAggregator(rc.Role):
     async def offer(self, mine: Contribution) -> None:
         """Make this the worker's last model."""
         self.last = mine
+
+    @rc.service
+    async def regroup(self, nodes: list[str], step: int) -> None:
+        """Form the groups after a step of the members on these nodes, which all have been given."""
+        members = self.members
+        self.all = members.only(who for who in members if who.home in nodes or who == self.id)
+        for abandoned in [earlier for earlier in self.means if earlier < step]:
+            del self.means[abandoned], self.fetched[abandoned]
 
     @rc.service
     async def average(self, step: int) -> GroupMean:
@@ -91,7 +111,11 @@ class GroupAggregator(rc.Role):
         return self.means.pop(step)
 
     async def averaged(self, group: list[rc.RoleId]) -> GroupMean:
-        given = await self.members.only(group).call(GroupAggregator.contribute)
+        if tolerates_losses(self):
+            members = present_among(self.members, group).within(quorum=1, deadline_s=self.deadline_s)
+        else:
+            members = self.members.only(group)
+        given = await members.call(GroupAggregator.contribute)
         mine = given[self.id].params
         updates = {who: Update(one.params, 1, 0.0) for who, one in given.items()}
         models = await merging(self, mine, validate_updates, updates, mine)
@@ -106,13 +130,15 @@ class GroupAggregator(rc.Role):
         return self.last
 
 
-class WAGMAWorker(Peer):
+class WAGMAWorker(Matchmaker, Peer):
     """Makes a step, then averages with its group as it is, or, all `tau` steps, with everybody.
 
-    The average of everybody needs every worker, so that the application fails with one that is lost.
+    Without a deadline or a failure policy, the application fails with a worker that is lost. With one, a worker keeps
+    its own model in a round whose average fails.
     """
 
     on_failure = "fail"
+    members: rc.Group[Matchmaker] = rc.many("peer_replicas", optional=True)
     group: GroupAggregator = rc.one()
     aggregator: AllReduceAggregator = rc.one()
 
@@ -124,8 +150,9 @@ class WAGMAWorker(Peer):
         lr: LearningRate = 0.1,
         test_every: int = 10,
         tau: int = 10,
+        deadline_s: float | None = None,
     ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every)
+        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
         check_ranges("WAGMAWorker", tau=tau)
         self.tau = tau
 
@@ -136,13 +163,53 @@ class WAGMAWorker(Peer):
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         trained = await self.run_local_steps(params, round)
         await self.group.offer(Contribution(trained, round))
-        if (round + 1) % self.tau == 0:
-            return await self.aggregator.reduce(trained, round)
-        return await self.merge(trained, await self.group.average(round), round)
+        is_global = (round + 1) % self.tau == 0
+        if not (self.members and tolerates_losses(self)):
+            if is_global:
+                return await self.aggregator.reduce(trained, round)
+            return await self.merge(trained, await self.group.average(round), round)
+        if not is_global:
+            mean = await self._tolerate_failure(partial(self.group.average, round), round)
+            return trained if mean is None else await self.merge(trained, mean, round)
+        roster = await self._find_roster(round)
+        if roster is None:
+            return await self.catch_up(trained, round)
+        nodes = [who.home for who in roster.weights]
+        await self.group.regroup(nodes, round)
+        among = [rc.RoleId.of(node, self.aggregator.id.name) for node in nodes]
+        return await self._tolerate_failure(partial(self.aggregator.reduce, trained, round, among), round) or trained
+
+    async def _find_roster(self, round: int) -> Roster | None:
+        """Return the workers of a global average, or None if this one is too late."""
+        while (verdict := await self.ask_to_join(JoinRequest(round, 0, None, 1.0, "", round + 1))) == "wait":
+            pass
+        if not isinstance(verdict, Roster):
+            return None
+        self.finished_step = round
+        return verdict
+
+    async def _tolerate_failure(self, average: Callable[[], Awaitable[T]], round: int) -> T | None:
+        deadline_s = None if self.deadline_s is None else 2 * self.deadline_s  # a group's first member waits for one
+        try:
+            with anyio.fail_after(deadline_s):
+                return await average()
+        except rc.errors.RoleLost as lost:
+            self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
+        except (TimeoutError, rc.errors.DeadlineExceeded):
+            self.logger.info("keeps its own model in round %d: the average has passed the deadline", round + 1)
+        return None
+
+    def group_deadline_s(self) -> float | None:
+        # Workers do not wait for each other between two global averages, so they drift apart by more than a round.
+        return None if self.deadline_s is None else self.tau * self.deadline_s
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        await super().adopt_model(found)
+        await self.group.offer(Contribution(self.params, found.round - 1))
 
     async def merge(self, trained: Tensors, mean: GroupMean, round: int) -> Tensors:
         """Return the mean of the group, of which the worker's model is already a part or comes late."""
-        if mean.steps[self.group.id] == round:
+        if mean.steps.get(self.group.id) == round:
             return mean.params
         return await merging(self, trained, Tensors.mean, [mean.params, trained], [len(mean.steps), 1])
 
@@ -158,7 +225,15 @@ def group_of(rank: int, step: int, size: int, count: int) -> list[int]:
     return [other for other in range(count) if other & ~free == rank & ~free]
 
 
-def app(model: AnyModel, data: AnyData, *, size: int = 4, tau: int = 10, **common: Unpack[Common]) -> rc.App:
+def app(
+    model: AnyModel,
+    data: AnyData,
+    *,
+    size: int = 4,
+    tau: int = 10,
+    deadline_s: float | None = None,
+    **common: Unpack[Common],
+) -> rc.App:
     """Build an application for `rc.run` from a model and data.
 
     Args:
@@ -166,18 +241,22 @@ def app(model: AnyModel, data: AnyData, *, size: int = 4, tau: int = 10, **commo
         data: a data set for each node; or one, or the name of one.
         size: the members of a group, a power of two (published: about the square root of the number of nodes).
         tau: everybody averages with everybody all so many steps.
+        deadline_s: how long a group waits for a member that does not answer; the global average waits `tau` times as
+            long for late workers. With a deadline, the run also continues without workers that are lost.
         common: see `rolecall.architectures.base.peers.Common`.
     """
     parameters = BuilderParameters("wagma", rounds=150, lr=0.3)
-    group = rc.RoleSpec(GroupAggregator, parameters.refer(size=size))
-    return peers_app(
+    deadline = {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)
+    group = rc.RoleSpec(GroupAggregator, parameters.refer(size=size) | deadline)
+    built = peers_app(
         "wagma",
         WAGMAWorker,
         model,
         data,
         common,
-        options=parameters.refer(tau=tau),
+        options=parameters.refer(tau=tau) | deadline,
         beside={"group": group, "aggregator": rc.RoleSpec(ButterflyAllReduce)},
         related={"group": {"members": "node*/group"}, "aggregator": {"members": "node*/aggregator"}},
         parameters=parameters,
     )
+    return built if deadline_s is None else rc.with_policy(built, "continue")

@@ -131,7 +131,8 @@ def many(name: str | None = None, *, optional: bool = False) -> Any:
     Args:
         name: the configured relationship, where it is not the attribute's name; several attributes may see
             the same roles as different types.
-        optional: the group is empty if the application does not configure the relationship.
+        optional: the group is empty if the application does not configure the relationship, and the classes of its
+            members are not checked before the run.
     """
     return Relationship(name, many=True, optional=optional)
 

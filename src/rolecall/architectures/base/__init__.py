@@ -11,9 +11,10 @@ from rolecall.architectures.base.aggregators import (
     UpdateAggregator,
 )
 from rolecall.architectures.base.budget import steps_within
+from rolecall.architectures.base.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.changing_graphs import ChangingGraph, make_graph
 from rolecall.architectures.base.collectives import AllReduceAggregator, PartialSum
-from rolecall.architectures.base.collectives_catch_up import CatchUpPeer, CommonModel
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, GroupAverage
 from rolecall.architectures.base.collectives_gradients import SharedStepPeer
 from rolecall.architectures.base.collectives_parts import PackedValues, PartReducer, TensorPart, make_dense_codec
@@ -36,10 +37,10 @@ from rolecall.architectures.base.parameter_server_gradients import GradientServe
 from rolecall.architectures.base.parameter_server_shards import ParameterShard, ShardClient, ShardCoordinator
 from rolecall.architectures.base.parameter_server_testers import BackgroundClientTester
 from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
-from rolecall.architectures.base.peers import peers_app
+from rolecall.architectures.base.peers import Peer, peers_app
 from rolecall.architectures.base.private import PrivateRounds, PrivateTraining, SecretSampling
 from rolecall.architectures.base.private_apps import with_privacy
-from rolecall.architectures.base.replicas import LocalTraining, Peer, PeerState, Replica
+from rolecall.architectures.base.replicas import LocalTraining, PeerState, Replica
 from rolecall.architectures.base.secure import SecureTraining
 from rolecall.architectures.base.selectors import (
     ClientConfigurator,
@@ -158,6 +159,7 @@ __all__ = (
     "Push",
     "PushWorker",
     "RandomSelector",
+    "RejoiningReplica",
     "Replica",
     "Roster",
     "RoundCoordinator",

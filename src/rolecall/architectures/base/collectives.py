@@ -1,4 +1,4 @@
-"""All-reduce among members that are known beforehand. `ElasticAllReduce` is one that tolerates failures."""
+"""All-reduce among members that the caller names. `ElasticAllReduce` is one that finds its members by itself."""
 
 from __future__ import annotations
 
@@ -14,34 +14,60 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
+from rolecall.architectures.base.exchange import take_now
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
+from rolecall.runtime.hosting.waits import OpenWait
 
 __all__ = ("AllReduceAggregator", "PartialSum")
 
 Vector = npt.NDArray[Any]
 
 
-class PartialSum(msgspec.Struct, frozen=True):
-    """A part of a sum on its way: of which step, after how many hops, and how long the whole vector is."""
+class PartialSum(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A part of a sum on its way: of which step, after how many hops, and how long the whole vector is.
+
+    `formation` tells the attempts at a step apart; see `AllReduceAggregator.reform`.
+    """
 
     step: int
     hop: int
     of: int
     data: Vector
+    formation: int = 0
+
+
+def _make_key(step: int, hop: int, formation: int) -> tuple[int, ...]:
+    return (step, hop, formation) if formation else (step, hop)
+
+
+class _Abandoned:
+    """An inbox key that matches the parts of earlier steps and formations."""
+
+    def __init__(self, step: int, formation: int) -> None:
+        self.current = (formation, step)
+
+    def __eq__(self, key: Any) -> bool:
+        step, _, formation = (*key, 0)[:3]
+        return bool((formation, step) < self.current)
+
+    def __hash__(self) -> int:
+        return hash(self.current)
 
 
 class AllReduceAggregator(rc.Role):
     """Sums vectors with the other members, so that all end with the same bits; subclasses say by which way.
 
     The members are those there are at the first sum, unless a step names its own. When one of them is lost, `reduce`
-    fails at every other with `RoleLost`, which names it. `ElasticAllReduce` continues without it.
+    fails at every other with `RoleLost`, which names it. They continue after `reform`, or with another `among`.
     """
 
     members: rc.Group[AllReduceAggregator] = rc.many()
-    parts = rc.Inbox(PartialSum, key=lambda part: (part.step, part.hop))
+    parts = rc.Inbox(PartialSum, key=lambda part: _make_key(part.step, part.hop, part.formation))
     _among: rc.Group[AllReduceAggregator] | None = None
+    _formation = 0
+    _formed: list[rc.RoleId] | None = None
 
     async def setup(self) -> None:
         self.all: rc.Group[AllReduceAggregator] | None = None
@@ -61,6 +87,9 @@ class AllReduceAggregator(rc.Role):
             weight: this member's weight in the mean. Either all pass one, or none does.
         """
         self.all = self.all or self.members
+        among = self._formed if among is None else among
+        while among is not None and len(self.parts) and await take_now(self.parts, _Abandoned(step, self._formation)):
+            pass
         if among is not None and self.id not in among:
             raise CallerError(f"{self.id}: `among` of step {step} lacks the member itself. Add it.")
         lost = next((who for who in (self.all if among is None else among) if who not in self.members), None)
@@ -70,6 +99,15 @@ class AllReduceAggregator(rc.Role):
                 return await self._average(mine, step, weight)
         problem = f"{self.id} cannot go on with step {step} without it"
         raise rc.errors.RoleLost(str(lost or self.lost), problem, "unknown")
+
+    @rc.service(concurrent=True)
+    async def reform(self, among: list[rc.RoleId], formation: int) -> None:
+        """Sum with these members from now on. All get the same `formation`, which is larger than any before.
+
+        Parts that were sent in earlier formations are ignored, so a step that has failed can be repeated.
+        """
+        self._formed = among
+        self._formation = formation
 
     async def _average(self, mine: Tensors, step: int, weight: float | None) -> Tensors:
         if weight is None:
@@ -111,12 +149,13 @@ class AllReduceAggregator(rc.Role):
 
     async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:
         """Send a part of a sum to the member of this rank; `of` is the whole vector."""
-        await self.ring.at(rank).parts.put(PartialSum(step, hop, of.size, data))
+        await self.ring.at(rank).parts.put(PartialSum(step, hop, of.size, data, self._formation))
 
     async def receive(self, rank: int, step: int, hop: int, of: Vector) -> Vector:
         """Wait for the part that the member of this rank sends; raise `WrongType` when its vector differs in length."""
         source = self.ring.ids[rank % len(self.ring)]
-        part = await self.parts.take((step, hop), source=source)
+        with OpenWait(self._host, "all-reduce", step + 1, lambda: [source]):
+            part = await self.parts.take(_make_key(step, hop, self._formation), source=source)
         if part.of != of.size:
             raise WrongType(f"all-reduce of step {step}: what {source} gives", f"{of.size:,} values", f"{part.of:,}")
         return part.data

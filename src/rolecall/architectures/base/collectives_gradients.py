@@ -7,17 +7,14 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-import msgspec
-
 import rolecall as rc
-from rolecall.architectures.base.collectives_catch_up import CatchUpPeer, CommonModel
+from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
 from rolecall.architectures.base.peers import Common
 from rolecall.architectures.base.replicas import PeerState
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Gradient, apply_gradient, lr_at
-from rolecall.learn.model import LOCAL, NO_TENSORS
 
 __all__ = ("SharedStepPeer", "SharedStepState")
 
@@ -36,6 +33,7 @@ class SharedStepPeer(CatchUpPeer):
     """
 
     state = rc.State(SharedStepState)
+    shares_optimizer = True
 
     @abstractmethod
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
@@ -70,17 +68,6 @@ class SharedStepPeer(CatchUpPeer):
     def _batch_settings(self, data: Dataset, round: int) -> dict[str, Any]:
         # `gradient` takes the number of the batch for the round, but here a round has any number of batches.
         return super()._batch_settings(data, self.state.round)
-
-    def describe_model(self) -> CommonModel:
-        return msgspec.structs.replace(super().describe_model(), memory=_select(self.state.memory, is_personal=False))
-
-    def adopt_model(self, found: CommonModel) -> None:
-        self.state.memory = found.memory | _select(self.state.memory, is_personal=True)
-
-
-def _select(memory: Tensors | None, *, is_personal: bool) -> Tensors:
-    memory = memory or NO_TENSORS
-    return memory.select({name: name for name in memory if name.startswith(LOCAL) == is_personal})
 
 
 def refuse_local_steps(builder: str, common: Common) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import inf
@@ -158,9 +158,10 @@ class RoundExchange(PeerCaller):
         due_s = inf if self.deadline_s is None else anyio.current_time() + self.deadline_s
         found: dict[rc.RoleId, M] | None = None
         while found is None:
-            if skipped := self.peers_out_of_step(round):
-                expected = [who for who in expected if who not in skipped]
-            with anyio.CancelScope(deadline=due_s) as self._wait:
+            if self.has_met_again():
+                expected = [who for who in expected if not self.is_out_of_step(who, round)]
+            waiting = self.waiting_for(partial(_list_awaited, inbox), round + 1, "exchange")
+            with waiting, anyio.CancelScope(deadline=due_s) as self._wait:
                 try:
                     found = await inbox.collect(expected, key=key)
                 except rc.errors.RoleLost as lost:
@@ -170,22 +171,23 @@ class RoundExchange(PeerCaller):
                     self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
             if found is None and anyio.current_time() >= due_s:
                 found = await self._take_punctual(expected, round, poll or partial(take_now, inbox, key))
-        if self.may_have_late_messages():
+        if self.deadline_s is not None or self.has_met_again():  # messages of past rounds would fill the inbox
             while len(inbox) and await take_now(inbox, _RoundsBefore(round)) is not None:
                 pass
         return found
 
-    def peers_out_of_step(self, round: int) -> Collection[rc.RoleId]:
-        """Return the peers with which no message is exchanged in a round, although they are alive."""
-        return ()
+    def has_met_again(self) -> bool:
+        """Return whether any peer has returned or joined late."""
+        return False
 
-    def may_have_late_messages(self) -> bool:
-        """Return whether messages of past rounds may arrive, which would fill the inbox."""
-        return self.deadline_s is not None
+    def is_out_of_step(self, who: rc.RoleId, round: int) -> bool:
+        """Return whether no message is exchanged with a peer in a round, although it is alive."""
+        return False
 
     def _in_step(self, group: rc.Group[Any], round: int) -> rc.Group[Any]:
-        skipped = self.peers_out_of_step(round)
-        return group.only(who for who in group if who not in skipped) if skipped else group
+        if not self.has_met_again():
+            return group
+        return group.only(who for who in group if not self.is_out_of_step(who, round))
 
     async def _take_punctual(
         self, sources: list[rc.RoleId], round: int, poll: Callable[[rc.RoleId], Awaitable[M | None]]
@@ -205,6 +207,11 @@ async def take_now(inbox: InboxEnd[M], key: Hashable, source: rc.RoleId | None =
     with anyio.move_on_after(0), suppress(rc.errors.RoleLost):
         return await inbox.take(key, source=source)
     return None
+
+
+def _list_awaited(inbox: Any) -> list[rc.RoleId]:
+    sources: list[rc.RoleId] = inbox.buffer.list_awaited()
+    return sources
 
 
 def _convert(value: object, type_: type[M], where: str) -> M:

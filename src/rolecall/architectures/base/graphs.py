@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property
 
 import anyio
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import RejoiningReplica
 from rolecall.architectures.base.changing_graphs import ChangingGraph, present_among
 from rolecall.architectures.base.overlays import LabelOverlay, LabelReport, Overlay, count_labels
-from rolecall.architectures.base.replicas import Peer
+from rolecall.architectures.base.peers import Peer
 
 
 class GraphPeer(Peer):
@@ -20,18 +20,16 @@ class GraphPeer(Peer):
     With the element `changing_graph`, the relationship holds all peers, and `neighbours_in` picks those of a round.
 
     A neighbour that returns is at another round than this peer. The two agree on the first round that neither has
-    begun, and exchange again from then on; until then, the one that is behind trains without the other.
+    begun, and exchange again from then on. The one that was away downloads a neighbour's model and skips to that round.
     """
 
     neighbours: rc.Group[GraphPeer] = rc.many()
+    peer_replicas: rc.Group[RejoiningReplica] = rc.many("neighbours")
     changing_graph: ChangingGraph | LabelOverlay | None = rc.element(optional=True)
     uses_changing_graph = True
-    _known: set[rc.RoleId] | None = None  # the neighbours that have been there since the first round of this run
 
     async def neighbours_in(self, round: int) -> rc.Group[GraphPeer]:
         """Return the neighbours to send to in a round, from 0, without those that are lost."""
-        if self._known is None:
-            self._known = set(self.neighbours)
         graph = self.changing_graph
         if graph is None:
             group = self.neighbours
@@ -52,41 +50,18 @@ class GraphPeer(Peer):
 
     # ------------------------------------------------------------------------------------------- neighbours that return
 
-    def peers_out_of_step(self, round: int) -> Collection[rc.RoleId]:
-        rejoined = self.state.rejoined
-        return [who for who, first in rejoined.items() if round < first] if rejoined else ()
-
-    def may_have_late_messages(self) -> bool:
-        return super().may_have_late_messages() or bool(self.state.rejoined)
-
-    @neighbours.on_leave
-    async def forget_neighbour(self, who: rc.RoleId) -> None:
-        if self._known is not None:
-            self._known.discard(who)
-
-    @neighbours.on_late_join
-    async def greet_neighbour(self, who: rc.RoleId) -> None:
-        if self._known is None or who in self._known or who == self.id:
-            return
-        self._known.add(who)
-        with suppress(rc.errors.RolecallError):  # it is lost again
-            self._rejoin(who, await self.neighbours[who].agree_on_round(self._next_round))
+    async def agree_on_skipping(self, model_round: int) -> int:
+        last_round = await super().agree_on_skipping(model_round)
+        neighbours = self.neighbours.others.within(quorum=0, deadline_s=self.deadline_s, late="ignore")
+        for who, first in (await neighbours.call(GraphPeer.agree_on_round, last_round)).items():
+            self.resume_exchange(who, first)
+        return last_round
 
     @rc.service(concurrent=True)
     async def agree_on_round(self, earliest: int) -> int:
-        """Return the round from which this peer exchanges with the caller again."""
-        first = max(earliest, self._next_round)
-        self._rejoin(rc.caller(), first)
-        return first
-
-    @property
-    def _next_round(self) -> int:
-        return max(self.state.round, self._sent_round + 1)
-
-    def _rejoin(self, who: rc.RoleId, round: int) -> None:
-        self.state.rejoined[who] = max(round, self.state.rejoined.get(who, 0))
-        if self._wait is not None:
-            self._wait.cancel()  # it may be for a message that will not come
+        """Return the round from which this peer exchanges with the caller, who skips the rounds before `earliest`."""
+        self.resume_exchange(rc.caller(), max(earliest, self._next_round))
+        return self.state.rejoined[rc.caller()]
 
     # -------------------------------------------------------------------------------------------------- the KNN overlay
 

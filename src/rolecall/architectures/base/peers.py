@@ -1,21 +1,23 @@
-"""What the architectures without a server share: the builder of their applications."""
+"""What the architectures without a server share: the peer, and the builder of their applications."""
 
 from __future__ import annotations
 
 import inspect
 import logging
+from abc import abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import RejoiningReplica
 from rolecall.architectures.base.collectives import AllReduceAggregator as AllReduceAggregator
 from rolecall.architectures.base.collectives import PartialSum as PartialSum
 from rolecall.architectures.base.collectives import Vector as Vector
 from rolecall.architectures.base.collectives import mean_of as mean_of
 from rolecall.architectures.base.collectives import vector_of as vector_of
+from rolecall.architectures.base.exchange import RoundExchange
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.replicas import LocalTraining, check_local_training
-from rolecall.architectures.base.replicas import Peer as Peer
 from rolecall.architectures.base.replicas import PeerState as PeerState
 from rolecall.architectures.base.replicas import Replica as Replica
 from rolecall.architectures.base.replicas import require_finite as require_finite
@@ -38,12 +40,50 @@ from rolecall.architectures.base.workloads import (
     with_roles,
 )
 from rolecall.core.annotations import signature_of
+from rolecall.core.declarations import declarations
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE
 from rolecall.learn.data.classes import align_data
 from rolecall.learn.merging import median
 
 logger = logging.getLogger("rolecall.architectures")
+
+
+class Peer(RejoiningReplica, RoundExchange):
+    """Makes round after round at its own pace: derive, and say what a round is.
+
+    `exchange` sends a value to other peers and waits for theirs. A peer that restarts, joins late or was cut off
+    downloads the model of one of its `peer_replicas`, and continues in that peer's round.
+    """
+
+    async def main(self) -> None:
+        while self.state.round < self.rounds:
+            await self.safe_point()  # in skipped rounds too, because a checkpoint waits for equally many at all peers
+            await self.rejoin_peers()
+            if self.state.round < self.state.downloaded_round:
+                await self.skip_round()
+            else:
+                await self.finish_round(await self.one_round(self.params, self.state.round))
+
+    @abstractmethod
+    async def one_round(self, params: Tensors, round: int) -> Tensors:
+        """Return the node's next model, given the one it holds; rounds count from 0."""
+
+    def is_out_of_step(self, who: rc.RoleId, round: int) -> bool:
+        is_about_to_skip = any(finished > round + 1 for finished in self._absences.ahead.values())
+        return is_about_to_skip or round < self.state.rejoined.get(who, 0)
+
+    def has_met_again(self) -> bool:
+        return bool(self.state.rejoined)
+
+    @property
+    def _next_round(self) -> int:
+        return max(self.model_round, self._sent_round + 1)
+
+    def resume_exchange(self, who: rc.RoleId, round: int) -> None:
+        super().resume_exchange(who, round)
+        if self._wait is not None:
+            self._wait.cancel()  # it may be for a message that will not come
 
 
 def carried(current: Tensors, before: Tensors, after: Tensors) -> Tensors:
@@ -85,6 +125,18 @@ def refer_to_training(
     return {"local_training": rc.ElementSpec(LocalTraining, options=options)}
 
 
+def _find_peer_replicas(
+    related: Mapping[str, Mapping[str, rc.Topology | str]], parameters: BuilderParameters
+) -> rc.Topology | str:
+    """Return the workers to catch up from: the neighbours if the nodes form a graph of a known kind, or else all."""
+    for target in (target for targets in related.values() for target in targets.values()):
+        graph = parameters.values.get("topology", target.topology) if isinstance(target, rc.Topology) else None
+        if isinstance(graph, str) and graph.partition("(")[0] in _SPARSE_GRAPHS and "$" not in graph:
+            return rc.Topology(graph, of="node*/worker")
+    return "node*/worker"
+
+
+_SPARSE_GRAPHS = ("ring", "line", "grid", "regular", "small-world", "random")
 _OF_WORKERS = ("rounds", "lr", "local_steps", "batch_size", "test_every")
 
 
@@ -136,6 +188,11 @@ def peers_app(
         logger.warning("%s: no model will be tested. Give test=, or a (train, test) pair for each node", name)
     working = rc.RoleSpec(worker, {**own, **(options or {})}, elements, extensions)
     relationships = {f"node*/{role}": dict(targets) for role, targets in related.items()}
+    declared = declarations(role_class(common.get("trainer") or worker)).relationships.get("peer_replicas")
+    if declared is not None and declared.name == "peer_replicas":
+        relationships.setdefault("node*/worker", {}).setdefault(
+            "peer_replicas", _find_peer_replicas(related, parameters)
+        )
     if common.get("early_stopping") is not None:
         working = with_early_stopping(working, PeerEarlyStopper, common, parameters)
         relationships.setdefault("node*/worker", {})["stopping_peers"] = "node*/worker"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from abc import abstractmethod
 from functools import partial
 from typing import Any, ClassVar
 
@@ -11,7 +10,6 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.exchange import RoundExchange
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.tolerance import RoundHooks, merging
 from rolecall.architectures.base.trainers import Worker
@@ -47,6 +45,7 @@ class _KeywordFields(msgspec.Struct, kw_only=True):
     sharing_name: str = ""
     downloaded_round: int = 0
     reachable_peers: int = 0
+    is_cut_off: bool = False
 
 
 class PeerState(_KeywordFields):
@@ -58,6 +57,7 @@ class PeerState(_KeywordFields):
         sharing_state: what the sharing method remembers; `sharing_name` says which method that is.
         downloaded_round: the round up to which it skips, having taken the model of a peer that was ahead.
         reachable_peers: how many peers, with itself, it could average with in its last round; 0 if it does not count.
+        is_cut_off: it made its last round without most of its peers.
     """
 
     round: int = 0
@@ -87,9 +87,10 @@ class Replica(RoundHooks, Worker):
     model: Differentiable = rc.element()
     data: Dataset = rc.element()
     local_training: LocalTraining = rc.element(default=LocalTraining)
-    # Builders fill these two for the subclasses that use them. They are here so that any worker can replace those.
+    # Builders fill these three for the subclasses that use them. They are here so that any worker can replace those.
     sharing_method: Any = rc.element(optional=True)
     changing_graph: Any = rc.element(optional=True)
+    peer_replicas: rc.Group[rc.Role] = rc.many(optional=True)
     uses_sharing: ClassVar[bool] = False
     uses_changing_graph: ClassVar[bool] = False
     state = rc.State(PeerState)
@@ -222,6 +223,10 @@ class Replica(RoundHooks, Worker):
         self.state.round += 1
         await self.report_round(self.state.round, params)
 
+    def trains_with(self, who: rc.RoleId) -> bool:
+        """Return whether a peer takes part in the current round, as far as this node knows."""
+        return True
+
     def is_test_round(self, round: int) -> bool:
         """Return whether the node reports and is tested after a round, from 1."""
         return round % self.test_every == 0 or round == self.rounds
@@ -236,24 +241,6 @@ class Replica(RoundHooks, Worker):
             await self.report(round, samples, means.pop("loss", None), began_s, means)
             self.since_s = now_s
             await self.after_round(round, params)
-
-
-class Peer(Replica, RoundExchange):
-    """Makes round after round at its own pace: derive, and say what a round is.
-
-    `exchange` sends a value to other peers and waits for theirs.
-    """
-
-    async def main(self) -> None:
-        while self.state.round < self.rounds:
-            await self.safe_point()
-            # Skipped rounds still pass a safe point each, because a checkpoint waits for equally many at all peers.
-            is_skipped = self.state.round < self.state.downloaded_round
-            await self.finish_round(self.params if is_skipped else await self.one_round(self.params, self.state.round))
-
-    @abstractmethod
-    async def one_round(self, params: Tensors, round: int) -> Tensors:
-        """Return the node's next model, given the one it holds; rounds count from 0."""
 
 
 def check_local_training(where: str, settings: LocalTraining, local_steps: int) -> None:

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import CommonModel
 from rolecall.architectures.base.graphs import GraphPeer
 from rolecall.architectures.base.sharing import SharingPeer
 from rolecall.architectures.base.tolerance import merging
@@ -57,6 +58,11 @@ class NeighbourSummation(SharingPeer, GraphPeer):
     def check_sharing_method(self) -> None:
         super().check_sharing_method()
         check_mixing(self.secure, self.sharing_method)
+
+    def describe_model(self) -> CommonModel:
+        # A neighbour that returns must not see this model either. It continues from its own.
+        described = super().describe_model()
+        return described if self.secure is None else msgspec.structs.replace(described, params=None)
 
     async def send_masked(self, secure: SecureSum, params: Tensors, round: int) -> int:
         """Agree on masks and send the masked model to each neighbour; return the number of neighbours."""

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias, cast
 
 import rolecall as rc
 from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.replicas import Peer
+from rolecall.architectures.base.peers import Peer
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate

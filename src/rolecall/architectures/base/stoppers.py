@@ -132,7 +132,7 @@ class PeerEarlyStopper(_Stopper, Replica):
 
     @property
     def _judge_id(self) -> rc.RoleId:
-        return next(iter(self.stopping_peers), self.id)
+        return next((who for who in self.stopping_peers if self.trains_with(who)), self.id)
 
     async def report_round(self, round: int, params: Tensors) -> None:
         await super().report_round(round, params)
@@ -174,7 +174,8 @@ class PeerEarlyStopper(_Stopper, Replica):
 
     async def _try_to_judge(self, round: int, *, is_due: bool) -> bool:
         """Judge a round by the tests of all nodes; return whether there is nothing more to wait for."""
-        replies = await self._ask(self.stopping_peers.others)
+        others = self.stopping_peers.others
+        replies = await self._ask(others.only(filter(self.trains_with, others)))
         statuses = [await self.stopping_status(), *replies.values()]
         for status in statuses:
             if status.stopping is not None and status.stopping.criterion == self.early_stopping.criterion:

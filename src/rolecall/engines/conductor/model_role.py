@@ -9,6 +9,7 @@
 
 If different kinds of roles fit equally well, the kind with the fewest members is taken, with a warning. Of peers
 that have split into groups, the first of the largest group is taken, by the field `reachable_peers` of their states.
+A peer that was cut off from the others, or that is behind them in lockstep, is taken only if there is no other.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ def _infer(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | Non
             return None
         sizes = Counter(role.name for role in rivals)
         role = min(rivals, key=lambda role: (sizes[role.name], role))
-        role = _prefer_largest_group(run, role, {peer: states[peer] for peer in rivals if peer.name == role.name})
+        peers = _exclude_stragglers(run, [peer for peer in rivals if peer.name == role.name], states)
+        role = _prefer_largest_group(run, min(peers), {peer: states[peer] for peer in peers})
     rival = min((other for other in rivals if not _are_peers(run, role, other)), default=None)
     if rival is not None and role in holders:
         run.warn_once(
@@ -69,6 +71,23 @@ def _infer(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | Non
             f'Name the right role in the application: model="{role}"',
         )
     return role
+
+
+def _exclude_stragglers(run: RunState, peers: list[RoleId], states: Mapping[RoleId, StateSummary]) -> list[RoleId]:
+    cut_off = {role.home for role, state in states.items() if state.is_cut_off}  # another role may hold its model
+    connected = [peer for peer in peers if peer.home not in cut_off] or peers
+    if len(connected) < len(peers):
+        run.warn_once(
+            "model",
+            f"{min(set(peers).difference(connected))} has lost contact with other peers and trained on without them. "
+            "The model of the run is that of a peer that has not",
+        )
+    newest = max(states[peer].round for peer in connected)
+
+    def is_behind(peer: RoleId) -> bool:
+        return states[peer].round < newest and peer in run.roles and run.roles[peer].role_class.lockstep
+
+    return [peer for peer in connected if not is_behind(peer)]
 
 
 def _prefer_largest_group(run: RunState, first: RoleId, peers: Mapping[RoleId, StateSummary]) -> RoleId:

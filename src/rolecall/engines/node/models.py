@@ -18,19 +18,24 @@ class StateSummary(msgspec.Struct, frozen=True):
         has_params: `params_of` finds some.
         is_ambiguous: it has no such field, and several `Tensors`.
         reachable_peers: its field of that name, 0 if it has none.
+        is_cut_off, round: likewise.
     """
 
     declares_params: bool
     has_params: bool
     is_ambiguous: bool = False
     reachable_peers: int = 0
+    is_cut_off: bool = False
+    round: int = 0
 
     @classmethod
     def of(cls, state: Any) -> StateSummary:
         """Summarize a state."""
         declares, has = _declares_params(state), params_of(state) is not None
         is_ambiguous = has and not declares and len(list(tensors_in(state))) > 1
-        return cls(declares, has, is_ambiguous, _field(state, "reachable_peers", int) or 0)
+        reachable_peers = _field(state, "reachable_peers", int) or 0
+        is_cut_off = bool(_field(state, "is_cut_off", bool))
+        return cls(declares, has, is_ambiguous, reachable_peers, is_cut_off, round_of(state) or 0)
 
 
 class HeldModel(msgspec.Struct, frozen=True):

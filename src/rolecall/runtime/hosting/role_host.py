@@ -76,6 +76,8 @@ class ResolvedRole(msgspec.Struct, frozen=True, kw_only=True):
     options: Mapping[str, Any] = _NOTHING
     elements: Mapping[str, ElementSource] = _NOTHING
     snapshot: RoleSnapshot[Any, Any] | None = None
+    on_failure: str | None = None
+    """The policy that is configured for the role, or else for the application."""
 
     @property
     def may_be_dormant(self) -> bool:

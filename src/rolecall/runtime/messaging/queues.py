@@ -299,6 +299,10 @@ class BoundedQueue(Generic[M]):
         entries = await self._receive(key, sources, alive)
         return {entry.source: entry.item for entry in entries}
 
+    def list_awaited(self) -> list[RoleId]:
+        """Return the sources for whose items somebody is waiting."""
+        return [source for receipt in self._receipts for source in receipt.missing]
+
     async def _receive(
         self, key: Hashable, sources: Iterable[RoleId | None], alive: RequireAlive | None
     ) -> list[_Entry[M]]:

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from rolecall.core.errors import NodeLost, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.directory import LocalNode
+from rolecall.runtime.remote.relinking import Relinker
 from rolecall.runtime.remote.roles import RemoteRole
 from rolecall.runtime.remote.sending import PeerLinks, Wire
 from rolecall.runtime.remote.server import PeerRequestServer
 from rolecall.wire.link.limits import LinkLimits
-from rolecall.wire.link.link import Link
+from rolecall.wire.link.link import PROTOCOL_VIOLATION, Link
 from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.transport.identity import LinkRefused, NodeIdentity, TlsFiles, Unreachable
 
@@ -30,11 +31,13 @@ GONE_CODES: Final = frozenset({"fenced", "forgotten", "restarted"})
 class RemoteNodes(PeerLinks):
     """The roles on other nodes; takes the frames of their nodes."""
 
-    __slots__ = ("_heard", "_servers", "roles")
+    __slots__ = ("_heard", "_servers", "awaited", "roles")
 
     def __init__(self, node: LocalNode, reach: Callable[[str], bool] = lambda peer: False) -> None:
         super().__init__(node, reach)
         self.roles: dict[RoleId, RemoteRole] = {}
+        self.awaited: set[RoleId] = set()
+        """The lost roles of nodes that may return; see `Relinker`."""
         self._servers: dict[str, PeerRequestServer] = {}
         self._heard: asyncio.Future[None] | None = None
 
@@ -42,6 +45,7 @@ class RemoteNodes(PeerLinks):
 
     def bind(self, role: RoleId, home: str, *, listed: bool = True) -> None:
         """Bind a role to another node; patterns match it only if it is `listed`."""
+        self.awaited.discard(role)
         known = self.roles.get(role)
         if known is None or known.home != home:  # else calls are under way, which end with it
             remote = self.roles[role] = RemoteRole(self, role, home, listed=listed)
@@ -55,6 +59,7 @@ class RemoteNodes(PeerLinks):
 
     def unbind(self, role: RoleId, error: RoleLost) -> None:
         """Remove the binding of a role that has ended; calls to it fail with the error."""
+        self.awaited.discard(role)
         remote = self.roles.pop(role, None)
         if remote is not None:
             remote.mark_lost(error)
@@ -144,7 +149,7 @@ class NodeNetwork:
     exchange's.
     """
 
-    __slots__ = ("_contacts", "_node", "manager", "network", "on_joined", "on_lost", "on_unknown")
+    __slots__ = ("_contacts", "_node", "_relinker", "manager", "network", "on_joined", "on_lost", "on_unknown")
 
     def __init__(
         self,
@@ -163,6 +168,7 @@ class NodeNetwork:
     ) -> None:
         self._node, self.on_joined, self.on_lost, self.on_unknown = node, on_joined, on_lost, on_unknown
         self._contacts: dict[str, str] = {}
+        self._relinker: Relinker | None = None
         self.network = node.network = RemoteNodes(node, self._reach)
         self.manager = LinkManager(
             NodeIdentity(node.name, node.incarnation),
@@ -192,6 +198,8 @@ class NodeNetwork:
     def disconnect(self, peer: str, why: str) -> None:
         """Take a node for lost, and have no more to do with it."""
         self._contacts.pop(peer, None)
+        if self._relinker is not None:
+            self._relinker.cancel(peer)
         link = self.manager.links.get(peer)
         if link is not None:
             link.close(why)
@@ -225,7 +233,7 @@ class NodeNetwork:
                 await self.dial_patiently(peer, address)
             except RolecallError as problem:
                 if peer not in self.manager.links:
-                    self._mark_lost(peer, str(problem))
+                    self._mark_lost(peer, str(problem), may_return=not is_gone)
 
     async def dial_patiently(self, peer: str, address: str) -> None:
         """Make a link to a node that may be silent for a while.
@@ -253,12 +261,19 @@ class NodeNetwork:
 
     def _linked(self, link: Link) -> None:
         self.network.join(link.peer.name, link)
+        if self._relinker is not None:
+            self._relinker.note_link(link.peer)
         self.on_joined(link.peer.name)
 
     def _cut_off(self, peer: NodeIdentity, why: str) -> None:
-        self._mark_lost(peer.name, why)
+        self._mark_lost(peer.name, why, peer, may_return=not why.startswith(PROTOCOL_VIOLATION))
 
-    def _mark_lost(self, peer: str, why: str) -> None:
-        self._contacts.pop(peer, None)
+    def _mark_lost(self, peer: str, why: str, identity: NodeIdentity | None = None, *, may_return: bool) -> None:
+        address = self._contacts.pop(peer, None) or (identity and identity.address)
+        roles = {role: remote.listed for role, remote in self.network.roles.items() if remote.home == peer}
         self.network.leave(peer, why)
+        if may_return and roles and Relinker.is_wanted(self._node):
+            self._relinker = self._relinker or Relinker(self._node, self)
+            lost = {role: listed for role, listed in roles.items() if role not in self.network.roles}
+            self._relinker.begin(peer, identity, address, lost)
         self.on_lost(peer, why)

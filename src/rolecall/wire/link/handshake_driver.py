@@ -73,6 +73,10 @@ class LinkTable:
         link = self.links.get(peer.name)
         return link if link is not None and link.peer.life == peer.life else None
 
+    def unfence(self, peer: NodeIdentity) -> None:
+        """Let a life of a node whose link was lost make a new one."""
+        self._fenced.pop(peer.life, None)
+
     @contextmanager
     def confirming(self, peer: NodeIdentity) -> Iterator[None]:
         """Hold that a dial to `peer` has been confirmed, and not answered yet."""

@@ -23,6 +23,7 @@ from rolecall.wire.transport.identity import NodeIdentity, has_ended, is_stopped
 logger = logging.getLogger(__name__)
 
 FrameHandler: TypeAlias = Callable[[f.Frame, Sequence[memoryview]], None]
+PROTOCOL_VIOLATION = "it does not keep to the protocol"
 Ending: TypeAlias = Literal["closed", "left", "lost"]
 """By this side, by the other side on purpose, or against the will of at least one."""
 
@@ -210,7 +211,7 @@ class Link:
         try:
             self.session.connected(peer_received)
         except Malformed as error:
-            self.end("lost", f"it does not keep to the protocol: {error}")
+            self.end("lost", f"{PROTOCOL_VIOLATION}: {error}")
             raise
         self.connection_number = number
         if self.pace is not None:
@@ -314,7 +315,7 @@ class Link:
 
     def violated(self, error: Malformed) -> None:
         """End the link because its peer does not keep to the protocol, on the connection or beside it."""
-        problem = f"it does not keep to the protocol: {error}"
+        problem = f"{PROTOCOL_VIOLATION}: {error}"
         self.end("lost", problem, goodbye=problem)
 
     def connection_lost(self, reason: str) -> None:

@@ -173,6 +173,10 @@ class LinkManager:
         """Have connections made by a function that takes an address, in place of gRPC, to whatever address it takes."""
         self._connector.connect = connect
 
+    def unfence(self, peer: identity.NodeIdentity) -> None:
+        """Let a life of a node whose link was lost make a new one."""
+        self._table.unfence(peer)
+
     def pace_by(self, pace_of: Callable[[identity.NodeIdentity], Pace | None]) -> None:
         """Slow the links down that are made from now on: `pace_of` says how, or None for one to be left as it is.
 

@@ -1,0 +1,118 @@
+"""Reconnects to nodes that became unreachable without having ended, as in a network partition or a long pause.
+
+The old session stays lost, with its calls. A new link is made to the same life of the node, and its roles join their
+relationships again. A node that the conductor has declared lost, or where nobody listens any more, is not dialled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+
+from rolecall.core.errors import RolecallError
+from rolecall.core.ids import RoleId
+from rolecall.wire.transport.identity import LinkRefused, NodeIdentity, Unreachable
+
+if TYPE_CHECKING:
+    from rolecall.runtime.remote.network import LinkedNode, NodeNetwork
+
+WINDOW_TIMEOUTS: Final = 10
+"""For how many heartbeat timeouts a lost node may return, but at least for `LEAST_WINDOW_S`."""
+LEAST_WINDOW_S: Final = 60.0
+FIRST_PAUSE_S: Final = 0.05
+LONGEST_PAUSE_S: Final = 2.0
+_RECOVERING_POLICIES: Final = ("rerun", "reassign")
+
+
+@dataclass
+class _LostNode:
+    """A node that may return: its identity if there was a link, and whether patterns matched each of its roles."""
+
+    identity: NodeIdentity | None
+    roles: Mapping[RoleId, bool]
+    dialling: anyio.CancelScope
+
+
+class Relinker:
+    """Dials the lost peers of one node until they answer or the time is over.
+
+    It does so if a role of the node has the policy `rerun` or `reassign`, or a true class attribute `reconnects`.
+    """
+
+    __slots__ = ("_links", "_lost", "_node")
+
+    def __init__(self, node: LinkedNode, links: NodeNetwork) -> None:
+        self._node, self._links = node, links
+        self._lost: dict[str, _LostNode] = {}
+
+    @staticmethod
+    def is_wanted(node: LinkedNode) -> bool:
+        """Return whether a role of a node can make use of peers that return."""
+        instances: list[Any] = list(node.directory)
+        return not node.directory.closing and any(
+            instance.hosting.on_failure in _RECOVERING_POLICIES or getattr(instance.role, "reconnects", False) is True
+            for instance in instances
+        )
+
+    def begin(
+        self, peer: str, identity: NodeIdentity | None, address: str | None, roles: Mapping[RoleId, bool]
+    ) -> None:
+        """Expect a node back whose roles have just been unbound; without an address, it must dial this one."""
+        self.cancel(peer)
+        lost = self._lost[peer] = _LostNode(identity, roles, anyio.CancelScope())
+        self._links.network.awaited.update(roles)
+        if identity is not None:
+            self._links.manager.unfence(identity)
+
+        async def wait_for_return() -> None:
+            window_s = max(LEAST_WINDOW_S, WINDOW_TIMEOUTS * self._links.manager.heartbeat_timeout_s)
+            with lost.dialling, anyio.move_on_after(window_s):
+                await (anyio.sleep_forever() if address is None else self._dial(peer, address))
+            if self._lost.get(peer) is lost:
+                self.cancel(peer)
+
+        self._node.spawn(wait_for_return, f"reconnect to {peer}")
+
+    async def _dial(self, peer: str, address: str) -> None:
+        pause_s = FIRST_PAUSE_S
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            try:
+                await self._links.manager.dial(address, peer, attempts=1)
+            except Unreachable as error:
+                if error.is_refused:
+                    return
+            except LinkRefused as error:
+                if error.code != "linked":  # else it has yet to notice that the old session is over
+                    return
+            except RolecallError:
+                return
+
+    def note_link(self, identity: NodeIdentity) -> None:
+        """Bind the roles of a node again if this is the life that was lost; those of a new life are announced."""
+        lost = self._lost.pop(identity.name, None)
+        if lost is None:
+            return
+        network = self._links.network
+        roles = {role: listed for role, listed in lost.roles.items() if role in network.awaited}
+        network.awaited.difference_update(roles)
+        lost.dialling.cancel()
+        if identity.address is not None:
+            self._links.add_contacts({identity.name: identity.address})
+        if lost.identity is None or lost.identity.life == identity.life:
+            with self._node.directory.bulk():
+                for role, listed in roles.items():
+                    network.bind(role, identity.name, listed=listed)
+
+    def cancel(self, peer: str) -> None:
+        """Give up on a node; that life of it is refused from now on."""
+        if (lost := self._lost.pop(peer, None)) is not None:
+            lost.dialling.cancel()
+            self._links.network.awaited.difference_update(lost.roles)
+            if lost.identity is not None:
+                self._links.manager.fence(*lost.identity.life, "it was unreachable for too long")
