@@ -34,10 +34,12 @@ def test_the_neighbours_fit_the_number_of_nodes(architecture: Any, count: int) -
     ids=lambda data: f"{type(data).__name__}-{type(data[0]).__name__}" if isinstance(data, list) else None,
 )
 def test_what_is_no_data_set_is_refused_with_what_to_give(data: Any) -> None:
-    with pytest.raises(rc.errors.ConfigError, match=r"is no data set\. Give .* rolecall\.learn\.ArrayDataset\(x, y\)"):
+    with pytest.raises(
+        rc.errors.ConfigError, match=r"is not a data set\. Give .* rolecall\.learn\.ArrayDataset\(x, y\)"
+    ):
         fedavg.app(MODEL, data)
     if not isinstance(data, (list, tuple)):
-        with pytest.raises(rc.errors.ConfigError, match="is no data set"):
+        with pytest.raises(rc.errors.ConfigError, match="is not a data set"):
             gossip.app(MODEL, shares(2), test=data)
 
 

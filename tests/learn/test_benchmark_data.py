@@ -114,7 +114,7 @@ def test_reddit_counts_its_vocabulary_from_the_training_files(tmp_path):
         ({"a": {"x": ["text"], "y": ["t"]}}, {}, "Check that the file is of this data set"),
         ({"a": femnist_user(0)}, {"users": ["a", "b"]}, "user 'b' is in only one"),
         ({"a": femnist_user(0)}, {"users": ["a", "a"]}, "user 'a' is also in"),
-        ({"a": femnist_user(0)}, {"user_data": []}, "it is no LEAF file"),
+        ({"a": femnist_user(0)}, {"user_data": []}, "it is not a LEAF file"),
         ({"a": {"x": [], "y": []}}, {}, "holds no samples"),
     ],
 )

@@ -62,7 +62,7 @@ def test_what_is_said_of_digits_is_true() -> None:
 
 
 def test_unknown_names_and_parts() -> None:
-    with pytest.raises(ConfigError, match=r"no data set of this name. Known are cifar-10, .* mean 'digits'\?"):
+    with pytest.raises(ConfigError, match=r"no data set of this name. Choose one of cifar-10, .* mean 'digits'\?"):
         data.load("digit")
     with pytest.raises(ConfigError, match=r"it has no part 'dev'\. Parts are 'train' and 'test'"):
         data.load("digits", "dev")  # type: ignore[arg-type]
@@ -151,7 +151,7 @@ class TestShards:
         assert data.test_set(Mine()).name == "Mine"
 
     def test_what_is_no_data_set(self) -> None:
-        with pytest.raises(ConfigError, match=r"a list is no data set\. Give the name of one"):
+        with pytest.raises(ConfigError, match=r"a list is not a data set\. Give the name of one"):
             data.shard([1, 2], "iid", 0, 2)  # type: ignore[arg-type]
 
     @pytest.mark.parametrize(("index", "of"), [(2, 2), (-1, 2), (0, 0)])

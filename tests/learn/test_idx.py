@@ -71,20 +71,20 @@ class TestDamaged:
         assert "gzip stream ends too early" in self.message(tmp_path, gzip.compress(noise)[:-100], "images.gz")
 
     def test_not_gzip(self, tmp_path: Path) -> None:
-        assert "is not a sound gzip file" in self.message(tmp_path, self.whole, "images.gz")
+        assert "is not a valid gzip file" in self.message(tmp_path, self.whole, "images.gz")
 
     def test_spoilt_gzip(self, tmp_path: Path) -> None:
         spoilt = bytearray(gzip.compress(self.whole))
         spoilt[12:16] = b"\xff\xff\xff\xff"
-        assert "is not a sound gzip file" in self.message(tmp_path, bytes(spoilt), "images.gz")
+        assert "is not a valid gzip file" in self.message(tmp_path, bytes(spoilt), "images.gz")
 
     def test_another_magic_number(self, tmp_path: Path) -> None:
-        assert "is no IDX file: it begins with 89504e47, expected 0000 08 03 for images" in self.message(
+        assert "is not an IDX file: it begins with 89504e47, expected 0000 08 03 for images" in self.message(
             tmp_path, b"\x89PNG and more"
         )
 
     def test_more_than_announced(self, tmp_path: Path) -> None:
-        assert "goes on after the [2, 28, 28] values" in self.message(tmp_path, self.whole + b"x")
+        assert "continues after the [2, 28, 28] values" in self.message(tmp_path, self.whole + b"x")
 
     def test_a_size_nobody_means(self, tmp_path: Path) -> None:
         header = struct.pack(">HBB3I", 0, 8, 3, 2**32 - 1, 2**32 - 1, 2**32 - 1)

@@ -124,9 +124,9 @@ def test_a_function_of_ones_own() -> None:
     ("returned", "says"),
     [
         ([[0, 1]], "it returned 1 parts for 2 clients. Return one for each"),
-        ([[0, 1], []], "client 2 gets no sample. Give each one at least"),
-        ([[0], [3]], r"client 2 gets int64 \[1\], no indices\. Return indices from 0 to 2"),
-        ([[0.5], [1]], r"client 1 gets float64 \[1\], no indices"),
+        ([[0, 1], []], "client 2 gets no sample. Give each at least one"),
+        ([[0], [3]], r"client 2 gets int64 \[1\], not indices\. Return indices from 0 to 2"),
+        ([[0.5], [1]], r"client 1 gets float64 \[1\], not indices"),
     ],
 )
 def test_what_a_function_returns_is_checked(returned: list[list[float]], says: str) -> None:
@@ -174,7 +174,7 @@ def test_every_form_of_labels(scheme: str, form: Callable[[Array], Array]) -> No
         ("quantity(0)", "beta is '0'. It is a number from 0.001"),
         ("noise(loud)", "sigma is 'loud'"),
         ("sizes(1, 2)", "2 sizes for 5 parts"),
-        ("sizes(1, 2, 3, 4, 600)", "610 samples asked for, 600 there"),
+        ("sizes(1, 2, 3, 4, 600)", "610 samples requested, 600 available"),
     ],
 )
 def test_schemes_that_cannot_be(scheme: str, message: str) -> None:
@@ -190,7 +190,7 @@ def test_too_few_samples() -> None:
 
 
 def test_targets_that_are_no_labels() -> None:
-    with pytest.raises(ConfigError, match=r"one class a sample as label, found float64 \[600\]"):
+    with pytest.raises(ConfigError, match=r"one class label for each sample, found float64 \[600\]"):
         partition("dirichlet(0.5)", LABELS * 0.5, 5)
     assert len(partition("iid", LABELS * 0.5, 5)) == 5
 
@@ -232,7 +232,7 @@ class TestByUser:
             shard(Recordings(), "users(writer)", 0, 5)
 
     def test_what_cannot_be(self) -> None:
-        with pytest.raises(ConfigError, match=r"does not say whose its samples are\. Give the data set `users`"):
+        with pytest.raises(ConfigError, match=r"has no users\. Give the data set `users`"):
             partition("users", self.LABELS, 2)
         with pytest.raises(ConfigError, match="5 users are too few for 6 parts"):
             partition("users", self.LABELS, 6, users=self.USERS)

@@ -20,7 +20,7 @@ EMPTY = Update(LIKE, samples=0, loss=0.5)
         (NAN, "tensor 'w' holds values that are infinite or not a number"),
         (INFINITE, "tensor 'b' holds values"),
         (OTHER, r"expected 'w' float32 \[3\], found 'w' float32 \[4\]"),
-        (EMPTY, "it rests on 0 samples"),
+        (EMPTY, "it has 0 samples"),
         (Gradient(NAN.params, 4, 0.5), "tensor 'w' holds"),
         (Update(dict(LIKE), 4, 0.5), "expected rc.Tensors as its `params`, found dict"),  # type: ignore[arg-type]
         (Update(LIKE, None, 0.5), "expected a number as its `samples`, found None"),  # type: ignore[arg-type]

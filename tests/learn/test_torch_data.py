@@ -115,7 +115,7 @@ class Own(Sampler[Any]):
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"sampler": WeightedRandomSampler([1.0] * 20, 20)}, "a WeightedRandomSampler, whose choice .* weigh classes"),
+        ({"sampler": WeightedRandomSampler([1.0] * 20, 20)}, "a WeightedRandomSampler, whose choice .* weight classes"),
         ({"sampler": RandomSampler(ITEMS, replacement=True)}, "with a RandomSampler"),
         ({"sampler": RandomSampler(ITEMS, num_samples=5)}, "with a RandomSampler"),
         ({"batch_sampler": Own()}, "with a Own, whose choice of samples would be lost. Choose samples by a Subset"),

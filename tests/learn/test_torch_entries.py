@@ -155,9 +155,12 @@ def test_parameters_of_another_module_are_refused() -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"exchange": "heads.*"}, "exchange: no entry of the module fits 'heads.*'. There are base.weight, base.bias"),
-        ({"local": "haed.bias"}, "local: no entry of the module fits 'haed.bias'.* Did you mean 'head.bias'"),
-        ({"local": "*"}, "exchange=None and local='.' leave nothing that travels"),
+        (
+            {"exchange": "heads.*"},
+            "exchange: no entry of the module matches 'heads.*'. There are base.weight, base.bias",
+        ),
+        ({"local": "haed.bias"}, "local: no entry of the module matches 'haed.bias'.* Did you mean 'head.bias'"),
+        ({"local": "*"}, "exchange=None and local='.' leave nothing to send"),
     ],
 )
 def test_patterns_that_fit_nothing_are_refused(options: dict[str, Any], says: str) -> None:

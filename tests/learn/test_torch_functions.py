@@ -277,7 +277,7 @@ def test_steps_that_nothing_can_be_added_to_are_an_error() -> None:
 
     model = TorchModel(plain, train=by_hand)
     assert train(model, model.parameters(), blobs()).steps is None
-    with pytest.raises(CallerError, match=r"train= has made no step of an optimizer of torch.*one of torch\.optim"):
+    with pytest.raises(CallerError, match=r"train= made no step of a torch optimizer.*one of torch\.optim"):
         model.fit_proximal(model.parameters(), blobs(), mu=0.5)
 
 

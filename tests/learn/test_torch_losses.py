@@ -191,7 +191,7 @@ class TestClasses:
     def test_one_output_is_no_choice_of_classes(self) -> None:
         with pytest.raises(CallerError, match=r"'cross_entropy': .*one output.*'bce'"):
             scored(np.zeros((3, 1)), np.array([0, 1, 1]))
-        with pytest.raises(CallerError, match=r"'cross_entropy': .*one output.*'mse' for numbers that are measured"):
+        with pytest.raises(CallerError, match=r"'cross_entropy': .*one output.*'mse' for regression"):
             scored(np.zeros((3, 1)), np.array([0.5, 1, 1]))
 
 

@@ -466,7 +466,7 @@ class TestStepByStep:
             ({"optimizer": torch.optim.Adam, "momentum": 0.9}, "optimizer 'Adam': it takes no momentum"),
             ({"optimizer": plateau, "weight_decay": 0.1}, "optimizer 'plateau': it takes no weight_decay"),
             ({"optimizer": torch.optim.LBFGS}, "optimizer LBFGS: its steps need a closure"),
-            ({"optimizer": torch.optim.SGD([torch.zeros(1)], 0.1)}, r"found one that is made already \(SGD\)"),
+            ({"optimizer": torch.optim.SGD([torch.zeros(1)], 0.1)}, r"found an instance \(SGD\)"),
         ],
     )
     def test_what_would_be_ignored_is_refused(self, options: dict[str, Any], message: str) -> None:
@@ -745,7 +745,7 @@ class TestMistakes:
             TorchModel(plain, **options)
 
     def test_what_is_no_module(self) -> None:
-        with pytest.raises(ConfigError, match="a str is no module"):
+        with pytest.raises(ConfigError, match="a str is not a module"):
             TorchModel("net")  # type: ignore[arg-type]
         with pytest.raises(ConfigError, match=r"made a int, expected a torch\.nn\.Module"):
             TorchModel(lambda: 3)  # type: ignore[arg-type,return-value]

@@ -99,7 +99,7 @@ def test_what_cannot_be() -> None:
         (lambda: sample(DATA.subset([]), 1, replace=True), "1 of 0 samples"),
         (lambda: mapped(DATA, x=lambda x: x[1:]), "10 samples became 9"),
         (lambda: label_histogram(DATA, 2), "a label 2 among 2 classes"),
-        (lambda: label_histogram(ArrayDataset(DATA.x, DATA.x.ravel() + 0.5)), "labels are whole numbers"),
+        (lambda: label_histogram(ArrayDataset(DATA.x, DATA.x.ravel() + 0.5)), "labels must be non-negative integers"),
     ]
     for call, message in cases:
         with pytest.raises(CallerError, match=message):

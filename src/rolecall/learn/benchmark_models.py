@@ -69,7 +69,7 @@ class MatrixFactorization(TorchModel):
             if largest >= size:
                 raise CallerError(
                     f"MatrixFactorization has {size:,} {name}, and {data!r} has number {largest:,}. "
-                    f"Make it with {name}= one more than the largest number in the training and the test data."
+                    f"Set {name}= to one more than the largest number in the training and the test data."
                 )
 
 

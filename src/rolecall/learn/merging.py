@@ -37,7 +37,7 @@ class InvalidUpdate(CallerError):
 
 
 def validate_updates(updates: Mapping[K, U], like: Tensors) -> dict[K, U]:
-    """Return updates that can be averaged with models such as `like`; raise the `InvalidUpdate` of the first other."""
+    """Return the updates if all can be averaged with the model `like`; otherwise raise `InvalidUpdate`."""
     valid, invalid = split_updates(updates, like)
     for error in invalid.values():
         raise error
@@ -45,10 +45,10 @@ def validate_updates(updates: Mapping[K, U], like: Tensors) -> dict[K, U]:
 
 
 def split_updates(updates: Mapping[K, U], like: Tensors) -> tuple[dict[K, U], dict[K, InvalidUpdate]]:
-    """Return the updates that can be averaged with models such as `like`, and an error for each of the others.
+    """Return the updates that can be averaged with the model `like`, and an error for each of the others.
 
-    Invalid are those of another type or spec, with a value that is infinite or NaN, and those that rest on no samples.
-    The tensors of valid ones get the parts of `like`, which a client's own code may have lost.
+    An update is invalid if it has another type or spec, an infinite or NaN value, or no samples. Valid updates get the
+    parts of `like`, which a client's own code may have dropped.
     """
     valid, invalid = dict[K, U](), dict[K, InvalidUpdate]()
     for role, update in updates.items():
@@ -74,7 +74,7 @@ def update_fault(update: Update | Gradient, like: Tensors) -> str | None:
     except WrongType as error:
         return str(error)
     if not update.samples >= 1:
-        return f"it rests on {update.samples} samples"
+        return f"it has {update.samples} samples"
     for found in (values, update.extra if isinstance(update, Update) else buffers):
         if found and not found.isfinite():
             name = next((name for name, array in found.items() if not np.isfinite(array).all()), "?")
@@ -103,19 +103,19 @@ def _wrong_type(update: object) -> str | None:
 
 
 def weighted_mean(updates: Iterable[Update]) -> Tensors:
-    """Return the mean of the updates' parameters, each weighted by its samples (FedAvg; McMahan et al. 2017).
+    """Return the mean of the updates' parameters, weighted by their samples (FedAvg; McMahan et al. 2017).
 
-    Sums in the order of `updates`, so that the same updates in the same order give the same bits. Raises
-    `CallerError` when there are none, `WrongType` when they are of different models.
+    It sums in the given order, so the result is reproducible. Raises `CallerError` if there are no updates, and
+    `WrongType` if they belong to different models.
     """
     items = list(updates)
     return Tensors.mean((item.params for item in items), [item.samples for item in items])
 
 
 def mean_gradient(gradients: Iterable[Gradient], *, equal: bool = False) -> Gradient:
-    """Return the mean of gradients and buffers, each weighted by its samples or all `equal`; sums in their order.
+    """Return the mean of gradients and their buffers, weighted by samples unless `equal` is set.
 
-    The loss is the mean over all samples.
+    It sums in the given order. The loss is the mean over all samples.
     """
     items = list(gradients)
     samples = [item.samples for item in items]
@@ -140,7 +140,7 @@ def discount(staleness: int, how: Discount | str = "polynomial", *, a: float = 0
     beyond (FedAsync, section 5.2).
     """
     if staleness < 0:
-        raise CallerError(f"staleness is {staleness}: an update cannot start from a model that is still to come.")
+        raise CallerError(f"staleness is {staleness}: an update cannot start from a future version of the model.")
     match how:
         case "constant":
             return 1.0
@@ -149,7 +149,7 @@ def discount(staleness: int, how: Discount | str = "polynomial", *, a: float = 0
         case "hinge":
             return 1.0 if staleness <= b else 1.0 / (a * (staleness - b) + 1)
         case other:
-            hint = f"Known are constant, polynomial, hinge.{nearest(other, ('constant', 'polynomial', 'hinge'))}"
+            hint = f"Choose one of constant, polynomial, hinge.{nearest(other, ('constant', 'polynomial', 'hinge'))}"
             raise ConfigError("staleness", f"there is no discount {other!r}", hint=hint)
 
 
@@ -161,20 +161,20 @@ _WEIGHTINGS = ("samples", "equal", "loss")
 
 @runtime_checkable
 class Rule(Protocol):
-    """What makes one model of several updates of one spec; sums in the order in which they are given."""
+    """An aggregation rule: it merges updates of equal spec into one model, in the given order."""
 
     def __call__(self, updates: Sequence[Update]) -> Tensors: ...
 
 
 class WeightedMean:
-    """The mean, each update weighted by its samples (FedAvg), equally, or by the inverse of its training loss.
+    """The mean, weighted by samples (FedAvg), equally, or by the inverse of the training loss.
 
-    Raises `CallerError` for a loss below 0, whose inverse is no weight.
+    Weighting by loss raises `CallerError` for a negative loss.
     """
 
     def __init__(self, weighting: Weighting = "samples") -> None:
         if weighting not in _WEIGHTINGS:
-            hint = f"Known are {', '.join(_WEIGHTINGS)}.{nearest(weighting, _WEIGHTINGS)}"
+            hint = f"Choose one of {', '.join(_WEIGHTINGS)}.{nearest(weighting, _WEIGHTINGS)}"
             raise ConfigError("WeightedMean", f"there is no weighting {weighting!r}", hint=hint)
         self.weighting: Weighting = weighting
 
@@ -192,9 +192,9 @@ class WeightedMean:
 
 
 class Median:
-    """The median of every value (Yin et al. 2018): tolerates faulty updates as long as they are fewer than half.
+    """The coordinate-wise median (Yin et al. 2018), which tolerates fewer than half of the updates being faulty.
 
-    Raises `ConfigError` for one or two updates, which tolerate none.
+    Raises `ConfigError` for fewer than three updates.
     """
 
     def __call__(self, updates: Sequence[Update]) -> Tensors:
@@ -203,15 +203,14 @@ class Median:
 
 
 class TrimmedMean:
-    """The mean of every value without the largest and the smallest share of them (Yin et al. 2018).
+    """The coordinate-wise mean without the largest and the smallest fraction `share` of the values (Yin et al. 2018).
 
-    A share above 0 leaves out one at either end at least. Raises `ConfigError` where that leaves nothing, for one or
-    two updates.
+    A fraction above 0 trims at least one value at each end. Raises `ConfigError` if no value is left.
     """
 
     def __init__(self, share: float = 0.1) -> None:
         if not 0 <= share < 0.5:
-            raise ConfigError("TrimmedMean", f"share is {share}", hint="It is at least 0 and below 0.5, at either end")
+            raise ConfigError("TrimmedMean", f"share is {share}", hint="It must be at least 0 and below 0.5")
         self.share = share
 
     def __call__(self, updates: Sequence[Update]) -> Tensors:
@@ -223,14 +222,14 @@ class TrimmedMean:
 class Krum:
     """The update nearest to its neighbours (Blanchard et al. 2017), or the mean of the `chosen` nearest (Multi-Krum).
 
-    Tolerates `faulty` updates of n where n >= 2 * faulty + 3; raises `ConfigError` for fewer, and where one of them
-    must be among the `chosen`. The distance covers trained tensors only; buffers, such as running statistics, are the
-    median of all updates.
+    It tolerates `faulty` of n updates if n >= 2 * faulty + 3. Raises `ConfigError` for fewer updates, or if `chosen` is
+    so large that it must include a faulty one. Distances use only trained tensors; buffers, such as running statistics,
+    are the median of all updates.
     """
 
     def __init__(self, faulty: int = 1, chosen: int = 1) -> None:
         if faulty < 0 or chosen < 1:
-            raise ConfigError("Krum", f"faulty={faulty}, chosen={chosen}", hint="At least 0 and at least 1")
+            raise ConfigError("Krum", f"faulty={faulty}, chosen={chosen}", hint="Give faulty >= 0 and chosen >= 1")
         self.faulty, self.chosen = faulty, chosen
 
     def __call__(self, updates: Sequence[Update]) -> Tensors:
@@ -245,10 +244,11 @@ class Krum:
 
 
 class Bulyan:
-    """Krum's winners, one after the other, then the mean of the values nearest to their median (El Mhamdi et al. 2018).
+    """Repeated Krum, followed by the mean of the values nearest to the median (El Mhamdi et al. 2018).
 
-    Tolerates `faulty` updates of n where n >= 4 * faulty + 3; raises `ConfigError` for fewer. Krum picks n - 2 * faulty
-    updates, and of each value the n - 4 * faulty nearest to their median are averaged. For buffers, see `Krum`.
+    It tolerates `faulty` of n updates if n >= 4 * faulty + 3, and raises `ConfigError` for fewer. Krum selects n - 2 *
+    faulty updates; for each coordinate, the n - 4 * faulty values nearest to their median are averaged. Buffers are
+    treated as in `Krum`.
     """
 
     def __init__(self, faulty: int = 1) -> None:
@@ -317,7 +317,7 @@ def _require_count(rule: str, count: int, faulty: int, least: int) -> None:
 
 def _require_three(rule: str, updates: Sequence[Update]) -> None:
     if 0 < len(updates) < 3:
-        hint = "Have three or more clients train in each round, or use WeightedMean"
+        hint = "Select three or more clients in each round, or use WeightedMean"
         raise ConfigError(rule, f"a single faulty update of {len(updates)} would decide", hint=hint)
 
 
@@ -334,10 +334,10 @@ class OptimizerState(msgspec.Struct, frozen=True):
 
 @runtime_checkable
 class ServerOptimizer(Protocol):
-    """Turns the model of a round and the mean of what came back into the model of the next."""
+    """Computes the next global model from the current one and the aggregate of the clients' models."""
 
     def step(self, params: Tensors, mean: Tensors, state: OptimizerState) -> tuple[Tensors, OptimizerState]:
-        """Return the next model and state; `params` and `mean` are of one spec."""
+        """Return the next model and state; `params` and `mean` have the same spec."""
         ...
 
 
@@ -424,4 +424,4 @@ def _require_rate(name: str, lr: float, *betas: float) -> None:
         raise ConfigError(name, f"lr is {lr}", hint="It must be positive and finite")
     for beta in betas:
         if not 0 <= beta < 1:
-            raise ConfigError(name, f"a beta is {beta}", hint="It is at least 0 and below 1")
+            raise ConfigError(name, f"a beta is {beta}", hint="It must be at least 0 and below 1")

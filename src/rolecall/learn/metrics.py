@@ -27,7 +27,7 @@ def metrics_fault(metrics: object) -> str | None:
     if not isinstance(metrics, Mapping):
         return f"expected a dict of numbers as its `metrics`, found {type_name(type(metrics))}"
     if len(metrics) > MOST_METRICS:
-        return f"it has {len(metrics):,} metrics, and {MOST_METRICS} at most are taken"
+        return f"it has {len(metrics):,} metrics, but the limit is {MOST_METRICS}"
     for name, value in metrics.items():
         if not (isinstance(name, str) and 0 < len(name) <= LONGEST_NAME and name.isprintable()):
             return f"a metric is named {ascii(name)[:40]}, expected printable text of 1 to {LONGEST_NAME} characters"
@@ -61,10 +61,10 @@ def odd_metrics(measured: Measured) -> dict[str, float]:
 
 
 def mean_metrics(measured: Iterable[Measured]) -> dict[str, float]:
-    """Return the mean of each metric over all samples, `loss` (and of scores `accuracy`) among them.
+    """Return the mean of each metric, weighted by samples, including `loss` and, for scores, `accuracy`.
 
-    A metric counts for those that have measured it; a value that is infinite or not a number does not count. The
-    accuracy and loss of a score that has `labels` are weighted by those.
+    Each metric is averaged over those that have a finite value of it. If a score has `labels`, its accuracy and loss
+    are weighted by that.
     """
     return {name: _mean(pairs) for name, pairs in _by_name(measured).items()}
 
@@ -105,7 +105,7 @@ def weighted_metrics(scores: Iterable[Score]) -> Score:
     items = list(scores)
     samples = sum(item.samples for item in items)
     if samples <= 0:
-        raise CallerError(f"weighted_metrics: {len(items)} scores over {samples} samples. There is nothing to weigh.")
+        raise CallerError(f"weighted_metrics: {len(items)} scores over {samples} samples. There is nothing to average.")
     means = mean_metrics(items)
     accuracy, loss = (means.pop(name, math.nan) for name in ("accuracy", "loss"))
     has_labels = any(item.labels is not None for item in items)

@@ -40,11 +40,11 @@ NO_TENSORS = Tensors({})
 
 
 class Update(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of training: new parameters, the number of samples, and what was measured.
+    """The result of local training: new parameters, the number of samples, and metrics.
 
-    `loss` is the mean training loss, None where nothing has measured it. `metrics` are further numbers by name; roles
-    that merge updates average them by samples. `extra` are tensors beside the parameters for the role that merges, such
-    as control variates. Subclasses with fields of their own arrive as such.
+    `loss` is the mean training loss, or None if it was not measured. `metrics` are further numbers, which aggregators
+    average by samples. `extra` holds further tensors for the aggregator, such as control variates. Subclasses may add
+    fields, and keep their type when they are sent.
     """
 
     params: Tensors
@@ -55,13 +55,12 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Gradient(msgspec.Struct, frozen=True):
-    """The mean gradient of a batch, of the parameters' spec (zero for what is not trained).
+    """The mean gradient of a batch, with the spec of the parameters and zeros for untrained ones.
 
-    `samples` is the size of the batch, `loss` its mean loss, None where nothing has measured it. `buffers` is what the
-    batch has made of those of the parameters that training updates by itself, such as the running statistics of batch
-    normalisation. A step of SGD is `(params - gradient.values * lr).replace(gradient.buffers)`; `apply_gradient` makes
-    that of the model's optimizer. A torch parameter that the loss does not depend on has the gradient -0.0 in every
-    element, and the optimizer skips it, as it does for None.
+    `samples` is the size of the batch, and `loss` its mean loss or None. `buffers` holds the new values of what
+    training updates without a gradient, such as BatchNorm statistics. A step of plain SGD is `(params - gradient.values
+    * lr).replace(gradient.buffers)`; `apply_gradient` uses the model's optimizer instead. A torch parameter that the
+    loss does not depend on has the gradient -0.0, and the optimizer skips it.
     """
 
     values: Tensors
@@ -71,10 +70,10 @@ class Gradient(msgspec.Struct, frozen=True):
 
 
 class Trained(msgspec.Struct, frozen=True):
-    """The result of training that goes on later: the update, and what its next part has to know of this one.
+    """The result of training that can be continued: the update, and the state for the next call.
 
-    `memory` is that of one client: the state of its optimizer, and its personal layers. The caller keeps it, since
-    models remember nothing. `steps` is how many the optimizer has made, None where nobody has counted them.
+    `memory` holds one client's optimizer state and personal layers. The caller keeps it, since models are stateless.
+    `steps` is the number of optimizer steps, or None if they were not counted.
     """
 
     update: Update
@@ -104,11 +103,10 @@ def resolve_batch_size(data: Dataset, batch_size: int | None) -> int:
 
 
 class TrainingContext(NamedTuple):
-    """The settings that a user's function for training or testing gets, beside the module and its data.
+    """The settings that your own training or evaluation function gets, besides the module and the data.
 
-    `lr`, `epochs` and `batch_size` are those of the architecture; a batch size that it was not given is that of the
-    `DataLoader` that the data came in. `round` counts from 1; it is 0 in tests. `seed` is below 2**32, so that numpy
-    takes it. `client` is the name of the node.
+    `lr`, `epochs` and `batch_size` come from the builder; without a batch size there, it is that of your `DataLoader`.
+    `round` counts from 1, and is 0 in tests. `seed` is below 2**32, so numpy accepts it. `client` is the node's name.
     """
 
     round: int
@@ -128,10 +126,10 @@ class TrainingContext(NamedTuple):
 
 
 class Score(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of testing: the share of labels predicted (0 to 1), mean loss, number of samples, further metrics.
+    """The result of evaluation: accuracy (0 to 1), mean loss, the number of samples, and further metrics.
 
-    `accuracy` is NaN for a model that predicts numbers, not classes. `labels` is the number of labels that accuracy and
-    loss are means over, where a sample has several, such as the tokens of a text.
+    `accuracy` is NaN for regression. If a sample has several labels, such as the tokens of a text, `labels` is the
+    number over which accuracy and loss were averaged.
     """
 
     accuracy: float
@@ -143,7 +141,7 @@ class Score(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @runtime_checkable
 class Parametric(Protocol):
-    """What has parameters that can be read and replaced."""
+    """A model whose parameters can be read and replaced."""
 
     def parameters(self) -> Tensors:
         """Return a copy of the model's current parameters."""
@@ -156,14 +154,14 @@ class Parametric(Protocol):
 
 @runtime_checkable
 class Trainable(Parametric, Protocol):
-    """A model that trains by itself."""
+    """A model that can be trained."""
 
     def fit(
         self, params: Tensors, data: Dataset, *, epochs: int = 1, batch_size: int = 32, lr: float = 0.1, seed: int = 0
     ) -> Update:
-        """Train from `params` on `data`, in an order that `seed` decides, and return what came of it.
+        """Train from `params` on `data`, shuffled by `seed`, and return the update.
 
-        Long training calls `stop_if_cancelled()` between batches.
+        Call `stop_if_cancelled()` between batches.
         """
         ...
 
@@ -179,38 +177,38 @@ class Scorable(Protocol):
 
 @runtime_checkable
 class Predictable(Protocol):
-    """A model that says what it makes of samples."""
+    """A model that can make predictions."""
 
     def predict(self, params: Tensors, x: Array) -> Array:
-        """Return the outputs (for classes: one score each, higher is likelier) for the samples `x`."""
+        """Return the outputs for the samples `x`; for classification, a score for each class."""
         ...
 
 
 @runtime_checkable
 class Model(Trainable, Scorable, Protocol):
-    """A model of any library, as most roles see it: to read and load its parameters, to train and to test it.
+    """A model of any library: its parameters can be read and loaded, and it can be trained and evaluated.
 
-    `fit` and `evaluate` are pure functions of their arguments: they leave the model itself alone, and give
-    the same bits for the same arguments whatever other threads do. Roles call them in worker threads.
+    `fit` and `evaluate` must be pure functions of their arguments that do not change the model, since roles call them
+    in worker threads.
     """
 
 
 @runtime_checkable
 class Differentiable(Parametric, Protocol):
-    """A model that gives out its gradients, for architectures that exchange those."""
+    """A model that returns gradients, for architectures that exchange them."""
 
     def gradient(
         self, params: Tensors, data: Dataset, *, batch_size: int = 32, step: int = 0, seed: int = 0
     ) -> Gradient:
-        """Return the mean gradient at `params` of batch number `step` of those that `seed` decides."""
+        """Return the mean gradient at `params` of batch number `step`, in the sequence of batches given by `seed`."""
         ...
 
 
 @runtime_checkable
 class Resumable(Parametric, Protocol):
-    """A model whose training has a memory, such as the state of an optimizer, which the caller keeps.
+    """A model whose training has state, such as an optimizer's, which the caller keeps as `memory`.
 
-    Roles call these methods through the functions of the same names, which also train models without them.
+    Roles call these methods through the functions `train` and `apply_gradient`, which also handle other models.
     """
 
     def train(
@@ -229,7 +227,7 @@ class Resumable(Parametric, Protocol):
         memory: Tensors | None = None,
         control: Tensors | None = None,
     ) -> Trained:
-        """Train from `params`, where an earlier training that left `memory` stopped."""
+        """Train from `params`, continuing from the `memory` of an earlier call."""
         ...
 
     def apply_gradient(
@@ -241,7 +239,7 @@ class Resumable(Parametric, Protocol):
 
 @runtime_checkable
 class Proximal(Parametric, Protocol):
-    """A model that can train while it is held near to where it began (FedProx; Li et al. 2020)."""
+    """A model that can train with a proximal term (FedProx; Li et al. 2020)."""
 
     def fit_proximal(
         self,
@@ -260,12 +258,12 @@ class Proximal(Parametric, Protocol):
 
 @runtime_checkable
 class ResumableModel(Model, Resumable, Protocol):
-    """A model whose training has a memory, and that can be tested."""
+    """A `Model` that is also `Resumable`."""
 
 
 @runtime_checkable
 class ProximalModel(Model, Proximal, Protocol):
-    """A model that can be trained near to where it began, and tested."""
+    """A `Model` that is also `Proximal`."""
 
 
 # -------------------------------------------------------------------------------------------------------- computations
@@ -290,13 +288,13 @@ LearningRate: TypeAlias = float | Callable[[int], float]
 
 
 def lr_at(lr: LearningRate, round: int) -> float:
-    """Return the learning rate of a round (from 1); raise `ConfigError` where a function gives none."""
+    """Return the learning rate of a round (from 1); raise `ConfigError` if a schedule returns an invalid one."""
     if not callable(lr):
         return lr
     found: object = lr(round)
     if isinstance(found, SupportsFloat) and getattr(found, "ndim", 0) == 0 and 0 <= float(found) < math.inf:
         return float(found)  # numbers of numpy and torch are others
-    hint = "Let it return a number for each round, from 1, that is not negative"
+    hint = "Return a non-negative number for each round, counted from 1"
     raise ConfigError("lr", f"the function returned {found!r} for round {round}", hint=hint)
 
 
@@ -321,20 +319,20 @@ def train(
     memory: Tensors | None = None,
     control: Tensors | None = None,
 ) -> Trained:
-    """Train from `params`, for `epochs` or for some `steps`: what all packaged roles do.
+    """Train from `params`, for `epochs` or for the given `steps`. All included roles train through this function.
 
-    A model that is not `Resumable` trains by `fit`, or by `fit_proximal` where `mu` is not 0, and for `steps` by plain
-    SGD along its gradients. It has no memory.
+    A model that is not `Resumable` is trained by `fit`, by `fit_proximal` if `mu` is not 0, or by plain SGD if `steps`
+    is given.
 
     Args:
-        steps: the numbers of batches, from 0, in the endless sequence that `seed` decides.
-        batch_size: by default that of the `DataLoader` that the data came in, else 32.
-        mu: what holds the model near to `params` (see `Proximal`).
-        round: which round it is, from 1, for functions of the user's own.
-        keep_optimizer: have the optimizer go on from its state in `memory`, and leave that there. Else it starts anew.
-        memory: what an earlier training has left (`Trained.memory`), if any.
-        control: what is added to the gradient of each step, by parameter. The `extra` of the update is then the mean of
-            the gradients without it. Takes a `Resumable` model.
+        steps: the indices of the batches, from 0, in the endless sequence given by `seed`.
+        batch_size: by default that of the data's `DataLoader`, else 32.
+        mu: the weight of the proximal term (see `Proximal`).
+        round: the round, from 1, for your own training function.
+        keep_optimizer: continue from the optimizer state in `memory`, and return the new state.
+        memory: the `Trained.memory` of an earlier call.
+        control: a correction that is added to each gradient. The update's `extra` is then the mean of the uncorrected
+            gradients. This needs a `Resumable` model.
     """
     data = dataset_of(data)
     batch_size = resolve_batch_size(data, batch_size)
@@ -389,10 +387,10 @@ def gradient_at(
     seed: int,
     round: int = 1,
 ) -> Gradient:
-    """Return the gradient of batch number `step`, from 0: what all packaged roles do that exchange gradients.
+    """Return the gradient of batch number `step`, from 0.
 
-    A model that trains by a function of the user's own has none to give. It gets the batch to train on, and what has
-    moved counts as the gradient: a step of SGD with `lr` along that moves the parameters in the same way.
+    A model with its own training function is trained on the batch instead, and its change divided by `lr` counts as the
+    gradient.
     """
     data = dataset_of(data)
     settings: Any = {"batch_size": resolve_batch_size(data, batch_size), "seed": seed}
@@ -407,10 +405,9 @@ def gradient_at(
 def apply_gradient(
     model: Differentiable, params: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None
 ) -> Trained:
-    """Make one step from `params` along a gradient, such as the mean of several (see `mean_gradient`).
+    """Make one step from `params` along a gradient, such as the result of `mean_gradient`.
 
-    Parameters move as the model's optimizer has it, which goes on from its state in `memory`; running statistics become
-    those of `gradient.buffers`.
+    The model's optimizer continues from its state in `memory`. Running statistics are set to `gradient.buffers`.
     """
     if _is_resumable(model):
         return model.apply_gradient(params, gradient, lr=lr, memory=memory)

@@ -22,7 +22,7 @@ class MLP(TorchModel):
 
     Samples of any shape are flattened to `inputs` values. `dataset`, the name of a data set, sets `inputs`
     and `classes`; without it they are those of `digits` (64 and 10). `activation` is `relu`, `tanh` or
-    `gelu`; `dropout` is the share of hidden values dropped in training. `batched` and `seed` are as for `TorchModel`.
+    `gelu`; `dropout` is the dropout probability of the hidden layers. `batched` and `seed` are as for `TorchModel`.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class _ImageModel(TorchModel):
 
 
 class LeNet5(_ImageModel):
-    """LeNet-5 (LeCun et al. 1998) with max pooling and ReLU: 61,706 values for one channel, 62,006 for three.
+    """LeNet-5 (LeCun et al. 1998) with max pooling and ReLU: 61,706 parameters for one channel, 62,006 for three.
 
     Takes images of 28x28 (padded to 32x32 by the first layer) or of 32x32 pixels: `size` is 28 for one
     channel and 32 otherwise, unless it is given. `dataset`, the name of a data set, sets `channels`, `size`
@@ -140,10 +140,9 @@ class LeNet5(_ImageModel):
 
 
 class CNN(_ImageModel):
-    """Two convolutions (32 and 64 channels of 3x3) and two dense layers, of about 550,000 values.
+    """Two 3x3 convolutions (32 and 64 channels) and two dense layers, for images of 28x28 or 32x32 pixels.
 
-    545,098 for images of 3x32x32 (128 hidden values) and 547,522 for 1x28x28 (168): the size of the model that
-    the paper of RoleML compares architectures with. Takes 28x28 and 32x32 pixels.
+    It has 545,098 parameters for 3x32x32 and 547,522 for 1x28x28, the size of the model in RoleML's paper.
     """
 
     network = "cnn"
@@ -152,11 +151,10 @@ class CNN(_ImageModel):
 
 
 class ResNet8(_ImageModel):
-    """A residual network of eight layers (He et al. 2016) with group norm, for images of 8x8 pixels and more.
+    """An eight-layer residual network (He et al. 2016) with GroupNorm, for images of at least 8x8 pixels.
 
-    Group norm keeps no running statistics (Hsieh et al. 2020 show what those do to clients with non-IID labels),
-    so that averaging models averages all there is. 77,850 values for three
-    channels and ten classes, 77,562 for one channel.
+    GroupNorm has no running statistics, which harm training on non-IID data (Hsieh et al. 2020). With ten classes, it
+    has 77,850 parameters for three channels and 77,562 for one.
     """
 
     network = "resnet8"

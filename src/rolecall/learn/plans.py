@@ -22,7 +22,7 @@ FULL_BATCH_SIZE: int = DefaultBatchSize(2**31 - 1)
 
 
 class PlanStep(msgspec.Struct, frozen=True):
-    """The settings of one step: so many epochs, with this batch size and learning rate.
+    """The settings of one step of a training plan: epochs, batch size and learning rate.
 
     For the settings named in `inherits`, the trainer uses its own.
     """
@@ -45,16 +45,15 @@ class TrainingPlan(Protocol):
     """Decides each step of a round from the results of the steps before it; a pure function of its arguments."""
 
     def next(self, round: int, results: Sequence[StepResult]) -> PlanStep | None:
-        """Return the next step of round `round` (from 1), or None to end it.
+        """Return the next step of `round` (from 1), or None to end the round.
 
-        `results` are those of this round. A plan that ends a round before its first step has nothing to
-        train any more: the trainer refuses.
+        `results` are those of this round's earlier steps. If the first step is None, the trainer refuses the call.
         """
         ...
 
 
 class FixedPlan:
-    """So many steps a round, one epoch each; the learning rate is multiplied by `decay` from round to round."""
+    """A fixed number of one-epoch steps in each round; the learning rate is multiplied by `decay` after each round."""
 
     def __init__(
         self, steps: int = 1, batch_size: int = DEFAULT_BATCH_SIZE, lr: LearningRate = 0.1, decay: float = 1.0
@@ -76,14 +75,14 @@ class FixedPlan:
 
 
 class EarlyStop:
-    """Another plan, ended early where the loss is below `loss`, or falls by less than `least` in a step."""
+    """Ends another plan's round early, when the loss is below `loss` or falls by less than `least` in a step."""
 
     def __init__(self, plan: TrainingPlan | None = None, loss: float = 0.0, least: float = 0.0) -> None:
         self.plan = plan or FixedPlan(steps=10)
         self.loss, self.least = loss, least
 
     def next(self, round: int, results: Sequence[StepResult]) -> PlanStep | None:
-        """Return the next step of the plan, or None where going on is not worth it."""
+        """Return the next step of the plan, or None to end the round."""
         if results and results[-1].loss < self.loss:
             return None
         if len(results) > 1 and results[-2].loss - results[-1].loss < self.least:

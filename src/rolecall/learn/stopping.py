@@ -36,8 +36,7 @@ class EarlyStopping:
     """Ends a run when a metric has not improved for `patience` tests in a row; give it as a builder's `early_stopping`.
 
     Args:
-        patience: how many tests in a row may fail to improve. With a server, every round is tested; without one, every
-            `test_every` rounds.
+        patience: how many tests in a row may fail to improve. There is a test every `test_every` rounds.
         metric: the name of a logged metric. By default the first of `accuracy`, `client_accuracy`, `loss` and
             `client_loss` that is logged.
         min_delta: a test improves only if it beats the best value so far by more than this.

@@ -84,7 +84,7 @@ def test_layers_average_what_the_layer_below_makes() -> None:
 def test_an_update_of_no_samples_is_left_out_and_its_leaf_named() -> None:
     history = rc.run_sync(tree((0, 1, 2, 3)))
     assert history.last("left_out") == "device1/leaf"
-    assert str(history.last("why")).endswith("it rests on 0 samples")
+    assert str(history.last("why")).endswith("it has 0 samples")
 
 
 class Pusher(rc.Role):

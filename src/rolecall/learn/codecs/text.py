@@ -66,7 +66,7 @@ def _call(node: ast.expr, makers: Makers, arguments: Makers) -> Any:
     elif (name := ast.unparse(call.func)) in makers:
         make = makers[name]
     else:
-        known = f"Known are {', '.join(makers)}; write your own as module:Class"
+        known = f"Choose one of {', '.join(makers)}; write your own as module:Class"
         raise ValueError(f"{name[:100]!r} is unknown.{nearest(name.lower(), makers)} {known}")
     keywords = {str(keyword.arg): _argument(keyword.value, arguments) for keyword in call.keywords}
     if len(keywords) < len(call.keywords):

@@ -20,11 +20,10 @@ Indices: TypeAlias = npt.NDArray[np.int64]
 
 @runtime_checkable
 class Dataset(Protocol):
-    """Samples that lie in memory.
+    """A data set in memory.
 
-    `x[i]` is a sample and `y[i]` its label (a whole number) or target. An `x` of dtype uint8 holds images,
-    whose values 0 to 255 stand for 0 to 1: models scale it as they read it, so that it takes a quarter of the
-    memory.
+    `x[i]` is a sample, and `y[i]` its integer label or its target. An `x` of dtype uint8 holds images, which models
+    scale to 0..1 as they read them; this takes a quarter of the memory of float32.
     """
 
     @property
@@ -41,11 +40,11 @@ class Dataset(Protocol):
 
 
 class ArrayDataset:
-    """A data set of two arrays, which become read-only views here (the arrays given are not copied).
+    """A data set of two arrays, which are not copied.
 
-    `classes` is the number of labels, found from `y` where it is not given (0 when `y` holds no whole
-    numbers). `users` says whose each sample is, for partitioning by user. `held_out` are samples to test on, which
-    are not among the others; see `rolecall.learn.hold_out`. Raises `CallerError` when the lengths differ.
+    `classes` is the number of classes; by default it is inferred from `y`, and 0 if `y` is not of integers. `users`
+    gives the user of each sample, for partitioning by user. `held_out` is a separate test set; see
+    `rolecall.learn.hold_out`. Raises `CallerError` if the lengths differ.
     """
 
     __slots__ = ("__weakref__", "classes", "held_out", "legend", "name", "users", "x", "y")
@@ -66,7 +65,7 @@ class ArrayDataset:
         self.users = None if users is None else _read_only(users)
         if self.x.ndim == 0 or self.y.ndim == 0 or len(self.x) != len(self.y):
             shapes = f"x {list(self.x.shape)} and y {list(self.y.shape)}"
-            raise CallerError(f"data set {name!r}: {shapes} are not of one length. Give one label for each sample.")
+            raise CallerError(f"data set {name!r}: {shapes} differ in length. Give one label for each sample.")
         if self.users is not None and self.users.shape != (len(self.y),):
             found = list(self.users.shape)
             raise CallerError(f"data set {name!r}: users are {found} for {len(self.y)} samples. Give one for each.")
@@ -85,7 +84,7 @@ class ArrayDataset:
         return part
 
     def fingerprint(self) -> str:
-        """Return a hash of the size and of some samples, by which a role that moves knows its data again."""
+        """Return a hash of the size and of some samples, by which a migrated role verifies its data."""
         some = slice(None, None, max(1, len(self) // 16))
         hashed = hashlib.blake2b(repr(self.x.shape).encode(), digest_size=8)
         for array in self.x[some], self.y[some]:

@@ -52,12 +52,12 @@ _LOADING: Final = (
 
 
 class ItemDataset:
-    """A data set of torch or Hugging Face: `items[i]` is a sample and its label, which `collate` makes batches of.
+    """Wraps a torch or Hugging Face data set, whose items are batched by `collate`.
 
-    A sample may have several parts: `(a, b, label)`, `((a, b), label)`, or a dict with the label under one of `LABELS`.
-    Items are read when they are trained on, so transforms draw anew each time, from the seed of the training. Those of
-    a `SampleStream` are read in order, and shuffled within its windows. `loading` are options of the `DataLoader` that
-    they came in, such as `num_workers`, for functions that a user has to train or test.
+    An item is `(sample, label)`, `(a, b, label)`, `((a, b), label)`, or a dict with the label under one of `LABELS`.
+    Items are read during training, so random transforms are applied again each time, seeded by the run. Those of a
+    `SampleStream` are read in order and shuffled within windows. `loading` holds the options of the original
+    `DataLoader`, such as `num_workers`, for your own training function.
     """
 
     shared_classes: tuple[dict[str, int], bool] | None = None
@@ -100,25 +100,25 @@ class ItemDataset:
 
     @property
     def window(self) -> int | None:
-        """How many samples in a row are shuffled among themselves; None for all."""
+        """The size of the windows within which samples are shuffled, or None to shuffle all."""
         return WINDOW if isinstance(self._items, SampleStream) else None
 
     def reader(self) -> Callable[[Indices], tuple[Any, Any]]:
-        """Return a function that gives the samples and the labels at some places.
+        """Return a function that reads the samples and labels at given indices.
 
-        Samples are a tensor, a tuple of several, or a dict of columns, in which those that are no numbers are lists.
-        Labels are None where a dict has none. The function raises `CallerError` for items of another kind.
+        Samples are a tensor, a tuple of tensors, or a dict of columns, in which non-numeric ones are lists. Labels are
+        None if a dict has none. The function raises `CallerError` for other items.
         """
         fetch = self.fetcher()
         return lambda at: self._parted(self.batch(fetch(at)))
 
     def fetcher(self) -> Callable[[Indices], list[Any]]:
-        """Return a function that gives the items at some places as they are."""
+        """Return a function that reads the raw items at given indices."""
         fetch = self._items.opened() if isinstance(self._items, SampleStream) else partial(_fetched, self._items)
         return lambda at: fetch(self._indices[at].tolist())
 
     def batch(self, rows: list[Any]) -> Any:
-        """Return a batch of items, as the collate function makes it; else, of items with names, a dict of columns."""
+        """Collate items into a batch; without a collate function, dict items become a dict of columns."""
         return self._collate(rows) if self._collate else _collated(rows)
 
     def _parted(self, found: Any) -> tuple[Any, Any]:
@@ -149,12 +149,12 @@ class ItemDataset:
 
     @property
     def x(self) -> Array:
-        """All samples, which are read each time that somebody asks for them and looks at them."""
+        """All samples, which are read again on each access."""
         return cast(Array, _Column(self, 0))
 
     @property
     def y(self) -> Array:
-        """All labels, which are looked for in `targets`, or else read once with the samples."""
+        """All labels, from `targets` if the data set has them, and otherwise read once."""
         return cast(Array, _Column(self, 1))
 
     def named(self, name: str) -> Array | None:
@@ -166,14 +166,15 @@ class ItemDataset:
         return None if found is None or len(found) != len(self._items) else np.asarray(found)[self._indices]
 
     def fingerprint(self) -> str:
-        """Return a hash of the places of the samples, and of their labels as far as no item has to be read for them."""
+        """Return a hash of the indices, and of the labels if they are available without reading items."""
         labels = _labels(self._items) if "torch" in sys.modules else None
         return ArrayDataset(self._indices, self._indices if labels is None else labels[self._indices]).fingerprint()
 
     def attribute(self, name: str) -> Any:
-        """Return an attribute of the user's data set, such as `classes`; of `targets` and the like, this share.
+        """Return an attribute of the wrapped data set, such as `classes`; `targets` and the like are cut to this
+        subset.
 
-        Raises `AttributeError` where it has none, and for methods, which would speak of all its samples.
+        Raises `AttributeError` for a missing attribute, and for methods, which would refer to the whole data set.
         """
         items, indices = self._items, self._indices
         while is_of_torch(items, "Subset") and not hasattr(items, name):
@@ -182,7 +183,7 @@ class ItemDataset:
             return self.column(1)
         found = getattr(items.source if isinstance(items, SampleStream) else items, name)
         if inspect.ismethod(found) or name in ("dataset", "datasets", "tensors"):
-            raise AttributeError(f"{self.name}.{name} is about all samples, and a client has a share. Read its items.")
+            raise AttributeError(f"{self.name}.{name} refers to all samples, not this client's. Read its items.")
         is_array = getattr(found, "ndim", 0) > 0
         if not (is_array or isinstance(found, list | tuple)) or len(found) != len(items) or name not in _BY_SAMPLE:
             return found
@@ -333,13 +334,12 @@ def loader_batch_size(data: Dataset) -> int | None:
 
 
 def dataset_of(given: object) -> Dataset:
-    """Return a data set, also of what torch and Hugging Face have as one; raise `ConfigError`, which says what to give.
+    """Convert a torch or Hugging Face data set, or a `DataLoader`, to a `Dataset`; raise `ConfigError` for others.
 
-    Of a `DataLoader`, the data set, the samples that its sampler chooses, the collate function and `drop_last` count:
-    how many samples a batch has and in which order they come is a matter of the training. Functions that a user has to
-    train or test get its other options, too. Samplers that do more than choose samples are refused.
+    A `DataLoader` keeps its collate function, `drop_last` and the samples that its sampler selects, and your own
+    training function also gets its other options. Samplers that do more than select samples are refused.
 
-    The `held_out` of a data set or loader is kept. A pair (train, test) is the first with the second as `held_out`.
+    `held_out` is kept, and the second of a pair (train, test) becomes the `held_out` of the first.
     """
     if isinstance(given, tuple | list) and given and all(map(_is_data, given)):
         if len(given) != 2:
@@ -389,7 +389,7 @@ def _convert(given: object) -> Dataset:
         names = ", ".join(cast("Mapping[str, object]", given))
         raise ConfigError("data set", f"a DatasetDict has several: {names}", hint="Give one, such as data['train']")
     hint = "Give the name of one, a Dataset or DataLoader of torch, or rolecall.learn.ArrayDataset(x, y)"
-    raise ConfigError("data set", f"a {type(given).__name__} is no data set", hint=hint)
+    raise ConfigError("data set", f"a {type(given).__name__} is not a data set", hint=hint)
 
 
 def is_of_torch(given: object, name: str) -> bool:
@@ -430,5 +430,5 @@ def _chosen(sampler: Any) -> npt.ArrayLike:
     if type(sampler) is data.RandomSampler and not sampler.replacement and len(sampler) == len(sampler.data_source):
         return np.arange(len(sampler))
     problem = f"a DataLoader with a {type(sampler).__name__}, whose choice of samples would be lost"
-    cure = "Choose samples by a SubsetRandomSampler or a Subset of torch, and weigh classes in the loss"
+    cure = "Choose samples by a SubsetRandomSampler or a Subset of torch, and weight classes in the loss"
     raise ConfigError("data set", problem, hint=cure)

@@ -94,7 +94,7 @@ def read_leaf(
     """
     where = f"read_leaf({name!r})"
     if name not in _NAMES:
-        hint = f"Known are {', '.join(_NAMES)}.{nearest(name, _NAMES)}"
+        hint = f"Choose one of {', '.join(_NAMES)}.{nearest(name, _NAMES)}"
         raise ConfigError(where, "there is no such data set", hint=hint)
     if (images is None) == (name == "celeba"):
         raise ConfigError(where, f"images is {images!r}", hint="Give the directory of the pictures for celeba only")
@@ -174,7 +174,7 @@ def _read_file(path: Path) -> _File:
     try:
         file = msgspec.json.decode(content if content[:2] == b'{"' else decode_unicode(content), type=_File)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise DataError(path, f"it is no LEAF file: {error}", "Expected JSON with `users` and `user_data`") from None
+        raise DataError(path, f"it is not a LEAF file: {error}", "Expected JSON with `users` and `user_data`") from None
     if odd := set(file.users) ^ file.user_data.keys():
         problem = f"user {min(odd)!r} is in only one of `users` and `user_data`"
         raise DataError(path, problem, "Run LEAF's preprocessing again")

@@ -36,11 +36,11 @@ DataDir: TypeAlias = str | os.PathLike[str] | None
 
 @dataclass(frozen=True)
 class DatasetInfo:
-    """What is known of a data set before it is read.
+    """The description of a named data set.
 
-    `shape` is that of one sample, `train` and `test` are numbers of samples. `read(part, data_dir)` reads it;
-    `where(data_dir)` returns where its files are, or None or a `DataError` where they are not; `get` says how
-    to get them.
+    `shape` is that of one sample, and `train` and `test` are sample counts. `read(part, data_dir)` reads a split.
+    `where(data_dir)` returns the location of its files, or None or a `DataError` if they are missing. `get` says how to
+    obtain them.
     """
 
     name: str
@@ -73,25 +73,24 @@ def register(info: DatasetInfo) -> None:
 
 
 def datasets() -> list[DatasetInfo]:
-    """Return what is known of every data set, in order of name."""
+    """Return the descriptions of all named data sets, sorted by name."""
     return [_known[name] for name in sorted(_known)]
 
 
 def about(name: str) -> DatasetInfo:
     """Return what is known of the data set `name`; raises `ConfigError` where there is none."""
     if name not in _known:
-        hint = f"Known are {', '.join(sorted(_known))}.{nearest(name, _known)}"
+        hint = f"Choose one of {', '.join(sorted(_known))}.{nearest(name, _known)}"
         raise ConfigError(f"data set {name!r}", "there is no data set of this name", hint=hint)
     return _known[name]
 
 
 def load(name: str, part: Split = "train", data_dir: DataDir = None) -> ArrayDataset:
-    """Return the training or the test samples of the data set `name`; its arrays are shared and read-only.
+    """Return the training or test split of a named data set. Its arrays are cached and read-only.
 
-    Files are looked for in `data_dir` alone where it is given; else in $ROLECALL_DATA and where Debian's
-    packages put them. Safe to call from several threads: the files are read once. Raises `ConfigError` for an
-    unknown name or part, `DataError` for files that are missing or damaged, `MissingDependency` where a
-    package is missing.
+    Files are searched in `data_dir` if it is given, and otherwise in $ROLECALL_DATA and where Debian's packages put
+    them. Raises `ConfigError` for an unknown name or split, `DataError` for missing or damaged files, and
+    `MissingDependency` for a missing package.
     """
     info = about(name)
     if part not in ("train", "test"):
@@ -129,12 +128,11 @@ def shard(
     *,
     data_dir: DataDir = None,
 ) -> Dataset:
-    """Return client `index`'s part of the training samples, of `of` clients in all.
+    """Return the partition of the training data for client `index`, out of `of` clients.
 
-    `dataset` is a name or a data set, `partition` a scheme of `rolecall.learn.partition`, or a function (see
-    `Partition`). All clients of an application use the same `seed`, so that their parts are disjoint; where a role's
-    element is configured, the runtime fills it with a seed common to all. Raises what `load` and `partition` raise, and
-    `ConfigError` for an `index` that is not below `of`.
+    `dataset` is a name or a data set. `partition` is a scheme of `rolecall.learn.partition`, or a function (see
+    `Partition`). All clients must use the same `seed`, so that their partitions are disjoint; in an element, the
+    runtime provides it. Raises what `load` and `partition` raise, and `ConfigError` if `index` is not below `of`.
     """
     if not 0 <= index < of:
         raise ConfigError("shard", f"index is {index}, of is {of}", hint="The index runs from 0 to of - 1")
@@ -149,7 +147,7 @@ def test_set(dataset: str | ArrayDataset, *, data_dir: DataDir = ...) -> ArrayDa
 @overload
 def test_set(dataset: AnyDataset, *, data_dir: DataDir = ...) -> Dataset: ...
 def test_set(dataset: str | AnyDataset, *, data_dir: DataDir = None) -> Dataset:
-    """Return the test samples of the data set of this name; a data set given is returned as one of ours."""
+    """Return the test split of a named data set; any other data set is converted to a `Dataset`."""
     return load(dataset, "test", data_dir) if isinstance(dataset, str) else _plain(dataset)
 
 

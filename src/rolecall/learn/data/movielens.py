@@ -32,12 +32,12 @@ def read_movielens(
         seed: decides which ratings those are.
 
     Raises:
-        DataError: the file is missing or damaged, or holds a value that is no id or no rating.
+        DataError: the file is missing or damaged, or holds an invalid id or rating.
     """
     from rolecall.learn.data.table_files import read_file  # pyarrow is an extra
 
     if not 0 < test_fraction < 1:
-        raise ConfigError("read_movielens", f"test_fraction is {test_fraction}", hint="It is above 0 and below 1")
+        raise ConfigError("read_movielens", f"test_fraction is {test_fraction}", hint="It must be in (0, 1)")
     file = Path(path).expanduser()
     table = read_file(file / "ratings.csv" if file.is_dir() else file, "rating", None, None)
     users, movies = (np.unique(_read_ids(table, name), return_inverse=True)[1] for name in ("userId", "movieId"))

@@ -23,26 +23,25 @@ _FORM: Final = re.compile(r"\s*([a-z][a-z-]{0,30})\s*(?:\(([^()]{0,100000})\))?\
 
 
 def partition(scheme: str, labels: npt.ArrayLike, parts: int, seed: int = 0, *, users: Users = None) -> list[Indices]:
-    """Return, for each of `parts` clients, the sorted indices of the samples it holds.
+    """Return the sorted sample indices of each of `parts` clients.
 
-    The parts are disjoint, none is empty, and together they hold every sample (except with `sizes`). `scheme` is
+    The parts are disjoint, non-empty and, except with `sizes`, cover all samples. The schemes are:
 
-    - `iid`: shuffled and cut into parts of equal size (give or take one);
-    - `dirichlet(alpha)`: each label's samples are divided among the parts in proportions drawn from a symmetric
-      Dirichlet distribution (Yurochkin et al. 2019, Li et al. 2022): small `alpha`, few labels and unequal sizes. A
-      part that would come out empty takes a sample at random from the largest; `dirichlet(alpha, n)` lets every part
-      have at least `n`;
-    - `dirichlet-equal(alpha)`: parts of equal size; the proportions of labels of each are drawn from a Dirichlet
-      distribution around those of all samples (Hsu et al. 2019). A label that has run out is replaced by others;
-    - `shards(k)`: sorted by label, cut into `k` shards a client, `k` of them dealt to each (McMahan et al. 2017);
-    - `quantity(beta)`: shuffled, in sizes drawn from a Dirichlet distribution (Li et al. 2022); `quantity(beta, n)`;
-    - `sizes(a, b, ...)`: shuffled, the first `a` samples to the first client, and so on;
-    - `users`: whole users, whose samples stay together, shuffled and dealt in parts of equal numbers of users. `users`
-      says whose each sample is, or is a function that returns that for the name of a column: `users(writer)`;
-    - `noise(sigma)`: as `iid`, and `shard` adds Gaussian noise to the samples of client `i` of `n`, whose standard
-      deviation is `sigma * i / n` (Li et al. 2022).
+    - `iid`: shuffled, in parts of equal size;
+    - `dirichlet(alpha)`: each label is split by a symmetric Dirichlet distribution (Yurochkin et al. 2019). A small
+      `alpha` gives few labels and unequal sizes. An empty part takes a random sample from the largest, and
+      `dirichlet(alpha, n)` ensures `n` samples each;
+    - `dirichlet-equal(alpha)`: equal sizes, with each part's label mix drawn from a Dirichlet distribution (Hsu et al.
+      2019). An exhausted label is replaced by others;
+    - `shards(k)`: sorted by label, with `k` shards for each client (McMahan et al. 2017);
+    - `quantity(beta)`, `quantity(beta, n)`: shuffled, in sizes from a Dirichlet distribution (Li et al. 2022);
+    - `sizes(a, b, ...)`: shuffled, in these sizes;
+    - `users`, `users(column)`: equal numbers of whole users. The argument `users` gives the user of each sample, or is
+      a function that returns them for a column's name;
+    - `noise(sigma)`: as `iid`, and `shard` adds Gaussian noise with a standard deviation of `sigma * i / n` for client
+      `i` of `n` (Li et al. 2022).
 
-    Raises `ConfigError` for another scheme, for arguments that cannot be, and for fewer samples than parts.
+    Raises `ConfigError` for an unknown scheme, invalid arguments, or fewer samples than parts.
     """
     return [np.sort(part) for part in unsorted_parts(scheme, labels, parts, seed, users)]
 
@@ -68,10 +67,10 @@ def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: 
     found = [np.asarray(part) for part in given]
     for number, part in enumerate(found, 1):
         if not part.size:
-            raise ConfigError(where, f"client {number} gets no sample", hint="Give each one at least")
+            raise ConfigError(where, f"client {number} gets no sample", hint="Give each at least one")
         if part.ndim != 1 or part.dtype.kind not in "iu" or part.min() < 0 or part.max() >= len(data):
             hint = f"Return indices from 0 to {len(data) - 1}, as np.flatnonzero does"
-            raise ConfigError(where, f"client {number} gets {part.dtype} {list(part.shape)}, no indices", hint=hint)
+            raise ConfigError(where, f"client {number} gets {part.dtype} {list(part.shape)}, not indices", hint=hint)
     return found
 
 
@@ -105,7 +104,7 @@ def _parsed(where: str, scheme: str) -> tuple[str, list[str]]:
     if match is None or name not in (*_SCHEMES, "users"):
         known = ", ".join((*_EXAMPLES.values(), "users"))
         raise ConfigError(
-            where, "there is no such scheme", hint=f"Known are {known}.{nearest(name, (*_SCHEMES, 'users'))}"
+            where, "there is no such scheme", hint=f"Choose one of {known}.{nearest(name, (*_SCHEMES, 'users'))}"
         )
     return name, [part.strip() for part in match[2].split(",")] if match[2] and match[2].strip() else []
 
@@ -215,7 +214,7 @@ def _sizes(where: str, arguments: list[str], labels: Any, parts: int, rng: np.ra
     if len(sizes) != parts:
         raise ConfigError(where, f"{len(sizes)} sizes for {parts} parts", hint="Give one size for each part")
     if sum(sizes) > len(labels):
-        raise ConfigError(where, f"{sum(sizes):,} samples asked for, {len(labels):,} there")
+        raise ConfigError(where, f"{sum(sizes):,} samples requested, {len(labels):,} available")
     return np.split(rng.permutation(len(labels)), np.cumsum(sizes))[:-1]
 
 
@@ -226,7 +225,7 @@ def _by_user(
         raise ConfigError(where, f"{len(arguments)} arguments", hint="Write it as 'users', or as 'users(writer)'")
     of = users(arguments[0] if arguments else "users") if callable(users) else None if arguments else users
     if of is None:
-        what = f"has no column {arguments[0]!r}" if arguments else "does not say whose its samples are"
+        what = f"has no column {arguments[0]!r}" if arguments else "has no users"
         hint = "Give the data set `users`, one for each sample, or name a column: 'users(writer)'"
         raise ConfigError(where, f"the data set {what}", hint=hint)
     if np.shape(of) != (samples,):
@@ -291,7 +290,7 @@ def _positive(where: str, text: str, name: str) -> float:
     except ValueError:
         number = 0.0
     if not 1e-3 <= number <= 1e6:
-        raise ConfigError(where, f"{name} is {text!r}", hint="It is a number from 0.001 to 1e6")
+        raise ConfigError(where, f"{name} is {text!r}", hint="It must be a number from 0.001 to 1e6")
     return number
 
 
@@ -301,7 +300,7 @@ def _classes(where: str, labels: Any) -> npt.NDArray[Any]:
     if found is None:
         raise ConfigError(
             where,
-            f"it needs one class a sample as label, found {given.dtype} {list(given.shape)}",
+            f"it needs one class label for each sample, found {given.dtype} {list(given.shape)}",
             hint="Use 'iid' or 'quantity(0.5)' for other targets",
         )
     return found

@@ -51,7 +51,7 @@ def opened(path: Path) -> Iterator[gzip.GzipFile | io.BufferedReader]:
     except EOFError as error:
         raise DataError(path, "is truncated: the gzip stream ends too early") from error
     except (gzip.BadGzipFile, zlib.error) as error:
-        raise DataError(path, f"is not a sound gzip file: {error}") from error
+        raise DataError(path, f"is not a valid gzip file: {error}") from error
     except OSError as error:
         raise DataError(path, f"cannot be read: {error.strerror or error}") from error
 
@@ -272,7 +272,7 @@ def _read_array(path: Path, file: _Readable) -> npt.NDArray[Any]:
     dtype = _DTYPES.get(magic[2])
     if magic[:2] != b"\0\0" or dtype is None or magic[3] == 0:
         expected = "0000 08 03 for images, 0000 08 01 for labels"
-        raise DataError(path, f"is no IDX file: it begins with {magic.hex()}, expected {expected}")
+        raise DataError(path, f"is not an IDX file: it begins with {magic.hex()}, expected {expected}")
     dimensions = np.frombuffer(_exactly(path, file, 4 * magic[3], "the dimensions"), ">u4")
     shape = tuple(int(dimension) for dimension in dimensions)
     size = math.prod(shape) * np.dtype(dtype).itemsize
@@ -280,7 +280,7 @@ def _read_array(path: Path, file: _Readable) -> npt.NDArray[Any]:
         raise DataError(path, f"claims {list(shape)} values, {size:,} bytes; the limit is {_IDX_LIMIT_BYTES:,}")
     values = _exactly(path, file, size, f"{list(shape)} values")
     if file.read(1):
-        raise DataError(path, f"goes on after the {list(shape)} values that its header announces")
+        raise DataError(path, f"continues after the {list(shape)} values that its header announces")
     native = np.dtype(dtype).newbyteorder("=")
     return np.frombuffer(values, dtype).astype(native, copy=False).reshape(shape)
 
@@ -288,5 +288,5 @@ def _read_array(path: Path, file: _Readable) -> npt.NDArray[Any]:
 def _exactly(path: Path, file: _Readable, count: int, what: str) -> bytes:
     found = file.read(count)
     if len(found) != count:
-        raise DataError(path, f"is truncated: {what} take {count:,} bytes, {len(found):,} are there")
+        raise DataError(path, f"is truncated: {what} take {count:,} bytes, but {len(found):,} are left")
     return found

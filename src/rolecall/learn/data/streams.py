@@ -64,7 +64,7 @@ class SampleStream:
             row = next(islice(found, number - at, None), _END)
             if row is _END:
                 problem = f"data set {type(self.source).__name__!r}: it ended before sample {number + 1:,}"
-                raise CallerError(f"{problem}, which it has by len(), or had before. Let it give the same each time.")
+                raise CallerError(f"{problem}. It must yield len() samples, and the same ones in each pass.")
             at = number + 1
             yield row
 

@@ -26,11 +26,9 @@ _ORDERS = ("shuffled", "sequential", "replacement")
 def mapped(
     data: AnyDataset, *, x: Callable[[Array], Array] | None = None, y: Callable[[Array], Array] | None = None
 ) -> ArrayDataset:
-    """Return the data set with a function applied to all its samples at once, to all its labels, or both.
+    """Return the data set with a function applied to the array of its samples, of its labels, or both.
 
-    What is held out of it is mapped, too.
-
-    Raises `CallerError` where the function does not return one sample (or label) for each.
+    Its `held_out` is mapped too. Raises `CallerError` if a function changes the number of samples.
     """
     data = dataset_of(data)
     new_x = np.asarray(data.x) if x is None else x(np.asarray(data.x))
@@ -53,9 +51,9 @@ def mapped(
 
 
 def sample(data: AnyDataset, count: int, *, replace: bool = False, seed: int = 0) -> ArrayDataset:
-    """Return `count` samples drawn at random, each once at most unless `replace`.
+    """Return `count` random samples, without replacement unless `replace` is set.
 
-    Raises `CallerError` for more samples than there are, or from an empty data set.
+    Raises `CallerError` if there are too few samples.
     """
     data = dataset_of(data)
     if count < 0 or (count > len(data) and not replace) or (count and not len(data)):
@@ -69,10 +67,10 @@ def hold_out(data: ArrayDataset, share: float = 0.2, seed: int = 0) -> ArrayData
 @overload
 def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset: ...
 def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset:
-    """Return the data set without a share of its samples, drawn at random, which become its `held_out`.
+    """Return the data set with a random fraction `share` of its samples moved to its `held_out`.
 
-    That is one sample at least of two and more, and none of one. A data set that has `held_out` already stays as it is.
-    Raises `CallerError` for a share that is not between 0 and 1.
+    At least one sample is held out, unless there is only one. A data set that already has a `held_out` is returned
+    unchanged. Raises `CallerError` if `share` is not between 0 and 1.
     """
     data = dataset_of(data)
     if getattr(data, "held_out", None) is not None:
@@ -96,15 +94,15 @@ def batches(
     drop_last: bool = False,
     seed: int = 0,
 ) -> Iterator[ArrayDataset]:
-    """Yield batches of `size` samples, for `epochs` epochs or, where that is None, for ever.
+    """Yield batches of `size` samples for `epochs` epochs, or endlessly if that is None.
 
-    `order` is `shuffled` (anew each epoch, as `fit` reads them), `sequential`, or `replacement` (every batch
-    drawn from all samples, as many batches an epoch as without). The last batch of an epoch may be smaller;
-    `drop_last` leaves it out. Raises `CallerError` for a size below 1 and where no batch would ever come.
+    `order` is `shuffled` (again in each epoch, as in `fit`), `sequential`, or `replacement` (each batch is drawn from
+    all samples). `drop_last` drops an epoch's last batch if it is smaller. Raises `CallerError` if `size` is below 1 or
+    no batch would be yielded.
     """
     data = dataset_of(data)
     if order not in _ORDERS:
-        hint = f"Known are {', '.join(_ORDERS)}.{nearest(order, _ORDERS)}"
+        hint = f"Choose one of {', '.join(_ORDERS)}.{nearest(order, _ORDERS)}"
         raise ConfigError("batches", f"there is no order {order!r}", hint=hint)
     if size < 1 or not len(data) or (drop_last and len(data) < size):
         raise CallerError(f"batches: {len(data)} samples give no batch of {size}.")
@@ -112,16 +110,16 @@ def batches(
 
 
 def label_histogram(data: AnyDataset, classes: int | None = None) -> npt.NDArray[np.int64]:
-    """Return how many samples there are of each label, 0 to `classes` - 1 (by default to the data set's highest).
+    """Return the number of samples of each label, from 0 to `classes` - 1 (by default, to the highest label).
 
-    Raises `CallerError` for labels that are no whole numbers from 0 on, or not below `classes`.
+    Raises `CallerError` for labels that are not integers in that range.
     """
     data = dataset_of(data)
     given = np.asarray(data.y)
     y = class_labels(given)
     if y is None or y.dtype.kind not in "biu" or (y.size and y.min() < 0):
         found = f"{given.dtype} {list(given.shape)}"
-        raise CallerError(f"label_histogram: labels are whole numbers from 0 on, found {found}.")
+        raise CallerError(f"label_histogram: labels must be non-negative integers, found {found}.")
     wanted = classes if classes is not None else int(getattr(data, "classes", 0))
     counts = np.bincount(y.astype(np.int64), minlength=wanted)
     if classes is not None and len(counts) > classes:

@@ -48,7 +48,7 @@ def device_here(choice: Device) -> torch.device:
         if found is None or found.type != device.type or (device.index or 0) >= there:
             where = f"the machine of {HERE.get() or 'this process'} has no such device"
             raise ConfigError(
-                "TorchModel", f"device is {str(device)!r}: {where}", hint="device='auto' takes what is there"
+                "TorchModel", f"device is {str(device)!r}: {where}", hint="device='auto' uses what is available"
             )
         return device
     return CPU if found is None else torch.device(found.type, _number(HERE.get() or "") % there)

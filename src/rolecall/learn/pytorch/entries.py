@@ -71,8 +71,8 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns) -> En
                 parameter.requires_grad_(False)
         whole = _parts(module)
     if not shared and (personal or exchange is not None):
-        problem = f"exchange={exchange!r} and local={local!r} leave nothing that travels"
-        raise ConfigError("TorchModel", problem, hint="Let some layers be common to all")
+        problem = f"exchange={exchange!r} and local={local!r} leave nothing to send"
+        raise ConfigError("TorchModel", problem, hint="Share at least one layer between the clients")
     rest = {first for first in names if whole[first] in ("statistics", "counter")} - shared - personal
     for prefix, layer in module.named_modules():
         if isinstance(layer, nn.modules.batchnorm._NormBase) and f"{prefix}.running_mean" in rest:
@@ -111,7 +111,7 @@ def _chosen(option: str, patterns: Patterns, names: Mapping[str, Iterable[str]])
         if not fitting:
             some = ", ".join([*names][:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
             hint = f"There are {some}.{nearest(pattern, names)} `*` stands for any characters, as in 'head.*'"
-            raise ConfigError("TorchModel", f"{option}: no entry of the module fits {pattern!r}", hint=hint)
+            raise ConfigError("TorchModel", f"{option}: no entry of the module matches {pattern!r}", hint=hint)
         chosen |= fitting
     return chosen
 

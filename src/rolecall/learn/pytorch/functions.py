@@ -45,8 +45,8 @@ def checked_function(option: str, function: Any, beside: Mapping[str, bool]) -> 
     except ValueError:  # functions of C may have no signature
         pass
     if idle := next((name for name, is_given in beside.items() if is_given), None):
-        problem = f"{idle}= has no effect beside {option}=, a function that does all of it"
-        raise ConfigError("TorchModel", problem, hint=f"Leave out {idle}=, and do in the function what it says")
+        problem = f"{idle}= has no effect beside {option}=, which replaces the built-in loop"
+        raise ConfigError("TorchModel", problem, hint=f"Remove {idle}=, and implement it in the function")
     return cast(Function, function)
 
 
@@ -103,7 +103,7 @@ def _report_unchanged(steering: Steering, context: TrainingContext, *, has_gradi
     if steering.foreign:
         gc.collect()  # of a copy that the function has trained and discarded
     if steering.foreign:
-        cure = "Let it use the module that it is given, and make the optimizer there, of module.parameters()"
+        cure = "Train the module that the function gets, and create the optimizer there from module.parameters()"
         raise CallerError(f"TorchModel: {problem}. {cure}.")
     cause = ": it has computed gradients, and no optimizer has made a step" if has_gradients else ""
     logger.warning("%s: in round %d, %s%s.", context.client or "TorchModel", context.round, problem, cause)

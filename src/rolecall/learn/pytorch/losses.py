@@ -16,7 +16,7 @@ from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
-_ONE_LOGIT = "Use the loss 'bce' for two classes with one output, or for several labels a sample"
+_ONE_LOGIT = "Use the loss 'bce' for two classes with one output, or for multi-label data"
 _TABLE_CLASSES = "For `read_tables`, list the labels in classes="
 
 
@@ -170,8 +170,8 @@ class Classes(Criterion):
             raise self._misfit(outputs, targets, "Give one label for each sample or position")
         if outputs.shape[dim] == 1:
             is_measured = targets.is_floating_point() and not targets.equal(targets.round())
-            cure = "Use the loss 'mse' for numbers that are measured" if is_measured else _ONE_LOGIT
-            raise self._error(f"one output is no choice between classes. {cure}")
+            cure = "Use the loss 'mse' for regression" if is_measured else _ONE_LOGIT
+            raise self._error(f"a single output cannot distinguish classes. {cure}")
         targets = self._labels(targets)
         return (outputs.flatten(0, -2), targets.flatten()) if dim != 1 else (outputs, targets)
 
@@ -201,12 +201,12 @@ class Classes(Criterion):
             return targets
         broken = targets[targets != targets.round()]  # NaN too
         if len(broken):
-            raise self._error(f"labels are whole numbers, found {broken[0].item()}")
+            raise self._error(f"labels must be integers, found {broken[0].item()}")
         return targets.long()
 
     def _probabilities(self, targets: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         if not targets.is_floating_point() and not bool((targets.sum(-1 if targets.ndim == 3 else 1) == 1).all()):
-            raise self._error(f"several labels a sample are no choice between classes. {_ONE_LOGIT}")
+            raise self._error(f"a sample has several labels, but must have one class. {_ONE_LOGIT}")
         return targets.to(dtype)
 
     def _cause(self, error: Exception, outputs: torch.Tensor, targets: torch.Tensor) -> str:
@@ -301,7 +301,7 @@ class Numbers(Criterion):
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         if outputs.shape != targets.shape:
             if _without_ones(outputs) != _without_ones(targets):
-                raise self._misfit(outputs, targets, "Give as many targets a sample as the last layer has outputs")
+                raise self._misfit(outputs, targets, "Give each sample as many targets as the last layer has outputs")
             targets = targets.reshape(outputs.shape)
         return outputs, targets.to(outputs.dtype)
 
@@ -322,7 +322,7 @@ class Logits(Numbers):
         outputs, targets = super().fitted(outputs, targets)
         least, most = (value.item() for value in targets.aminmax())
         if not 0 <= least <= most <= 1:
-            raise self._error(f"labels are from 0 to 1, found {least:g} to {most:g}. {_TABLE_CLASSES}")
+            raise self._error(f"labels must be from 0 to 1, found {least:g} to {most:g}. {_TABLE_CLASSES}")
         return outputs, targets
 
     def _hits(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -382,7 +382,7 @@ def criterion(choice: str | Loss | None) -> Criterion:
         kinds = (kind for known, kind in _KINDS.items() if known is function or known is type(function))
         return next(kinds, Criterion)(getattr(function, "__name__", type(function).__name__), choice)
     if choice not in _NAMED:
-        hint = f"Known are {', '.join(_NAMED)}.{nearest(choice, _NAMED)}"
+        hint = f"Choose one of {', '.join(_NAMED)}.{nearest(choice, _NAMED)}"
         raise ConfigError(f"loss {choice!r}", "there is no such loss", hint=hint)
     return _KINDS[_NAMED[choice]](choice, _NAMED[choice])
 

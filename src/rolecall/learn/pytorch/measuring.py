@@ -37,7 +37,7 @@ def checked_metrics(metrics: Any) -> Metrics:
         raise ConfigError("TorchModel", f"metrics: {problem}")
     for name, metric in metrics.items():
         if isinstance(metric, type):
-            hint = f"Give an object of it, such as {metric.__name__}()"
+            hint = f"Give an instance, such as {metric.__name__}()"
             raise ConfigError("TorchModel", f"metric {name!r} is a class", hint=hint)
         if not callable(metric) and not isinstance(metric, Accumulator):
             hint = "Give a function of outputs and targets, or an object with update() and compute()"

@@ -48,54 +48,43 @@ logger = logging.getLogger(__name__)
 
 
 class TorchModel:
-    """Make a `Model` of a `torch.nn.Module`.
+    """Wrap a `torch.nn.Module` as a `Model`.
 
-    `module` is a module (copied: the one given is left alone) or a function without arguments that makes one,
-    whose initial weights `seed` then decides; without `seed`, a run calls the function again with the run's seed.
-    `loss` is `cross_entropy`, `nll`, `bce` (of logits), `mse`, `l1`, one of torch's, or a function of (outputs,
-    targets); by default the one that the module computes itself, as those of `transformers` do, or else
-    `cross_entropy`. A causal language model of `transformers` whose labels are its input learns the next token.
+    Training is reproducible: torch is set to one intra-op thread for the whole process, each call works on a copy of
+    the module, and random layers such as dropout use their own seeded generator.
 
     A `LightningModule` is trained by its `training_step` and `configure_optimizers`, and tested by its
-    `validation_step`, unless `train` or `loss` is given. `optimizer` replaces its own.
+    `validation_step`, unless `train` or `loss` is given. `torch.compile` and `nn.DataParallel` wrappers are removed. A
+    subclass that changes training overrides `train`, which `fit` and all roles call.
 
-    `optimizer` is `sgd` (the default), `adam`, `adamw`, a class of `torch.optim` (not `LBFGS`, whose steps need a
-    closure), or a function of (list of parameters, lr); `momentum` and `weight_decay` are passed on to it. It is made
-    anew for each `fit`. Its state is kept from one `train` or `apply_gradient` to the next if the caller passes it
-    in.
-
-    `metrics` are measured beside the loss, by name. Each is an object such as those of torchmetrics, or a function of
-    (outputs, targets) that returns a number. All measure tests as a whole, objects also the last epoch of training.
-
-    `parameters()` has the entries of `state_dict()` that travel: by default all but frozen parameters, the running
-    statistics of batch normalisation too; weights that are tied count once. Buffers that are infinite in places, such
-    as causal masks, never travel. `exchange` names others, by patterns such as `adapters.*`; what does not travel then
-    is not trained, running statistics neither. `local` names entries that stay with each client between rounds:
-    personal layers. `snapshot()` is the whole `state_dict()`, as saved. Extra state must be a tensor.
-
-    `train` and `evaluate` are functions of your own in the place of our loops: they get the module, a `DataLoader` of
-    torch and a `TrainingContext`, and return what they have measured: a dict of numbers, (loss, accuracy), the loss, or
-    None. They change the module in place; their draws come from the seed, too.
-
-    `clip_norm` is the largest norm that gradients may have together; `accumulate` is how many batches a step reads, one
-    after the other, to move along their mean gradient; `autocast="bfloat16"` computes in mixed precision. `device` is
-    where to compute: `cuda`, one GPU such as `cuda:1`, or `auto`, which spreads clients over those of their machine; by
-    default it is where the module is.
-
-    With `batched`, the clients of a process train their small models in one pass: faster, and equal but for rounding.
-
-    On a CPU, convolutions are tested in the `channels_last` memory format where that is safe: faster, and equal but for
-    rounding. `forward` sees the usual layout, and training gives the same bits. `channels_last=False` turns this off.
-
-    A module in `torch.compile` or `nn.DataParallel` is trained without that; `parameters()` has the module's own names.
-
-    Training gives the same bits for the same arguments: torch is set to one intra-op thread for the whole
-    process, each call works on a copy of the module, and what draws random numbers (dropout) does so from a
-    stream of its own, one thread at a time. Whether the module draws is found out with its first batch; say
-    `uses_rng=True` for one that draws only now and then. Modules that draw nothing train in parallel in several
-    threads, and take turns only to read items of torch or Hugging Face, whose transforms may draw.
-
-    A subclass that changes training, such as by noise for privacy, overrides `train`, which `fit` and all roles call.
+    Args:
+        module: a module, which is copied, or a function without arguments that creates one.
+        seed: the seed of the initial weights that such a function creates; by default the run's seed.
+        loss: `cross_entropy`, `nll`, `bce` (of logits), `mse`, `l1`, a loss of torch, or a function of (outputs,
+            targets). The default is the loss that the module returns, as in `transformers`, or else `cross_entropy`. A
+            causal language model whose labels equal its input learns the next token.
+        optimizer: `sgd` (the default), `adam`, `adamw`, a class of `torch.optim` except `LBFGS`, or a function of
+            (parameters, lr). It gets `momentum` and `weight_decay`, and is created again for each `fit`; `train` and
+            `apply_gradient` can continue its state.
+        metrics: further metrics by name: functions of (outputs, targets), or objects such as those of torchmetrics. All
+            are computed over a whole test, and objects also over the last epoch of training.
+        exchange: patterns such as `adapters.*` for the entries of `state_dict()` that are trained and sent. The default
+            is all but frozen parameters, with tied weights once. Buffers with infinities, such as causal masks, are
+            never sent. Extra state must be a tensor.
+        local: patterns for personal layers, which stay with each client between rounds.
+        train: your own training function of (module, `DataLoader`, `TrainingContext`). It changes the module in place,
+            and returns a dict of numbers, (loss, accuracy), the loss, or None.
+        evaluate: your own evaluation function, of the same form.
+        clip_norm: the largest norm of all gradients together.
+        accumulate: the number of batches whose mean gradient makes one step.
+        autocast: `"bfloat16"` for mixed precision.
+        device: `cuda`, one GPU such as `cuda:1`, or `auto`, which spreads clients over their machine's GPUs. The
+            default is the module's device.
+        batched: train the small models of one process together, which is faster and differs only by rounding.
+        channels_last: test convolutions on a CPU in that memory format where it is safe, which is faster and differs
+            only by rounding. `forward` sees the usual layout, and training is unchanged.
+        uses_rng: whether the module uses random numbers, in which case its copies train one at a time instead of in
+            parallel. By default the first batch decides.
     """
 
     _is_shared = False
@@ -200,7 +189,7 @@ class TorchModel:
 
     @property
     def module(self) -> nn.Module:
-        """The module with the current parameters; it is the model's own, so read it only."""
+        """The module with the current parameters. Do not modify it."""
         self._unshare()
         self._changed = "anything"
         return self._module
@@ -217,38 +206,38 @@ class TorchModel:
 
     @property
     def has_own_training(self) -> bool:
-        """Whether a function of the user's trains the module, so that there are no gradients."""
+        """Whether a user's function trains the module, so that no gradients are available."""
         return self._train is not None
 
     @property
     def has_own_test(self) -> bool:
-        """Whether a test calls code of the user's beside the module and its loss, which may act on the result."""
+        """Whether a test calls user code besides the module and its loss."""
         is_overridden = not is_packaged(type(self)) or "evaluate" in vars(self)
         return is_overridden or self._test is not None or self._is_tested_by_lightning or bool(self._metrics)
 
     @property
     def can_keep_optimizer(self) -> bool:
-        """Whether the state of the optimizer can be kept between rounds; a function `train` makes its own anew."""
+        """Whether the optimizer's state can be kept between rounds, which a `train` function does not allow."""
         return self._train is None
 
     @property
     def stackable(self) -> StackableModel:
-        """The model as the batched pass takes it."""
+        """The model in the form that batched training needs."""
         from rolecall.learn.pytorch.stacking import StackableModel
 
         training = self._loss, self._optimizer, self._technique, self._metrics, self._device
         return StackableModel(self._module, self._copies, self._entries, self._batching, *training)
 
     def parameters(self) -> Tensors:
-        """Return a copy of what travels of the module's current state."""
+        """Return a copy of the entries that are sent between roles."""
         if self._is_shared:
             return self._loaded or self._copies.initial_parameters()
         return self._entries.state(self._module)
 
     def load(self, params: Tensors) -> None:
-        """Make `params` the module's current state; raises `WrongType` where they are of another model.
+        """Load `params` into the module; raise `WrongType` if they belong to another model.
 
-        They are what travels, and may have other entries of the module, such as the personal layers of a client.
+        They may include entries that are not sent, such as a client's personal layers.
         """
         self._checked(params, "params")
         self._make = None
@@ -269,9 +258,9 @@ class TorchModel:
             self._reset()
 
     def for_run(self, seed: int) -> Self:
-        """Return the model that a run begins with: a copy with initial weights from `seed`, or this one.
+        """Return the model that a run starts with: a copy with initial weights from `seed`.
 
-        It is this one if it was given a module or a seed, or if parameters were loaded into it.
+        A model that was given a module or a seed, or has loaded parameters, returns itself.
         """
         from rolecall.learn.pytorch.modules import made
 
@@ -290,13 +279,13 @@ class TorchModel:
         return model
 
     def snapshot(self) -> Tensors:
-        """Return a copy of the module's whole state, with all that does not travel."""
+        """Return a copy of the module's whole state, including the entries that are not sent."""
         if self._loaded is not None:
             return self.whole(self._loaded)
         return self._entries.state(self._module, self._entries.whole)
 
     def restore(self, state: Tensors) -> None:
-        """Make `state` the module's: that of `snapshot()`, or at least what travels."""
+        """Load a state from `snapshot()`, or at least the entries of `parameters()`."""
         self.load(state)
 
     def track_changes(self) -> None:
@@ -329,11 +318,10 @@ class TorchModel:
         steps: int | None = None,
         mu: float = 0.0,
     ) -> Update:
-        """Train from `params`, for `epochs` or for exactly `steps` batches; the module itself stays as it is.
+        """Train a copy of the module from `params`, for `epochs` or for exactly `steps` batches.
 
-        `batch_size` is by default that of the `DataLoader` that the data came in, else 32.
-        The loss returned is the mean over the last epoch, without the proximal term of `mu` (see `fit_proximal`). In a
-        worker thread of anyio, training stops between batches when the role that waits for it is cancelled.
+        `batch_size` defaults to that of the data's `DataLoader`, else 32. The returned loss is the mean over the last
+        epoch, without the proximal term. Training stops between batches if the calling role is cancelled.
         """
         size = resolve_batch_size(dataset_of(data), batch_size)  # the `train` of a subclass may compute with it
         return self.train(params, data, epochs=epochs, steps=steps, batch_size=size, lr=lr, mu=mu, seed=seed).update
@@ -373,10 +361,10 @@ class TorchModel:
         memory: Tensors | None = None,
         control: Tensors | None = None,
     ) -> Trained:
-        """Train as `fit` does, or on the batches numbered `steps` of the endless sequence that `seed` decides.
+        """Train as `fit` does, or on the batches `steps` of the endless sequence given by `seed`.
 
-        With `keep_optimizer`, the optimizer goes on from its state in `memory`, which an earlier training has left.
-        `control` is added to each gradient; see `rolecall.learn.train`.
+        With `keep_optimizer`, the optimizer continues from its state in `memory`. `control` is added to each gradient;
+        see `rolecall.learn.train`.
         """
         data = dataset_of(data)
         if self.has_own_training or self._is_lightning:
@@ -464,9 +452,9 @@ class TorchModel:
     def gradient(
         self, params: Tensors, data: AnyDataset, *, batch_size: int | None = None, step: int = 0, seed: int = 0
     ) -> Gradient:
-        """Return the mean gradient at `params` of batch number `step` of those that `seed` decides.
+        """Return the mean gradient at `params` of batch number `step`, in the sequence of batches given by `seed`.
 
-        Raises `ConfigError` for a model with personal layers: who gets the gradient would make no step for them.
+        Raises `ConfigError` for a model with personal layers, which the receiver of the gradient could not train.
         """
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.reading import explain_failure

@@ -190,7 +190,7 @@ class _Copy:
             if is_same and not is_replaced:
                 continue
             problem = f"{type(self.module).__name__}: {name!r} has changed, and requires no gradient"
-            cure = "Give `TorchModel` exchange='*' to let it travel, or local= and its name to keep it at each client"
+            cure = "Give `TorchModel` exchange='*' to send it, or local= and its name to keep it at each client"
             if is_written or is_replaced:
                 raise CallerError(f"{problem}: the change would be lost. {cure}.")
             # A write to `.data` may be no more than the rounding that merging and unmerging adapters leaves.

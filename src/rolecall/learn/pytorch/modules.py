@@ -89,13 +89,13 @@ def _tensors(value: Any) -> Iterator[torch.Tensor]:
 def _require_callable(factory: object) -> None:
     if not callable(factory):
         hint = "Give an nn.Module or a function that makes one"
-        raise ConfigError("TorchModel", f"a {type(factory).__name__} is no module", hint=hint)
+        raise ConfigError("TorchModel", f"a {type(factory).__name__} is not a module", hint=hint)
 
 
 def _sized(module: nn.Module) -> nn.Module:
     values: list[tuple[str, Any]] = list(module.named_parameters())
     unsized = next((name for name, value in values if is_lazy(value)), None)
     if unsized is not None:
-        hint = "Run the module once on a sample before you hand it over, or use layers of known size"
+        hint = "Run the module once on a sample before you pass it, or use layers of known size"
         raise ConfigError("TorchModel", f"the size of parameter {unsized!r} is not known yet", hint=hint)
     return module

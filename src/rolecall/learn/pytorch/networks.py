@@ -19,7 +19,7 @@ _GROUP = 8  # channels a group
 def mlp(sizes: Sequence[int], activation: str, dropout: float) -> nn.Module:
     """Return dense layers of these sizes, with dropout after each hidden one."""
     if activation not in _ACTIVATIONS:
-        hint = f"Known are {', '.join(_ACTIVATIONS)}.{nearest(activation, _ACTIVATIONS)}"
+        hint = f"Choose one of {', '.join(_ACTIVATIONS)}.{nearest(activation, _ACTIVATIONS)}"
         raise ConfigError("MLP", f"there is no activation {activation!r}", hint=hint)
     layers: list[nn.Module] = [nn.Flatten()]
     for before, after in pairwise(sizes[:-1]):

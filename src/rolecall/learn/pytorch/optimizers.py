@@ -95,11 +95,11 @@ def optimizer_factory(
     """
     make: Any = _NAMED.get(choice, choice) if isinstance(choice, str) else choice
     if isinstance(make, str):
-        hint = f"Known are {', '.join(_NAMED)}.{nearest(make, _NAMED)} Or give a class of torch.optim"
+        hint = f"Choose one of {', '.join(_NAMED)}.{nearest(make, _NAMED)} Or give a class of torch.optim"
         raise ConfigError(f"optimizer {make!r}", "there is no such optimizer", hint=hint)
     if not callable(make):
-        hint = "Give its class, or a function of parameters and learning rate: each training makes its own"
-        raise ConfigError("optimizer", f"found one that is made already ({type(make).__name__})", hint=hint)
+        hint = "Give its class, or a function of parameters and learning rate: each client creates its own"
+        raise ConfigError("optimizer", f"found an instance ({type(make).__name__})", hint=hint)
     options = {"momentum": momentum, "weight_decay": weight_decay}
     given = {name: value for name, value in options.items() if value is not None}
     taken = signature_of(make).parameters if given else {}
@@ -119,7 +119,7 @@ def require_plain_steps(optimizer: Optimizer) -> None:
     """Raise `ConfigError` for an optimizer such as L-BFGS, whose steps have to compute the loss themselves."""
     closure = signature_of(optimizer.step).parameters.get("closure")
     if closure is not None and closure.default is closure.empty:
-        hint = "Use one whose step() can be called without"
+        hint = "Use one whose step() needs no closure"
         raise ConfigError(f"optimizer {type(optimizer).__name__}", "its steps need a closure", hint=hint)
 
 
@@ -222,7 +222,7 @@ class Steering:
     def require_steps(self) -> None:
         """Raise `CallerError` where something was to be added to gradients, and no optimizer has made a step."""
         if not self.steps and (self._starts or self._added):
-            problem = "train= has made no step of an optimizer of torch, where something is added to its gradients"
+            problem = "train= made no step of a torch optimizer, so the algorithm could not correct its gradients"
             raise CallerError(f"TorchModel: {problem}. Make the steps with one of torch.optim.")
 
     def before(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
@@ -292,7 +292,7 @@ class Resumed:
         self._prefix = f"optimizer {number}." if number else _MEMORY  # a LightningModule may have several
         self._name = f"optimizer {type(optimizer).__name__}"
         if not hasattr(optimizer, "state_dict") or not hasattr(optimizer, "load_state_dict"):
-            problem = "it has no state_dict() and load_state_dict(), so that it would begin anew in each round"
+            problem = "it has no state_dict() and load_state_dict(), so it would restart in each round"
             raise ConfigError(self._name, problem, hint="Add the two methods")
         self._optimizer = optimizer
         self._settings = [dict(group) for group in optimizer.state_dict()["param_groups"]]

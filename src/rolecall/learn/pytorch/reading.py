@@ -183,7 +183,7 @@ class BatchReader:
         """
         is_image = batch.ndim > 2 or (batch[0].numel() >= _FEWEST_PIXELS and not _has_embedding(self._module))
         if batch.ndim <= 2 or 0 < batch.max() <= _DARKEST_IMAGE:
-            reading = "are taken for images and divided by 255" if is_image else "are not scaled"
+            reading = "are treated as images and divided by 255" if is_image else "are not scaled"
             cure = "To choose, give x.astype('int16') for a table or indices, x.astype('float32') / 255 for images"
             warn_once(f"uint8 samples of shape {list(batch.shape[1:])} {reading}. {cure}.")
         return is_image
@@ -228,7 +228,7 @@ class BatchReader:
     def _misfit(self, columns: dict[str, Any]) -> CallerError:
         found = ", ".join(f"{name!r}{_trouble(value)}" for name, value in columns.items()) or "no columns but labels"
         taken = ", ".join(self._names) or "any names"
-        cure = "Name columns after arguments, make numbers of text by a tokenizer, and pad rows to one length"
+        cure = "Name the columns after the arguments, tokenize text, and pad rows to one length"
         by = "or have the `collate_fn` of a DataLoader do it"
         problem = f"{type(self._module).__name__}.forward takes {taken}; the data set {self._name!r} has {found}"
         return CallerError(f"{problem}. {cure}, {by}.")

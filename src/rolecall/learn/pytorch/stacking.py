@@ -171,7 +171,7 @@ def _descend(
         after = dict(own)
         outputs = functional_call(module, after, by_place, by_name)
         if assigned := next((name for name in own if after[name] is not own[name]), None):
-            raise CallerError(f"`forward` assigns {assigned!r} anew. Change it in place, with `copy_`")
+            raise CallerError(f"`forward` reassigns {assigned!r}. Change it in place, with `copy_`")
         return outputs
 
     first, model, parameters = clients[0], clients[0].model, [*module.parameters()]

@@ -66,7 +66,9 @@ def technique(clip_norm: float | None, accumulate: int, autocast: str | None) ->
     if clip_norm is not None and not 0 < clip_norm < math.inf:
         raise ConfigError("TorchModel", f"clip_norm is {clip_norm}", hint="Give a number above 0, or leave it out")
     if accumulate < 1:
-        raise ConfigError("TorchModel", f"accumulate is {accumulate}", hint="Give the number of batches a step, from 1")
+        raise ConfigError(
+            "TorchModel", f"accumulate is {accumulate}", hint="Give the number of batches per step, from 1"
+        )
     if autocast is not None and autocast not in _PRECISIONS:
         hint = "Give 'bfloat16', which has the range of float32, so that no gradient has to be scaled"
         raise ConfigError("TorchModel", f"autocast is {autocast!r}", hint=hint)
