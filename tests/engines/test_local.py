@@ -414,7 +414,7 @@ async def test_methods_that_lack_async_or_await_are_named() -> None:
 
     with pytest.raises(rc.errors.ConfigError, match=r"Plain\.main: it must be a coroutine .*async def main"):
         await rc.run(app(Plain))
-    with pytest.raises(rc.errors.ApplicationFailed, match="found coroutine, which is to be awaited first"):
+    with pytest.raises(rc.errors.ApplicationFailed, match="found coroutine, which must be awaited first"):
         await rc.run(app(Forgetful))
 
 

@@ -60,7 +60,7 @@ class TestDamaged:
         return str(caught.value)
 
     def test_truncated(self, tmp_path: Path) -> None:
-        assert "is truncated: [2, 28, 28] values take 1,568 bytes, 1,560 are there" in self.message(
+        assert "is truncated: [2, 28, 28] values take 1,568 bytes, but 1,560 are left" in self.message(
             tmp_path, self.whole[:-8]
         )
         assert "is truncated: the dimensions take 12 bytes, 2 are there" in self.message(tmp_path, self.whole[:6])

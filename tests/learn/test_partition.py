@@ -171,7 +171,7 @@ def test_every_form_of_labels(scheme: str, form: Callable[[Array], Array]) -> No
         ("dirichlet(much)", "alpha is 'much'"),
         ("dirichlet(1, 121)", "5 parts of at least 121 are more than the 600 samples"),
         ("dirichlet-equal(1, 2)", r"2 arguments\. Write it as 'dirichlet-equal\(0\.5\)'"),
-        ("quantity(0)", "beta is '0'. It is a number from 0.001"),
+        ("quantity(0)", "beta is '0'. It must be a number from 0.001"),
         ("noise(loud)", "sigma is 'loud'"),
         ("sizes(1, 2)", "2 sizes for 5 parts"),
         ("sizes(1, 2, 3, 4, 600)", "610 samples requested, 600 available"),

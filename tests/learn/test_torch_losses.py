@@ -177,7 +177,7 @@ class TestClasses:
             (np.array(["ant", "bee", "cat"]), r"text.*np\.unique"),
             (np.array(["ant", "bee", None]), r"object.*np\.unique"),
             (np.array(["2026-01-01", "2026-01-02", "2026-01-03"], "M8[D]"), r"datetime64"),
-            (np.array([0, 1, np.nan]), r"'cross_entropy': .*whole numbers.*nan"),
+            (np.array([0, 1, np.nan]), r"'cross_entropy': .*integers.*nan"),
             (np.array([1, 2, 3]), r"'cross_entropy': .*from 1 to 3.*3 classes.*from 0"),
             (np.array([[1, 1, 0]] * 3), r"'cross_entropy': .*'bce'"),
             (np.zeros((3, 5), int), r"'cross_entropy': .*outputs \[3, 3\].*targets \[3, 5\]"),
@@ -189,9 +189,9 @@ class TestClasses:
             scored(np.zeros((3, 3)), labels)
 
     def test_one_output_is_no_choice_of_classes(self) -> None:
-        with pytest.raises(CallerError, match=r"'cross_entropy': .*one output.*'bce'"):
+        with pytest.raises(CallerError, match=r"'cross_entropy': .*single output.*'bce'"):
             scored(np.zeros((3, 1)), np.array([0, 1, 1]))
-        with pytest.raises(CallerError, match=r"'cross_entropy': .*one output.*'mse' for regression"):
+        with pytest.raises(CallerError, match=r"'cross_entropy': .*single output.*'mse' for regression"):
             scored(np.zeros((3, 1)), np.array([0.5, 1, 1]))
 
 
