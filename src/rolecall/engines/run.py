@@ -140,7 +140,7 @@ async def run(
     kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     is_script = deployed is not app  # commands prepare their applications
     if kept is not None:
-        kept.overrides = overrides
+        kept.overrides = list(overrides)
         deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
     engine, options = _engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:

@@ -454,7 +454,7 @@ class RoleInstance(ElementOwner):
         if self.status in (Status.DECLARED, Status.STARTING) and self.hosting.snapshot is not None:
             return self.hosting.snapshot  # it has not been restored yet
         if self.is_dormant or self.status in (Status.DECLARED, Status.STARTING):
-            return self.snapshot_with(self.hosting.snapshot and self.hosting.snapshot.elements)
+            return self.snapshot_with(None if self.hosting.snapshot is None else self.hosting.snapshot.elements)
         contents = self.elements.capture_changes()
         for name, problem in contents.omitted.items() if contents is not None else ():
             baseline = self.baselines.setdefault(name, Baseline(name, None))
