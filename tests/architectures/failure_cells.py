@@ -160,7 +160,11 @@ def check_cell(name, case, fault, seed):
         assert lost in outcome.history.lost_nodes
         actions = {failure.action for failure in outcome.history.failures if failure.node == lost}
         assert actions and ("resign" in actions) == (fault == "worker dies"), outcome.history.failures
-    if outcome.history.app.start:
+    if "worker" in outcome.history.app.roles.get(
+        "node1", ()
+    ):  # without a server, the reported score is the mean of the peers'
+        assert abs(outcome.history.last("accuracy") - outcome.accuracy) <= TOLERANCE
+    else:
         check_server_results(outcome)
     assert abs(outcome.accuracy - accuracy) <= TOLERANCE, f"{outcome.accuracy:.3f}, undisturbed {accuracy:.3f}"
     return outcome

@@ -44,6 +44,7 @@ def test_a_run_recovers(name, fault, seed):
 
 
 def test_the_matrix_and_its_page_have_every_demo():
+    assert set(CATALOGUE) <= set(CASES)
     page = (Path(__file__).parents[2] / "docs/algorithms/failures.md").read_text()
     rows = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `")]
     assert sorted(name for row in rows for name in re.findall("`([^`]+)`", row)) == sorted(CATALOGUE)

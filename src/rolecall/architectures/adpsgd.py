@@ -149,6 +149,9 @@ class ADPSGDWorker(RejoiningReplica):
     def current_params(self) -> Tensors:
         return self.model.parameters() if self.latest is None else self.latest
 
+    def describe_model(self) -> CommonModel:
+        return msgspec.structs.replace(super().describe_model(), params=self.latest)  # None just after a restart
+
     async def adopt_model(self, found: CommonModel) -> None:
         await super().adopt_model(msgspec.structs.replace(found, params=None))  # the aggregator holds the model
         self.latest = found.params

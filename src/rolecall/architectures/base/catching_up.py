@@ -32,7 +32,7 @@ class CommonModel(msgspec.Struct, frozen=True):
     """The model after a number of rounds, and what else all peers share.
 
     Attributes:
-        params: None if the peer may not disclose its model.
+        params: None if the peer may not disclose its model, or has none yet.
         memory: the optimizer's state, if all peers make the same steps.
         extra: plain data of an architecture.
     """
