@@ -99,12 +99,12 @@ def counters(role=Counter, others=None, **options):
     return rc.App(name="counters", nodes={"a": rc.NodeSpec(), "b": rc.NodeSpec()}, roles=roles, seed=1)
 
 
-def driven(marks="", **nodes):
+def driven(marks="", rounds=6, **nodes):
     return rc.App(
         name="driven",
         nodes={"head": rc.NodeSpec(), "w[1-2]": rc.NodeSpec(), **nodes},
         roles={"head": {"driver": rc.RoleSpec(Driver, {"marks": marks})}, "w*": {"adder": rc.RoleSpec(Adder)}},
         relationships={"head": {"adders": "w*/adder"}},
-        start=rc.Call("head/driver.run", {"rounds": 6}),
+        start=rc.Call("head/driver.run", {"rounds": rounds}),
         seed=1,
     )

@@ -9,19 +9,24 @@ import os
 import random
 import signal
 from collections import Counter
+from contextlib import ExitStack
 from itertools import pairwise
+from pathlib import Path
 
 import anyio
+import psutil
 import pytest
+from msgspec import structs
 from typer.testing import CliRunner
 
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.core.records import LogLine, Metric
 from rolecall.learn import FedAdam
+from rolecall.learn.privacy import CentralDP, SecureSum
 from tests.conftest import SOAK
-from tests.engines import failing_roles
 from tests.engines.failing_roles import Tied, counters, driven
+from tests.engines.test_nodes import Started
 
 TOTALS = [(1, 1), (2, 3), (3, 6), (4, 10), (5, 15), (6, 21)]
 CONDUCTORS = pytest.mark.parametrize("conductor", ["outside", "node"])
@@ -188,17 +193,65 @@ async def test_a_node_that_returns_by_itself_gets_its_snapshot(conductor):
     assert done(history) == [("a/counter", "lost", "rerun", "a")] and history.failures[0].time_s > 20
 
 
+@pytest.mark.skipif(not SOAK, reason="it waits for heartbeats in real time")
+@pytest.mark.may_block
+@pytest.mark.parametrize("engine", ["processes", "nodes"])
+async def test_a_suspended_process_is_fenced_off(engine, tmp_path, monkeypatch):
+    """Its role continues elsewhere; a standing node joins again without it."""
+    handles, lines, suspended = [], [], []
+    app = rc.with_policy(driven(rounds=400), "reassign", backoff_s=0.1)
+
+    def watch(record):
+        if isinstance(record, LogLine):
+            lines.append(f"{record.source}: {record.text}")
+        elif isinstance(record, Metric) and record.values.get("total") == 6:
+            pid = standing["head"].process.pid if standing else int(handles[0].workers["head"].id)
+            suspended.append(psutil.Process(pid))
+            suspended[0].suspend()
+        elif isinstance(record, Metric) and "failed" in record.values and standing:
+            suspended[0].resume()
+
+    with ExitStack() as stack:
+        standing = {}
+        if engine == "nodes":
+            (secret := tmp_path / "secret").write_text(os.urandom(20).hex())
+            secret.chmod(0o600)
+            monkeypatch.setenv("ROLECALL_SECRET_FILE", str(secret))
+            monkeypatch.chdir(Path(__file__).parents[2])
+            for name in ("head", "w1", "w2"):
+                words = f"{name} --listen 127.0.0.1:0 --allow tests --secret-file {secret}".split()
+                standing[name] = Started(*words, log=tmp_path / f"{name}.log")
+                stack.callback(standing[name].end, signal.SIGKILL)
+            nodes = {name: rc.NodeSpec(address=node.first()["address"]) for name, node in standing.items()}
+            app = structs.replace(app, nodes=nodes)
+        options = {"workers": "each"} if engine == "processes" else {}
+        history = await rc.run(
+            app, engine=engine, heartbeat_timeout_s=8, observers=[watch], on_control=handles.append, **options
+        )
+    assert history.returned == {"head/driver.run": 400 * 401} and set(logged(history).values()) == {1}
+    assert done(history) == [("head/driver", "lost", "reassign", "w1")]
+    assert ("head: has joined: no role" in lines) == (engine == "nodes")
+
+
 def federation(**options):
     return fedavg.app(MODEL, "digits", clients=3, rounds=5, optimizer=FedAdam(), seed=1, **options)
 
 
-@pytest.mark.parametrize("conductor", ["outside", "node"])
-def test_fedavg_is_undisturbed_by_the_death_of_its_server_at_any_moment(conductor):
-    app = federation(devices="edge", keep_optimizer=True)
+FEDERATIONS = [("outside", "reassign", {"keep_optimizer": True}), ("node", "rerun", {"upload": "ef(topk(0.1))"})]
+if SOAK:
+    FEDERATIONS += [
+        ("node", "reassign", {"keep_optimizer": True, "fraction": 0.5}),
+        ("outside", "rerun", {"secure": SecureSum()}),
+    ]
+
+
+@pytest.mark.parametrize(("conductor", "policy", "options"), FEDERATIONS)
+def test_fedavg_is_undisturbed_by_the_death_of_its_server_at_any_moment(conductor, policy, options):
+    app = structs.replace(federation(devices="edge", **options), heartbeat_timeout_s=3)
 
     def run(at_s):
         async def main():
-            async with rc.simulation(app, on_failure="reassign", conductor=conductor, seed=1) as sim:
+            async with rc.simulation(app, on_failure=policy, conductor=conductor, seed=1) as sim:
                 began_s = sim.time_s
                 if at_s is not None:
                     sim.at(began_s + at_s).crash("server", how="reset")
@@ -207,7 +260,7 @@ def test_fedavg_is_undisturbed_by_the_death_of_its_server_at_any_moment(conducto
         return rc.simulate(main, seed=1)
 
     calm, took_s = run(None)
-    moments = 100 if SOAK else 3
+    moments = 40 if SOAK else 3
     for step in range(moments):
         history, _ = run(took_s * (step + 0.5) / moments)
         assert (history.digest, history.best_round, logged(history)) == (calm.digest, calm.best_round, logged(calm))
@@ -231,7 +284,7 @@ async def test_fedavg_on_processes_survives_kill_9_of_its_coordinator(seed, tmp_
 
     spares = {f"spare{n}": rc.NodeSpec(join="later") for n in (1, 2)}
     app = quickly(federation(), "rerun" if seed % 2 else "reassign")
-    app = rc.App(**{**{name: getattr(app, name) for name in app.__struct_fields__}, "nodes": {**app.nodes, **spares}})
+    app = structs.replace(app, nodes={**app.nodes, **spares})
     options = {"observers": [kill], "on_control": handles.append, "checkpoints": tmp_path, "checkpoint_every": 2}
     history = await rc.run(app, engine="processes", **options)
     assert not moments and "server" in history.lost_nodes
@@ -242,8 +295,6 @@ async def test_fedavg_on_processes_survives_kill_9_of_its_coordinator(seed, tmp_
 
 @pytest.mark.simulation
 async def test_a_repeated_round_is_charged_to_the_privacy_account():
-    from rolecall.learn.privacy import CentralDP
-
     async def epsilon(rounds, crash):
         privacy = CentralDP()
         app = fedavg.app(MODEL, "digits", clients=3, rounds=rounds, privacy=privacy)
@@ -259,7 +310,7 @@ async def test_a_repeated_round_is_charged_to_the_privacy_account():
 def test_the_command_lists_lost_nodes_and_what_was_done(tmp_path, monkeypatch):
     from rolecall.cli.commands import app as command
 
-    monkeypatch.syspath_prepend(os.path.dirname(failing_roles.__file__) + "/../..")
+    monkeypatch.syspath_prepend(Path(__file__).parents[2])
     rc.save(quickly(counters(does="exit", marks=str(tmp_path)), "fail"), tmp_path / "app.yaml")
     words = f"run {tmp_path}/app.yaml --engine processes --workers 1 --on-failure rerun --runs-dir {tmp_path}/runs"
     result = CliRunner().invoke(command, words.split())

@@ -234,7 +234,7 @@ def run(
         settings = replace(settings, live=False, on_directory=reporting.on_directory, on_entry=reporting.on_entry)
     own, sys.argv = sys.argv, [options.application or "rolecall"]  # an application file may parse its arguments
     try:
-        with attach_dashboard(settings, dashboard) as settings:
+        with attach_dashboard(settings, dashboard, may_monitor="monitor" not in _given(context)) as settings:
             run_application(loaded, settings)
     finally:
         sys.argv = own

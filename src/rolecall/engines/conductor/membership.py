@@ -80,8 +80,11 @@ class Membership:
     def agent(self, node: str) -> Agent:
         """Return the agent of a node; raise `NodeLost` if the node is gone."""
         if node in self.lost:
-            raise NodeLost(RoleId.of(node, NATIVE), self.lost[node], "none")
+            raise self._loss_of(node)
         return self.connections.agent(node)
+
+    def _loss_of(self, node: str) -> NodeLost:
+        return NodeLost(RoleId.of(node, NATIVE), self.lost.get(node, "it has not joined"), "none")
 
     async def call(
         self,
@@ -91,14 +94,14 @@ class Membership:
         deadline_s: float | None = None,
     ) -> tuple[dict[str, T], dict[str, Exception]]:
         """Call a service of the agents of some nodes, or all; return answers and errors."""
-        failures: dict[str, Exception] = {}
-        plan = dict.fromkeys(self.nodes if nodes is None else nodes, args)
+        wanted = self.nodes if nodes is None else nodes
+        failures: dict[str, Exception] = {node: self._loss_of(node) for node in wanted if node not in self.nodes}
+        plan = {node: args for node in wanted if node in self.nodes}
         answers = {node: answer async for node, answer in self.connections.call(channel, plan, failures, deadline_s)}
         return answers, failures
 
     async def ask(self, node: str, channel: Unbound[Agent, ..., T], *args: Any) -> T:
         """Call a service of one agent, and raise its error; in this process, values are passed as they are."""
-        _ = self.agent(node)
         answers, failures = await self.call(channel, *args, nodes=[node])
         if node in failures:
             raise failures[node]

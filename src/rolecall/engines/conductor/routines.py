@@ -78,6 +78,7 @@ class Routines:
         self._tasks = None
         self.deployer.close()
         self.supervisor.close()
+        self.snapshots.release()
 
     def _list_running(self) -> dict[str, str]:
         running = {f"{role}.main": node for role, node in self._mains.items()}

@@ -53,6 +53,10 @@ class SnapshotKeeper:
         self._covered: set[RoleId] = set()
         self._asked: dict[str, asyncio.Task[_Saved | None]] = {}
 
+    def release(self) -> None:
+        """Drop the snapshots, which the engine's reference cycles would keep after the run."""
+        self._saved, self._resumed = {}, {}
+
     def is_current(self, role: RoleId) -> bool:
         """Return whether a snapshot of a role has been taken in this run."""
         return role in self._saved

@@ -67,6 +67,8 @@ class Supervisor:
         self.awaited_count = 0
         """How many outages there have been that the run had to wait for."""
         self._restarts = Counter[RoleId]()
+        self._failed_hosts = Counter[str]()
+        """How often each node could not restore a role."""
         self._pinned: set[RoleId] = set()
         self._tasks: TaskGroup | None = None
 
@@ -215,7 +217,7 @@ class Supervisor:
             places.open_dormant(next((node for node in app.nodes if node != source), source))
         busy = {outage.node for outage in self.outages.values()}
         nodes = [node for node in app.nodes if node in places.roles and node != source]
-        return min(nodes, key=lambda node: (node in busy, len(places.roles[node])), default=None)
+        return min(nodes, key=lambda n: (self._failed_hosts[n], n in busy, len(places.roles[n])), default=None)
 
     async def _host(self, node: str, outages: list[Outage]) -> None:
         """Restore roles on a living node, except those that a returning node has been given meanwhile."""
@@ -234,6 +236,7 @@ class Supervisor:
             await self._members.connections.announce(node, roles)
             await self._members.ask(node, Agent.start_again, roles)
         except Exception:
+            self._failed_hosts[node] += 1
             await self._remove(node, outages, "its restart has failed")
             raise
         await self._on_ready(node, hosted)

@@ -259,7 +259,8 @@ class WorkerEngine(LinkedEngine):
                 await former.ended()
             wanted = self._conductor.supervisor.nodes_to_restart() | {node}
             nodes = [name for name in former.nodes if self._workers[name] is former and name in wanted]
-            await self._start_late(former.name, nodes, former, former.threads)
+            name = former.name if nodes == former.nodes else nodes[0]  # the others may get a worker of their own
+            await self._start_late(name, nodes, former, former.threads)
 
     async def _replace(self, worker: WorkerHost, threads: int | None) -> None:
         """Start the nodes of a worker that has ended anew, where its launcher does so and the run goes on."""

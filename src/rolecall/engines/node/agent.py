@@ -358,6 +358,8 @@ class Agent(RestartingAgent, MonitoredNode):
         """Let main routines and resumable tasks end at their next safe point."""
         for instance in self._node.instances:
             instance.drain()
+            if instance.status is Status.PAUSED and not instance.leaving:
+                await instance.resume()  # so that its routine sees that it is to end
 
     @service(allow="manager")
     async def finish(self) -> None:
