@@ -18,7 +18,7 @@ def save(page, file):
     page.mouse.move(0, 0)
     page.evaluate("document.activeElement.blur()")
     picture = Image.open(BytesIO(page.screenshot(full_page=True))).convert("RGB")
-    picture.quantize(255, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(file, optimize=True)
+    picture.quantize(255, Image.Quantize.MAXCOVERAGE, kmeans=20_000, dither=Image.Dither.NONE).save(file, optimize=True)
 
 
 def wait_for_round(page, round):
@@ -41,7 +41,7 @@ def picture_live_run(browser, directory, file):
         page.locator("#move-to").fill("spare")
         page.keyboard.press("Enter")
         expect(page.locator("#incidents")).to_contain_text("moved", timeout=60_000)
-        page.locator("#close").click()
+        page.locator("#graph [data-node=client4]").click()
         wait_for_round(page, 14)
         save(page, file)
 

@@ -9,10 +9,13 @@ import shutil
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import closing, contextmanager, redirect_stdout, suppress
+from http.client import HTTPConnection
 from io import StringIO
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psutil
 
@@ -148,6 +151,18 @@ class LiveRun:
         self.process.terminate()
         self.process.communicate(timeout=60)
 
+    def wait_until(self, condition):
+        """Return the state of the run, as the dashboard tells it, once it meets a condition."""
+        while not condition(state := request(self.url, "/api/runs")[1][0]):
+            assert self.process.poll() is None, state
+            time.sleep(0.2)
+        return state
+
+    def wait_for_server_to_end(self):
+        with suppress(psutil.NoSuchProcess):
+            while self.server.status() != psutil.STATUS_ZOMBIE:  # the first process of a container may not reap it
+                time.sleep(0.1)
+
     def call(self, role, channel):
         async def call():
             (entry,) = (entry for entry in entries() if entry.pid == self.process.pid)
@@ -158,3 +173,19 @@ class LiveRun:
 
     def kill_node(self, node):
         os.kill(self.call(f"{node}/trainer", "pid"), 9)
+
+
+def request(url, path, method="GET", body=None, **headers):
+    """Ask the dashboard at `url` as its page does; a header that is None is left out. Return status and content."""
+    address = urlsplit(url)
+    headers = {"Authorization": f"Bearer {address.fragment.removeprefix('token=')}", **headers}
+    with closing(HTTPConnection(address.netloc, timeout=60)) as connection:
+        connection.request(method, path, body, {name: value for name, value in headers.items() if value is not None})
+        response = connection.getresponse()
+        content = response.read()
+    return response.status, json.loads(content) if "json" in response.headers["Content-Type"] else content
+
+
+def append_metrics(directory, *metrics):
+    with (directory / "metrics.jsonl").open("a") as file:
+        file.writelines(json.dumps({"event": "metric", **metric}) + "\n" for metric in metrics)

@@ -13,7 +13,8 @@ import { Timeline } from "./timeline.js";
 
 const POLL_MS = 2000;
 const REST_FACTOR = 20; // the page rests this much longer than it has worked, to leave the CPU to the run
-const LONGEST_REST_MS = 10000;
+const LONGEST_REST_MS = 6000;
+const EAGER_MS = 4000; // for so long after steering, the page looks more often for the effect
 
 const view = { runs: [], run: 0, page: 0, pages: 1, node: null, opener: null, looks: 0 };
 const errors = new Map();
@@ -102,13 +103,32 @@ async function refresh() {
   if (!document.hidden) await redraw();
 }
 
+let nextPoll;
+let steeredAt = -Infinity;
+
 async function poll() {
   const began = performance.now();
   await refresh();
-  const rest = Math.min(Math.max(POLL_MS, REST_FACTOR * (performance.now() - began)), LONGEST_REST_MS);
-  const isFirst = !document.body.dataset.ready; // its time is mostly that of loading
+  const worked = document.body.dataset.ready ? performance.now() - began : 0; // the first time is mostly loading
   document.body.dataset.ready = true;
-  setTimeout(poll, view.runs.some((run) => run.loading) && !errors.has("runs") ? 0 : isFirst ? POLL_MS : rest);
+  clearTimeout(nextPoll);
+  nextPoll = setTimeout(poll, restAfter(worked));
+}
+
+function restAfter(worked) {
+  if (errors.has("runs")) return POLL_MS;
+  if (view.runs.some((run) => run.loading)) return 0;
+  if (performance.now() - steeredAt < EAGER_MS) return POLL_MS / 4;
+  return Math.min(Math.max(POLL_MS, REST_FACTOR * worked), LONGEST_REST_MS);
+}
+
+async function steer(action, body) {
+  try {
+    return await post(`runs/${view.run}/${action}`, body);
+  } finally {
+    steeredAt = performance.now();
+    await poll();
+  }
 }
 
 function openNode(name, opener) {
@@ -172,12 +192,9 @@ new ResizeObserver(([{ contentRect }]) => {
 }).observe(document.body);
 
 setUpTheme(restyle);
-setUpSteering(
-  (action, body) => post(`runs/${view.run}/${action}`, body).finally(refresh),
-  (message) => {
-    if (message) errors.set("steering", message);
-    else errors.delete("steering");
-    redraw();
-  },
-);
+setUpSteering(steer, (message) => {
+  if (message) errors.set("steering", message);
+  else errors.delete("steering");
+  redraw();
+});
 poll();
