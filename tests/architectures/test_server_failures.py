@@ -264,6 +264,21 @@ def test_asynchronous_workers_work_for_a_server_that_was_reassigned(builder):
     assert [round for round, _ in history.curve("accuracy")] == list(range(1, 13))
 
 
+def test_a_client_that_was_cut_off_until_it_was_lost_trains_again():
+    app = rc.with_policy(build(fedavg.app, 3, rounds=14, devices=[0.005]), "rerun", rejoin_s=3)
+
+    async def main():
+        async with rc.simulation(app, heartbeat_timeout_s=3, conductor="node") as sim:
+            sim.at(3).isolate("client2", for_s=5, how="silence")
+            with anyio.fail_after(1000):
+                return await sim.finished()
+
+    history = rc.simulate(main, seed=small.SEED, threads="inline")
+    assert list(history.lost_nodes) == ["client2"]
+    counts = [clients for _, clients in history.curve("clients")]
+    assert 2 in counts and counts[-1] == 3
+
+
 @pytest.mark.skipif(not SOAK, reason="importing the accountant takes seconds")
 def test_a_repeated_round_costs_privacy():
     app = rc.with_policy(build(fedavg.app, 4, rounds=4, privacy="local(1.0)"), "rerun", backoff_s=0.1)
