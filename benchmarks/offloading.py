@@ -126,7 +126,7 @@ async def run(app: rc.App, options: argparse.Namespace) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cpus", type=float, default=0.02, help="the CPU limit that starves the root")
+    parser.add_argument("--cpus", type=float, default=0.05, help="the CPU limit that starves the root")
     parser.add_argument("--steady", type=float, default=30.0, help="seconds of steady load before that")
     parser.add_argument("--after", type=float, default=20.0, help="seconds for which rounds are timed after the move")
     parser.add_argument("--spare", action="store_true", help="move only into a new container")

@@ -141,3 +141,41 @@ class Witness(rc.Role):
         await self.gone.wait()
         await self.mortals.wait(count)
         return {role.home: places for role, places in (await self.mortals.call(Mortal.places)).items()}
+
+
+class Progress(msgspec.Struct):
+    rounds: list[int] = []
+    places: set[str] = set()
+
+
+class Leader(rc.Role):
+    """Runs six rounds; in the fourth it logs `ready` and waits to be killed, unless it has been elsewhere before."""
+
+    mortals: rc.Group[Mortal] = rc.many()
+    state = rc.State(Progress)
+
+    @rc.task(resumable=True)
+    async def run(self) -> Progress:
+        self.state.places.add(os.getcwd())
+        while (round := len(self.state.rounds) + 1) <= 6:
+            await self.safe_point()
+            await self.mortals.call(Mortal.places)
+            if round == 4 and len(self.state.places) == 1:
+                self.log(ready=1)
+                await anyio.sleep_forever()
+            self.state.rounds.append(round)
+            self.log(round=round, done=round)
+        return self.state
+
+
+class Spinner(rc.Role):
+    """Computes until it finds itself in another container."""
+
+    state = rc.State(Progress)
+
+    async def main(self) -> None:
+        self.log(ready=1)
+        while len(self.state.places) < 2:
+            await self.safe_point()
+            await self.compute(sum, range(200_000))
+            self.state.places.add(os.getcwd())

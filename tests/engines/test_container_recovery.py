@@ -11,7 +11,9 @@ import pytest
 
 import rolecall as rc
 from rolecall.core.records import Metric
+from rolecall.engines.placement import Offloading, Thresholds
 
+from ..conftest import SOAK
 from ..docker_engines import start_swarm
 
 HERE = Path(__file__).parent
@@ -60,7 +62,75 @@ def nodes_on(engine):
     return engine.docker("ps", "-a", "--format", '{{.Label "rolecall.nodes"}}').split()
 
 
-def test_a_swarm_of_three_engines_survives_the_loss_of_one(tmp_path):
+def container_of(engine, node):
+    return engine.docker("ps", "-q", "--filter", f"label=rolecall.nodes={node}")
+
+
+def actions(history):
+    """Return what the policies did, by role."""
+    return {found["failed"]: found["action"] for metric in history.metrics if "failed" in (found := metric.values)}
+
+
+def test_a_killed_container_is_restarted_with_its_state(docker_engine):
+    history, _ = run_disturbed(
+        witnessed(docker_engine, "containers", 2),
+        lambda: docker_engine.docker("kill", container_of(docker_engine, "box2")),
+        on_failure="rerun",
+    )
+    assert history.returned["home/witness.run"] == {"box1": 1, "box2": 2}
+    assert actions(history) == {"box2/mortal": "rerun"}
+
+
+def test_the_coordinator_of_a_killed_container_is_reassigned_to_a_new_one(docker_engine):
+    app = rc.App(
+        name="led",
+        nodes={"server": rc.NodeSpec(), "box": rc.NodeSpec(), "spare": rc.NodeSpec(join="later")},
+        roles={
+            "server": {"leader": rc.RoleSpec("contained_roles:Leader")},
+            "box": {"mortal": rc.RoleSpec("contained_roles:Mortal")},
+        },
+        relationships={"server": {"mortals": "box/mortal"}},
+        start="server/leader.run",
+        containers=rc.config.Containers(**docker_engine.containers),
+        import_from=[str(HERE)],
+    )
+    history, _ = run_disturbed(
+        app,
+        lambda: docker_engine.docker("kill", container_of(docker_engine, "server")),
+        engine="containers",
+        on_failure="reassign",
+    )
+    progress = history.returned["server/leader.run"]
+    assert (progress.rounds, len(progress.places)) == ([1, 2, 3, 4, 5, 6], 2)
+    assert [metric.values["done"] for metric in history.metrics if "done" in metric.values] == [1, 2, 3, 4, 5, 6]
+    assert (actions(history), history.last("to")) == ({"server/leader": "reassign"}, "spare")
+
+
+def test_the_planner_moves_a_role_from_a_starved_container_into_a_new_one(docker_engine):
+    app = rc.App(
+        name="starved",
+        nodes={"box": rc.NodeSpec(), "spare": rc.NodeSpec(join="later")},
+        roles={"box": {"spinner": rc.RoleSpec("contained_roles:Spinner")}},
+        containers=rc.config.Containers(**docker_engine.containers, memory_mb=500),
+        import_from=[str(HERE)],
+    )
+    loads = []
+    history, _ = run_disturbed(
+        app,
+        lambda: docker_engine.docker("update", "--cpus=0.1", container_of(docker_engine, "box")),
+        engine="containers",
+        offload=Offloading(Thresholds(window_s=2)),
+        monitor=loads.append,
+    )
+    assert (history.last("moved_from"), history.last("moved_to")) == ("box", "spare")
+    assert "starved of CPU" in history.last("reason")
+    assert len(history.states["box/spinner"].places) == 2
+    assert (0.1, 500 << 20) in {(load.cores, load.total_bytes) for load in loads if load.node == "box"}
+
+
+# With the default timeout the swarm notices the loss first, after about 15 s.
+@pytest.mark.parametrize("heartbeat_timeout_s", [8, None] if SOAK else [8])
+def test_a_swarm_of_three_engines_survives_the_loss_of_one(heartbeat_timeout_s):
     with start_swarm(3) as swarm:
 
         def cut_power():
@@ -70,7 +140,7 @@ def test_a_swarm_of_three_engines_survives_the_loss_of_one(tmp_path):
             return victim, nodes
 
         app = witnessed(swarm.manager, "swarm", 3)
-        options = {"heartbeat_timeout_s": 4, "checkpoints": tmp_path, "checkpoint_every": 1}
+        options = {"heartbeat_timeout_s": heartbeat_timeout_s, "on_failure": "rerun"}
         history, (victim, lost) = run_disturbed(app, cut_power, **options)
 
         # A role that has answered from two places was restarted with its state.

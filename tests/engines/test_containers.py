@@ -136,9 +136,7 @@ def test_a_run_removes_its_containers_and_what_a_killed_one_leaves_is_listed_and
     labels = docker_engine.docker("ps", "--format", '{{.Label "rolecall.run"}}').split()
     [kept] = {*labels} - {left["id"]}
     refused = CliRunner().invoke(cli, ["clean", kept])
-    assert refused.stderr == (
-        f"error: run '{kept}': its process {living.pid} lives. rolecall stop ends it, and removes its containers.\n"
-    )
+    assert refused.stderr.startswith(f"error: run '{kept}': its process {living.pid} is still running. Use `rolecall")
     assert [run["id"] for run in events("clean", "removed")] == [left["id"]]
     assert events("ps", "--all", "left") == []
     assert len(docker_engine.left) == 2  # the container and the network of the living one
@@ -148,7 +146,7 @@ def test_a_run_removes_its_containers_and_what_a_killed_one_leaves_is_listed_and
 
     living.send_signal(signal.SIGINT)
     assert '"stopped"' in living.communicate()[0].splitlines()[-1]
-    assert CliRunner().invoke(cli, ["clean"]).output == "Killed runs have left nothing.\n"
+    assert CliRunner().invoke(cli, ["clean"]).output == "Nothing to remove.\n"
 
 
 # -------------------------------------------------------------------------------------------------- what containers may

@@ -74,7 +74,7 @@ def run_in(engine, node="a"):
 def test_an_engine_without_services_is_cleaned(engine, capsys, status):
     engine.answers["services"] = (status, "no such thing")
     assert main(["clean"]) == 0
-    assert "left nothing" in capsys.readouterr().out
+    assert "Nothing to remove" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

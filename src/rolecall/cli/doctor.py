@@ -201,15 +201,15 @@ def _data() -> Iterator[Finding]:
 def clean(
     runs: Annotated[
         list[str] | None,
-        typer.Argument(metavar="RUN...", help="Only these, as rolecall ps --all names them, wherever they began."),
+        typer.Argument(metavar="RUN...", help="Only these runs from rolecall ps --all, even of other machines."),
     ] = None,
     docker_host: DockerAt = None,
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
 ) -> None:
-    """Remove the containers and networks that killed runs have left.
+    """Remove the containers, networks, services and secrets that killed runs left behind.
 
-    Those of a run that lives stay, and by default those of other machines.
+    Live runs are kept. Runs of other machines are kept unless you name them.
 
     Example:  rolecall clean
     """
@@ -226,20 +226,22 @@ async def _clean(printer: Printer, names: set[str], docker_host: str | None) -> 
         there = {run.id: run for run in await runs_on(docker)}
         for name in names:
             if name not in there:
-                hint = f"There are: {', '.join(there) or 'none'}"
-                raise ConfigError(f"run {name!r}", "it has no containers and no network there", hint=hint)
+                hint = f"Runs on it: {', '.join(there) or 'none'}"
+                raise ConfigError(f"run {name!r}", "not found on the Docker Engine", hint=hint)
             if there[name].owner == "alive":
-                problem = f"its process {there[name].pid} lives"
-                raise ConfigError(f"run {name!r}", problem, hint="rolecall stop ends it, and removes its containers")
+                problem = f"its process {there[name].pid} is still running"
+                raise ConfigError(
+                    f"run {name!r}", problem, hint="Use `rolecall stop`, which also removes its containers"
+                )
         left = [run for run in there.values() if run.owner != "alive" and (run.id in names or not names)]
         for run in left:
             facts, of = msgspec.structs.asdict(run), f"{run.id} ({run.application})"
             if run.owner == "unknown" and not names:
-                text = f"{of} stays: it began on {run.host}. If it has ended there: rolecall clean {run.id}"
+                text = f"Kept {of}, which was started on {run.host}. If it has ended, run: rolecall clean {run.id}"
                 printer.event("kept", facts, text)
                 continue
             await remove_run(docker, run)
             count = f"{len(run.containers)} containers and {len(run.networks)} networks"
-            printer.event("removed", facts, f"{of}: {count} are removed.")
+            printer.event("removed", facts, f"Removed {count} of {of}.")
         if not left:
-            printer.event("nothing", {}, "Killed runs have left nothing.")
+            printer.event("nothing", {}, "Nothing to remove.")
