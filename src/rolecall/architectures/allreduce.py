@@ -30,6 +30,7 @@ from rolecall.architectures.base.peers import Common, peers_app
 from rolecall.architectures.base.tolerance import Tolerant, merging, overrides
 from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.core.errors import summary_of
+from rolecall.core.groups import Late
 from rolecall.learn import Gradient, apply_gradient, lr_at
 
 __all__ = (
@@ -287,7 +288,7 @@ class StepCoordinator(Tolerant):
     async def _try_step(self) -> None:
         formation = self._formation
         # Where the run continues, a worker that has made the step must not be cancelled in its test.
-        late = "ignore" if formation.may_change else "cancel"
+        late: Late = "ignore" if formation.may_change else "cancel"
         members = formation.members.within(quorum=1.0, deadline_s=self.deadline_s, late=late)
         try:
             await members.call(AllReduceWorker.step, self.state.round)
@@ -377,11 +378,10 @@ class StepCoordinator(Tolerant):
     async def _abort_steps(self) -> rc.Replies[StepProgress]:
         workers = self.workers
         admitted = workers.only(who for who in workers if who not in self._formation.excluded_until) or workers
-        for patience in 1, PATIENCE:
-            deadline_s = None if self.deadline_s is None else patience * self.deadline_s
-            progress = await admitted.within(quorum=1, deadline_s=deadline_s).call(AllReduceWorker.abort_step)
-            if len(progress.failures) <= len(progress):  # else it may be this node that is cut off
-                break
+        progress = await admitted.within(quorum=1, deadline_s=self.deadline_s).call(AllReduceWorker.abort_step)
+        if self.deadline_s is not None and len(progress.failures) > len(progress):  # this node may be the one cut off
+            patient = admitted.within(quorum=1, deadline_s=PATIENCE * self.deadline_s)
+            progress = await patient.call(AllReduceWorker.abort_step)
         self._exclude(progress.failures)
         return progress
 

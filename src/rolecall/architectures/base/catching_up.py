@@ -73,7 +73,9 @@ class RejoiningReplica(Replica):
     reported and tested. Without the relationship `peer_replicas`, it never catches up.
     """
 
-    peer_replicas: rc.Group[RejoiningReplica] = rc.many(optional=True)
+    peer_replicas: rc.Group[RejoiningReplica] = rc.many(  # pyright: ignore[reportIncompatibleVariableOverride]
+        optional=True
+    )
     reconnects: ClassVar[bool] = True
     """Its node keeps dialling the nodes that have become unreachable."""
     shares_optimizer: ClassVar[bool] = False

@@ -88,8 +88,9 @@ class AllReduceAggregator(rc.Role):
         """
         self.all = self.all or self.members
         among = self._formed if among is None else among
-        while among is not None and len(self.parts) and await take_now(self.parts, _Abandoned(step, self._formation)):
-            pass
+        while among is not None and len(self.parts):
+            if await take_now(self.parts, _Abandoned(step, self._formation)) is None:
+                break
         if among is not None and self.id not in among:
             raise CallerError(f"{self.id}: `among` of step {step} lacks the member itself. Add it.")
         lost = next((who for who in (self.all if among is None else among) if who not in self.members), None)

@@ -6,7 +6,7 @@ import inspect
 import logging
 from abc import abstractmethod
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, ClassVar
 
 import rolecall as rc
 from rolecall.architectures.base.catching_up import RejoiningReplica
@@ -56,14 +56,25 @@ class Peer(RejoiningReplica, RoundExchange):
     downloads the model of one of its `peer_replicas`, and continues in that peer's round.
     """
 
+    skips_rounds: ClassVar[bool] = True
+    """No checkpoint is taken while such a role has returned and is not yet in the round of the others."""
+
     async def main(self) -> None:
         while self.state.round < self.rounds:
+            if self.lockstep and self.has_met_again():
+                self._align_with_checkpoints()
             await self.safe_point()  # in skipped rounds too, because a checkpoint waits for equally many at all peers
             await self.rejoin_peers()
             if self.state.round < self.state.downloaded_round:
                 await self.skip_round()
             else:
                 await self.finish_round(await self.one_round(self.params, self.state.round))
+
+    def _align_with_checkpoints(self) -> None:
+        """Count safe points from the last checkpoint as the others do; a peer that has returned did not stop there."""
+        host: Any = self._host
+        if (gate := host.node.gate) is not None and (round := getattr(gate, "round", None)) is not None:
+            gate.begun[f"{self.id}.main"] = self.state.round - round
 
     @abstractmethod
     async def one_round(self, params: Tensors, round: int) -> Tensors:

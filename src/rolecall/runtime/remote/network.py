@@ -262,6 +262,8 @@ class NodeNetwork:
     def _linked(self, link: Link) -> None:
         self.network.join(link.peer.name, link)
         if self._relinker is not None:
+            if link.peer.address is not None:  # it was dropped with the loss
+                self._contacts.setdefault(link.peer.name, link.peer.address)
             self._relinker.note_link(link.peer)
         self.on_joined(link.peer.name)
 
@@ -269,11 +271,11 @@ class NodeNetwork:
         self._mark_lost(peer.name, why, peer, may_return=not why.startswith(PROTOCOL_VIOLATION))
 
     def _mark_lost(self, peer: str, why: str, identity: NodeIdentity | None = None, *, may_return: bool) -> None:
-        address = self._contacts.pop(peer, None) or (identity and identity.address)
+        address = self._contacts.pop(peer, None) or (None if identity is None else identity.address)
         roles = {role: remote.listed for role, remote in self.network.roles.items() if remote.home == peer}
         self.network.leave(peer, why)
         if may_return and roles and Relinker.is_wanted(self._node):
-            self._relinker = self._relinker or Relinker(self._node, self)
+            self._relinker = self._relinker or Relinker(self.network, self.manager, self._node.spawn)
             lost = {role: listed for role, listed in roles.items() if role not in self.network.roles}
             self._relinker.begin(peer, identity, address, lost)
         self.on_lost(peer, why)

@@ -7,18 +7,17 @@ relationships again. A node that the conductor has declared lost, or where nobod
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import anyio
 
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
+from rolecall.runtime.messaging.directory import LocalNode
+from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.transport.identity import LinkRefused, NodeIdentity, Unreachable
-
-if TYPE_CHECKING:
-    from rolecall.runtime.remote.network import LinkedNode, NodeNetwork
 
 WINDOW_TIMEOUTS: Final = 10
 """For how many heartbeat timeouts a lost node may return, but at least for `LEAST_WINDOW_S`."""
@@ -26,6 +25,15 @@ LEAST_WINDOW_S: Final = 60.0
 FIRST_PAUSE_S: Final = 0.05
 LONGEST_PAUSE_S: Final = 2.0
 _RECOVERING_POLICIES: Final = ("rerun", "reassign")
+
+
+class _Bindings(Protocol):
+    """The roles that a node knows on other nodes."""
+
+    node: LocalNode
+    awaited: set[RoleId]
+
+    def bind(self, role: RoleId, home: str, *, listed: bool = True) -> None: ...
 
 
 @dataclass
@@ -43,14 +51,21 @@ class Relinker:
     It does so if a role of the node has the policy `rerun` or `reassign`, or a true class attribute `reconnects`.
     """
 
-    __slots__ = ("_links", "_lost", "_node")
+    __slots__ = ("_lost", "_manager", "_network", "_spawn")
 
-    def __init__(self, node: LinkedNode, links: NodeNetwork) -> None:
-        self._node, self._links = node, links
+    def __init__(
+        self,
+        network: _Bindings,
+        manager: LinkManager,
+        spawn: Callable[[Callable[[], Coroutine[Any, Any, None]], str], None],
+    ) -> None:
+        self._network = network
+        self._manager = manager
+        self._spawn = spawn
         self._lost: dict[str, _LostNode] = {}
 
     @staticmethod
-    def is_wanted(node: LinkedNode) -> bool:
+    def is_wanted(node: LocalNode) -> bool:
         """Return whether a role of a node can make use of peers that return."""
         instances: list[Any] = list(node.directory)
         return not node.directory.closing and any(
@@ -64,18 +79,18 @@ class Relinker:
         """Expect a node back whose roles have just been unbound; without an address, it must dial this one."""
         self.cancel(peer)
         lost = self._lost[peer] = _LostNode(identity, roles, anyio.CancelScope())
-        self._links.network.awaited.update(roles)
+        self._network.awaited.update(roles)
         if identity is not None:
-            self._links.manager.unfence(identity)
+            self._manager.unfence(identity)
 
         async def wait_for_return() -> None:
-            window_s = max(LEAST_WINDOW_S, WINDOW_TIMEOUTS * self._links.manager.heartbeat_timeout_s)
+            window_s = max(LEAST_WINDOW_S, WINDOW_TIMEOUTS * self._manager.heartbeat_timeout_s)
             with lost.dialling, anyio.move_on_after(window_s):
                 await (anyio.sleep_forever() if address is None else self._dial(peer, address))
             if self._lost.get(peer) is lost:
                 self.cancel(peer)
 
-        self._node.spawn(wait_for_return, f"reconnect to {peer}")
+        self._spawn(wait_for_return, f"reconnect to {peer}")
 
     async def _dial(self, peer: str, address: str) -> None:
         pause_s = FIRST_PAUSE_S
@@ -83,7 +98,7 @@ class Relinker:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
             try:
-                await self._links.manager.dial(address, peer, attempts=1)
+                await self._manager.dial(address, peer, attempts=1)
             except Unreachable as error:
                 if error.is_refused:
                     return
@@ -98,14 +113,12 @@ class Relinker:
         lost = self._lost.pop(identity.name, None)
         if lost is None:
             return
-        network = self._links.network
+        network = self._network
         roles = {role: listed for role, listed in lost.roles.items() if role in network.awaited}
         network.awaited.difference_update(roles)
         lost.dialling.cancel()
-        if identity.address is not None:
-            self._links.add_contacts({identity.name: identity.address})
         if lost.identity is None or lost.identity.life == identity.life:
-            with self._node.directory.bulk():
+            with network.node.directory.bulk():
                 for role, listed in roles.items():
                     network.bind(role, identity.name, listed=listed)
 
@@ -113,6 +126,6 @@ class Relinker:
         """Give up on a node; that life of it is refused from now on."""
         if (lost := self._lost.pop(peer, None)) is not None:
             lost.dialling.cancel()
-            self._links.network.awaited.difference_update(lost.roles)
+            self._network.awaited.difference_update(lost.roles)
             if lost.identity is not None:
-                self._links.manager.fence(*lost.identity.life, "it was unreachable for too long")
+                self._manager.fence(*lost.identity.life, "it was unreachable for too long")
