@@ -183,6 +183,3 @@ class RestartingAgent(SavingAgent):
                     state.write(instance.role, state.read(object.__new__(type(instance.role))))
         living = {instance.id for instance in self._roles}
         await self.restore_roles({role: value for role, value in saved.items() if value is not None and role in living})
-        for instance in self._roles:
-            if saved.get(instance.id) is not None and instance.hosting.snapshot is not None:
-                instance.restore(instance.hosting.snapshot)
