@@ -188,7 +188,7 @@ class Checkpointer:
                     self._limit = self._checkpoints.every or self._rounds((anyio.current_time() - began_s) / done)
                     self._waiting.clear()
                     self.late.clear()
-                    await self._call(Agent.go_on, self._limit)
+                    await self._call(Agent.go_on, self._limit, self._round)
                 with anyio.CancelScope(shield=True):  # `finish` may halt the rounds meanwhile
                     await self._write(taken)
 
@@ -328,6 +328,9 @@ class Checkpointer:
             raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
         states = {role: self._state(role, saved) for role, saved in roles.items()}
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
+        for role in self.late & self._run.lockstep_mains & counters.keys():
+            if getattr(self._run.roles[role].role_class, "skips_rounds", False) and counters[role] != self._round:
+                raise RolecallError(f"{role} is catching up with its peers")
         own = {role: counters[role] for role in self._asynchronous if role in counters}
         # Asynchronous roles have not waited, and will repeat the rounds since their snapshots.
         metrics = [m for m in self._metrics if m.role not in own or not is_after(m, own[m.role])]

@@ -143,10 +143,10 @@ class SavingAgent(MovingAgent):
         return dict(self._node.gate.begun)
 
     @service(allow="manager")
-    async def go_on(self, rounds: int) -> None:
+    async def go_on(self, rounds: int, after_round: int | None = None) -> None:
         """Let all routines go on together, for so many rounds."""
         if self._node.gate is not None:
-            self._node.gate.go_on(rounds)
+            self._node.gate.go_on(rounds, after_round)
 
     @service(allow="manager", concurrent=True)
     async def snapshots(self, roles: list[RoleId] | None = None) -> dict[RoleId, TypedValue]:

@@ -36,6 +36,8 @@ class RoundGate:
         self.started, self._limit, self._waits = started, limit, waits
         self.begun: dict[str, int] = {}
         """How many rounds each routine has begun since all went on together."""
+        self.round: int | None = None
+        """After how many rounds of the run that was, if this node took part."""
         self._news = anyio.Event()
 
     def holds(self, routine: str) -> bool:
@@ -56,9 +58,10 @@ class RoundGate:
         self._limit = limit
         self.wake()
 
-    def go_on(self, limit: int) -> None:
+    def go_on(self, limit: int, round: int | None = None) -> None:
         """Let all routines go on together, for so many rounds."""
         self.begun.clear()
+        self.round = round
         self.hold_at(limit)
 
     def wake(self) -> None:
