@@ -138,8 +138,9 @@ def measure_opening(browser: Browser, directory: Path, repeats: int) -> bool:
                 server.terminate()
         print(f"10,000 clients, 10 rounds of 200: drawn after {totals_s[-1]:.2f} s, {started_s:.2f} s of it to start")
         print(f"  CPU of the server: {cpu_s:.2f} s")
-    print(f"opening: {statistics.median(totals_s):.2f} s; the goal is under {OPEN_GOAL_S:g} s")
-    return statistics.median(totals_s) < OPEN_GOAL_S
+    total_s = statistics.median(totals_s)
+    print(f"opening, with the start of the command: {total_s:.2f} s; the goal is under {OPEN_GOAL_S:g} s")
+    return total_s < OPEN_GOAL_S
 
 
 def main() -> int:

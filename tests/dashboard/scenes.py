@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, redirect_stdout, suppress
 from http.client import HTTPConnection
 from io import StringIO
@@ -22,6 +22,7 @@ import psutil
 from rolecall.cli import main
 from rolecall.control.client import connect_to_entry
 from rolecall.control.registry import entries
+from rolecall.dashboard.address import DashboardAddress
 from rolecall.dashboard.server import DashboardServer
 
 ROOT = Path(__file__).parents[2]
@@ -102,17 +103,18 @@ def in_thread(function, *arguments):
 @contextmanager
 def serve(*directories):
     """Serve the dashboard of run directories from a thread, and yield its address."""
-    server, address, done = DashboardServer([Path(one).resolve() for one in directories]), Future(), threading.Event()
+    server = DashboardServer([Path(one).resolve() for one in directories])
+    address = DashboardAddress.open()
+    url, done = address.url, threading.Event()
 
     async def listen():
-        async with server.listen() as url:
-            address.set_result(url)
+        async with server.listen(address):
             await asyncio.to_thread(done.wait)
 
     thread = threading.Thread(target=asyncio.run, args=(listen(),))
     thread.start()
     try:
-        yield address.result(timeout=60)
+        yield url
     finally:
         done.set()
         thread.join()

@@ -56,6 +56,18 @@ def test_peers_are_averaged_and_a_logged_deviation_is_the_band(tmp_path):
     assert (loss["low"], loss["high"]) == ([1.5], [2.5])
 
 
+def test_clients_that_count_other_rounds_than_the_server_give_no_band(tmp_path):
+    clients = (
+        {"role": f"c{n}/trainer", "time_s": r, "round": r, "loss": n + 9 - r} for n in (0, 1) for r in range(1, 9)
+    )
+    append_metrics(
+        tmp_path, *clients, *({"role": "s/top", "time_s": 4 * r, "round": r, "loss": 9.5 - 4 * r} for r in (1, 2))
+    )
+    with serve(tmp_path) as url:
+        curve = ask(url, "curve?metric=loss")
+    assert (curve["y"], curve["low"], curve["spread"]) == ([5.5, 1.5], [None, None], "")
+
+
 def test_a_long_curve_is_thinned_and_keeps_its_last_value_and_gaps_are_explained(tmp_path):
     append_metrics(tmp_path, *({"role": "a/b", "time_s": n, "round": n, "loss": n} for n in range(1, 6001)))
     append_metrics(tmp_path, {"role": "a/b", "time_s": 1, "round": 1, "diverged": None})

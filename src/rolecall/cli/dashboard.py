@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import os
+import socket
 import subprocess
 import sys
 import time
@@ -20,6 +22,7 @@ import typer
 from rolecall.cli.options import Debug, FormatOption, command, notify, report_errors
 from rolecall.core.errors import MissingDependency
 from rolecall.core.imports import require_package
+from rolecall.dashboard.address import DashboardAddress
 from rolecall.observe.events import EventStream, Format
 
 if TYPE_CHECKING:
@@ -61,8 +64,11 @@ def dashboard(
     from rolecall.runtime.hosting.event_loop import run_on_loop
 
     async def serve(server: DashboardServer) -> None:
-        async with server.listen(port) as url:
-            printer.event("dashboard", {"url": url, "runs": list(map(str, directories))}, f"dashboard: {url}")
+        address = await anyio.to_thread.run_sync(_inherit_address if attached else DashboardAddress.open, port)
+        async with server.listen(address):
+            if not attached:
+                facts = {"url": address.url, "runs": list(map(str, directories))}
+                printer.event("dashboard", facts, f"dashboard: {address.url}")
             await (_outlast_run(server) if attached else anyio.sleep_forever())
 
     with command(format, debug) as printer:
@@ -74,6 +80,13 @@ def dashboard(
         directories = list(dict.fromkeys(map(locate_run, runs or ["runs"])))
         with suppress(KeyboardInterrupt):
             run_on_loop(serve, DashboardServer(directories))
+
+
+def _inherit_address(port: int) -> DashboardAddress:
+    """Return the address that the run has printed; its token comes through the input, which other users cannot see."""
+    given = json.loads(sys.stdin.buffer.readline())
+    listening = socket.socket(fileno=given["socket"]) if given["socket"] else DashboardAddress.open(port).listening
+    return DashboardAddress(listening, given["token"])
 
 
 async def _outlast_run(server: DashboardServer) -> None:
@@ -111,23 +124,29 @@ def attach_dashboard(settings: RunSettings, wanted: bool, *, may_monitor: bool =
 
 @contextmanager
 def _serve_in_background(directory: Path) -> Iterator[None]:
-    """Serve a run from another process, which takes no time from its event loop and survives its Ctrl-C."""
-    arguments = ["dashboard", "--attached", "--format=jsonl", str(directory.resolve())]
-    process = subprocess.Popen(
-        [sys.executable, "-m", "rolecall", *arguments],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    )
+    """Serve a run from another process, which does not delay it, shares no event loop and survives its Ctrl-C."""
+    address = DashboardAddress.open()
+    url = address.url
+    arguments = ["dashboard", "--attached", "--format=jsonl", f"--port={address.port}", str(directory.resolve())]
+    descriptor = address.listening.fileno() if os.name == "posix" else None  # elsewhere it opens the port again
+    with address.listening:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "rolecall", *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            pass_fds=[descriptor] if descriptor else [],
+            start_new_session=True,
+        )
     assert process.stdin is not None and process.stdout is not None
-    try:
-        with process.stdin, process.stdout:
-            first = json.loads(process.stdout.readline() or "{}")
-            if "url" in first:
-                notify(f"dashboard: {first['url']}")
-            else:
-                notify(f"warning: the dashboard did not start: {first.get('error', 'its process ended')}")
+    with process.stdin, process.stdout:
+        process.stdin.write(json.dumps({"socket": descriptor, "token": address.token}).encode() + b"\n")
+        process.stdin.flush()
+        notify(f"dashboard: {url}")
+        try:
             yield
-    finally:
-        process.returncode = 0  # it ends by itself, and nobody waits for it
+        finally:
+            if process.poll():
+                why = json.loads(process.stdout.readline() or "{}").get("error", f"exit code {process.returncode}")
+                notify(f"warning: the dashboard ended early: {why}")
+            process.returncode = 0  # it ends by itself, and nobody waits for it

@@ -1,8 +1,8 @@
 """The curves of a run, with their spread over clients, built up as its metrics arrive.
 
 As in `curve.png`, the line of a metric is the mean over the kind of role with the fewest members that log it. The band
-reaches from the lowest to the highest value of the kind with the most members. If a single role logs the metric, the
-band is one standard deviation to either side, provided that the role logs `NAME_std`.
+reaches from the lowest to the highest value of the kind with the most members. Without such a kind, the
+band is one standard deviation to either side, provided that `NAME_std` is logged with the line.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class CurveIndex:
         """Return what the band around a line means, and a function that returns its edges."""
         comparable = (track for track in self._tracks[name].values() if track.clock == line.clock)
         widest = max(comparable, key=lambda track: len(track.roles))
-        if len(widest.roles) > 1 and (widest is line or line.clock != "time_s"):
+        if len(widest.roles) > 1 and (widest is line or _surrounds(widest, line)):
             return f"lowest to highest {widest.kind}", widest.range_at
         deviations = self._tracks.get(f"{name}_std", {}).get((line.kind, line.clock))
         if deviations is None:
@@ -146,6 +146,13 @@ class CurveIndex:
             return None if mean is None or deviation is None else (mean - deviation, mean + deviation)
 
         return "± one standard deviation over clients", around_mean
+
+
+def _surrounds(band: _Track, line: _Track) -> bool:
+    """Return whether most of a line is within a band. In a hierarchy it is not: each level counts its own rounds."""
+    pairs = ((line.mean_at(x), band.range_at(x)) for x in line.points)
+    within = [edges[0] <= mean <= edges[1] for mean, edges in pairs if mean is not None and edges is not None]
+    return 2 * sum(within) > len(within)
 
 
 def _group(xs: Sequence[float]) -> list[Sequence[float]]:

@@ -11,7 +11,7 @@ from rolecall.dashboard.watching import WatchedRun
 
 _LOG_LINES = 200
 _MAX_LABELS = 100
-_MAX_ABSENCES = 5
+_MAX_ABSENCES = 2
 _RECENT_METRICS = 20
 
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import secrets
-import socket
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -23,6 +21,7 @@ from aiohttp.typedefs import Handler
 from rolecall.control.registry import RunEntry, entries
 from rolecall.core.errors import ConfigError, RolecallError, summary_of
 from rolecall.dashboard.access import add_security_headers, refusal, require_access
+from rolecall.dashboard.address import DashboardAddress
 from rolecall.dashboard.details import node_view
 from rolecall.dashboard.graph import graph_view
 from rolecall.dashboard.steering import RunSteering
@@ -58,26 +57,20 @@ class DashboardServer:
         self._reading = asyncio.Lock()
 
     @asynccontextmanager
-    async def listen(self, port: int = 0) -> AsyncIterator[str]:
-        """Serve while the body runs, and yield the address of the page with a new token; port 0 is any free port."""
-        token = secrets.token_urlsafe(24)
-        app = web.Application(middlewares=[require_access(token, frozenset(self._files)), _report_errors])
+    async def listen(self, address: DashboardAddress) -> AsyncIterator[None]:
+        """Serve at an address while the body runs, then close its socket."""
+        app = web.Application(middlewares=[require_access(address.token, frozenset(self._files)), _report_errors])
         app.on_response_prepare.append(add_security_headers)
         app.add_routes(web.get(path, self._file) for path in self._files)
         app.router.add_get("/api/runs", self._describe)
         app.router.add_get(r"/api/runs/{run:\d{1,3}}/{view:graph|timeline|curve|node}", self._view)
         app.router.add_post(r"/api/runs/{run:\d{1,3}}/{action:pause|continue|stop|move}", self._steer)
-        try:
-            listening = socket.create_server(("127.0.0.1", port))
-        except OSError as error:
-            hint = "Choose another port, or omit the option to get a free one"
-            raise ConfigError(f"--port {port}", f"it cannot be used ({error.strerror})", hint=hint) from None
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
-        with listening:
+        with address.listening:
             await runner.setup()
             try:
-                await web.SockSite(runner, listening).start()
-                yield f"http://127.0.0.1:{listening.getsockname()[1]}/#token={token}"
+                await web.SockSite(runner, address.listening).start()
+                yield
             finally:
                 await runner.cleanup()
                 for steering in self._steering:

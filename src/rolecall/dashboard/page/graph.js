@@ -34,9 +34,10 @@ export class Graph {
       const radius = node.hub ? 17 : Math.min(13, (0.78 * Math.PI * ringRadius) / onRing);
       Object.assign(places.get(node.name), { node, radius });
     }
-    const busiest = Math.max(0, ...graph.links.map((link) => link.bytes));
+    const single = graph.links.filter(({ a, b }) => a !== OTHERS && b !== OTHERS); // the sum would dwarf them
+    const busiest = Math.max(0, ...single.map((link) => link.bytes));
     const widest = graph.links.length > 60 ? 2 : 5;
-    const widthOf = (link) => 0.6 + (busiest && ((widest - 0.6) * link.bytes) / busiest);
+    const widthOf = (link) => 0.6 + (busiest && (widest - 0.6) * Math.min(2, link.bytes / busiest));
 
     byId("graph").setAttribute("viewBox", roomy ? "-272 -226 544 452" : "-272 -272 544 544");
     this.#drawing.replaceChildren(
@@ -125,7 +126,7 @@ function levelLabel({ node, radius, angle = Math.PI / 2 }) {
   const middle = sin * (radius + 6 + 7 * lines.length);
   const texts = lines.map((line, index) => {
     const y = middle + 14 * (index - (lines.length - 1) / 2) + 4;
-    return svg("text", { class: index ? "muted" : "name", x: cos * (radius + 5), y, "text-anchor": anchor }, line);
+    return svg("text", { class: index ? "muted" : "name", x: cos * (radius + 7), y, "text-anchor": anchor }, line);
   });
   if (!node.hub) return texts;
   const width = 8 + Math.max(...lines.map((line, index) => line.length * (index ? 6.2 : 8)));

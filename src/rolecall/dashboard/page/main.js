@@ -138,6 +138,7 @@ function openNode(name, opener) {
   setText(byId("details-title"), name);
   for (const id of ["details", "log", "move-result"]) byId(id).replaceChildren();
   byId("move").hidden = true;
+  byId("move-to").value = "";
   byId("details-panel").hidden = false;
   byId("details-title").focus();
   redraw();
