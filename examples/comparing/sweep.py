@@ -1,4 +1,4 @@
-"""Tune the learning rate of a builder of one's own and of a baseline, and compare the best of each."""
+"""Tune the learning rate of a custom builder and of a baseline, and compare the best of each."""
 
 from __future__ import annotations
 

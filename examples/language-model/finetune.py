@@ -22,7 +22,7 @@ SIGNS = ["a cough", "a sore leg", "a fever", "no appetite"]
 
 
 def language_model() -> nn.Module:
-    """Return the pretrained model with new adapters; `peft` freezes all else, which is therefore not sent."""
+    """Return the pretrained model with new adapters; `peft` freezes the other weights, so they are not sent."""
     adapters = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=32, target_modules=["c_attn"], fan_in_fan_out=True)
     module: nn.Module = get_peft_model(AutoModelForCausalLM.from_pretrained(NAME), adapters)
     return module

@@ -1,4 +1,4 @@
-"""A data set of one's own: measurements of a few people, each of whom has a bias."""
+"""A custom data set: measurements of a few people, each of whom has a bias."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SEED = 5  # no parameter: elements get a seed of their own for each slot, and tr
 
 
 def habits(part: str = "train") -> ArrayDataset:
-    """Return points of three classes, and whose each of them is: every person has a bias."""
+    """Return points of three classes, each with the id of its person. Every person has a bias."""
     random = np.random.default_rng([SEED, part == "test"])
     centres = np.random.default_rng(SEED).normal(size=(CLASSES, INPUTS), scale=2)
     users = np.repeat(np.arange(PEOPLE), EACH)
@@ -22,5 +22,5 @@ def habits(part: str = "train") -> ArrayDataset:
 
 
 def share(index: int, of: int, seed: int = 0) -> ArrayDataset:
-    """Return what client number `index` of `of` holds: whole people."""
+    """Return the partition of client number `index` of `of`. A person's samples stay together."""
     return shard(habits(), "users", index=index, of=of, seed=seed)

@@ -1,4 +1,4 @@
-"""A model of one's own, without torch: softmax regression in numpy."""
+"""A custom model, without torch: softmax regression in numpy."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from rolecall.learn import TorchModel, load
 
 
 class Block(nn.Module):
-    """Two convolutions with batch normalisation, and a way around them."""
+    """Two convolutions with batch normalisation, and a skip connection."""
 
     def __init__(self, inputs: int, outputs: int, stride: int = 1) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class Block(nn.Module):
 
 
 class ResNet18(nn.Sequential):
-    """He and others 2016; theirs is 64 wide, and takes colour."""
+    """ResNet-18 (He et al. 2016). The original has width 64 and takes colour images."""
 
     def __init__(self, width: int = 8, classes: int = 10) -> None:
         layers = [nn.Conv2d(1, width, 3, stride=2, padding=1, bias=False), nn.BatchNorm2d(width), nn.ReLU()]
@@ -46,7 +46,7 @@ class ResNet18(nn.Sequential):
 
 
 class Clothes(Dataset[tuple[torch.Tensor, int]]):
-    """Images of Fashion-MNIST; those for training are shifted and mirrored anew whenever they are read."""
+    """Images of Fashion-MNIST; training images are randomly shifted and flipped each time they are read."""
 
     def __init__(self, images: range, augmented: bool = False) -> None:
         found = load("fashion-mnist", "train" if augmented else "test").subset(images)
@@ -65,7 +65,7 @@ class Clothes(Dataset[tuple[torch.Tensor, int]]):
 
 
 def application(clients: int = 4, images: int = 500, rounds: int = 5) -> rc.App:
-    """Return the application; each client has so many images of its own."""
+    """Return the application; `images` is the number of images per client."""
     shares = [range(client * images, (client + 1) * images) for client in range(clients)]
     loaders = [DataLoader(Clothes(share, augmented=True), shuffle=True) for share in shares]
     model = TorchModel(ResNet18, momentum=0.9, weight_decay=5e-4)

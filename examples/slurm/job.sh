@@ -1,6 +1,6 @@
 #!/bin/bash
 #SBATCH --job-name=rolecall --nodes=2 --ntasks-per-node=1
-# Deals the clients of app.yaml to the machines of a job. What follows `sbatch job.sh` are options of `rolecall run`.
+# Distributes the clients of app.yaml over the machines of a job. Arguments after `job.sh` are passed to `rolecall run`.
 set -euo pipefail
 export CLIENTS=10
 export PORT=$((20000 + SLURM_JOB_ID % 10000)) # jobs that share a machine have ports of their own

@@ -1,4 +1,4 @@
-"""Clients teach a language model to tell praise from blame, and send no more than its adapters."""
+"""Clients fine-tune a language model for sentiment classification, and send only its adapters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ tokenizer = PreTrainedTokenizerFast(tokenizer_object=splitter, pad_token="[PAD]"
 
 
 def reviews(count: int, seed: int) -> Dataset:
-    """Return reviews of products as tokens, with the label 1 for praise."""
+    """Return tokenized product reviews, with the label 1 for positive ones."""
     draws = random.Random(seed)
     labels, products = draws.choices((0, 1), k=count), draws.choices(PRODUCTS, k=count)
     texts = [
@@ -62,4 +62,4 @@ app = fedavg.app(
 if __name__ == "__main__":
     history = rc.run_sync(app, seed=7)
     sent, whole = model.parameters().size, model.snapshot().size
-    print(f"accuracy {history.last('accuracy'):.2f}; {sent:,} of {whole:,} values travel")
+    print(f"accuracy {history.last('accuracy'):.2f}; {sent:,} of {whole:,} values are sent")

@@ -158,7 +158,7 @@ def test_a_preset_that_no_role_has_is_a_slip_unless_it_was_included(tmp_path: Pa
 def test_what_a_preset_says_wrongly_is_found_where_it_says_it(tmp_path: Path) -> None:
     text = "name: x\nnodes: {a: }\nroles: {a: {r: {class: m:A}}}\n"
     text += "presets:\n  m:A:\n    options:\n      x: $nod\n"
-    with pytest.raises(ConfigError, match=r"app.yaml:7: presets.m:A.options.x: .nod has no meaning"):
+    with pytest.raises(ConfigError, match=r"app.yaml:7: presets.m:A.options.x: .nod is not a built-in value"):
         rc.expand(load(tmp_path, text))
 
 
@@ -231,7 +231,7 @@ def test_expanding_twice_changes_nothing_but_the_seed() -> None:
     assert rc.expand(once) is once
     again = rc.expand(once, seed=9)
     assert (again.seed, again.roles) == (9, once.roles)
-    with pytest.raises(ConfigError, match="it is expanded already, so `--set a=1` has no effect"):
+    with pytest.raises(ConfigError, match="it is already expanded, so `--set a=1` has no effect"):
         rc.expand(once, ["a=1"])
 
 
@@ -282,7 +282,7 @@ def test_a_pattern_in_start_becomes_a_call_for_each_role() -> None:
         ({"nodes": {"a/b": rc.NodeSpec()}}, "'a/b' cannot name a node"),
         (
             {"nodes": {"c[1-2]": rc.NodeSpec(), "c2": rc.NodeSpec()}},
-            r"nodes.c2: the node 'c2' is also made by 'c\[1-2\]'",
+            r"nodes.c2: the node 'c2' is also defined by 'c\[1-2\]'",
         ),
         ({"nodes": {"c": rc.NodeSpec(device=["x"])}}, "nodes.c.device: found a list of 1, expected text"),
         ({"roles": {"clint*": {"t": ROLE}}}, r"roles.clint\*: no node matches 'clint\*'. Did you mean 'client\*'"),
@@ -293,15 +293,15 @@ def test_a_pattern_in_start_becomes_a_call_for_each_role() -> None:
         ({"roles": {"client[1-9]": {"t": ROLE}}}, r"roles.client\[1-9\]: there is no node 'client4'"),
         ({"roles": {"client[1-": {"t": ROLE}}}, "unmatched bracket"),
         ({"roles": {"client1": {"a b": ROLE}}}, "'a b' cannot name a node or a role"),
-        ({"roles": {"client1": {"node": ROLE}}}, "every node has a role 'node' of its own"),
+        ({"roles": {"client1": {"node": ROLE}}}, "the name 'node' is reserved on every node"),
         (
             {"roles": {"client*": {"t": ROLE}, "client[2-3]": {"t": ROLE}}},
-            r"roles.client\[2-3\].t: the role 't' on the node 'client2' is there already, from app 'x': "
+            r"roles.client\[2-3\].t: the role 't' on the node 'client2' is already defined in app 'x': "
             r"roles.client\*.t",
         ),
         (
             {"roles": {"client1": {"t": rc.RoleSpec("m:T", elements={"e": rc.ElementSpec()})}}},
-            "nothing says what this element",
+            "this element has no class, factory or value",
         ),
         (
             {"roles": {"client1": {"t": rc.RoleSpec("m:T", elements={"e": rc.ElementSpec("m:E", factory="m:f")})}}},

@@ -237,8 +237,8 @@ def test_an_error_names_the_included_file(tmp_path: Path) -> None:
     [
         ("include: bas.yaml\nname: x", r"app.yaml:1: include: there is no file .*bas.yaml. Did you mean 'base.yaml'"),
         ("name: x\ninclude: [base.yaml, no.yaml]", r"app.yaml:2: include\[1\]: there is no file"),
-        ("include: app.yaml", "in a circle: app.yaml -> app.yaml"),
-        ("include: loop.yaml", "in a circle: app.yaml -> loop.yaml -> app.yaml"),
+        ("include: app.yaml", "in a cycle: app.yaml -> app.yaml"),
+        ("include: loop.yaml", "in a cycle: app.yaml -> loop.yaml -> app.yaml"),
         ("include: {a: 1}", "found a mapping .a., expected a list of files"),
         ("[1]", "found a list of 1, expected a mapping"),
         ("", "found nothing, expected a mapping"),

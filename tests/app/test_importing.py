@@ -163,7 +163,7 @@ def test_a_registered_factory_is_found_by_its_name() -> None:
         ("rolecall.core.ids:match", "the module rolecall.core.ids has no 'match'. Did you mean 'matches'"),
         ("rolecall.core.ids:Xyz", "It has RoleId, expand_range, .*natural_key"),
         ("rolecall.core.id:x", "there is no module rolecall.core.id. Did you mean 'rolecall.core.ids'"),
-        ("rolecall.zzz.x:y", "there is no module rolecall.zzz. In rolecall there are: .*core"),
+        ("rolecall.zzz.x:y", "there is no module rolecall.zzz. Modules in rolecall: .*core"),
         ("rolecal.core:y", "there is no module rolecal. Did you mean 'rolecall'"),
         ("qqqqqq:y", "Is it installed, or beside the application's file"),
     ],

@@ -51,8 +51,8 @@ def test_parameters_refer_to_each_other() -> None:
         ("${rounds.x}", "there is no parameter 'rounds.x'"),
         ("${}", "there is no parameter ''"),
         ("${ordinal}", r"Write \$ordinal"),
-        ("a${data}", "cannot stand inside a text"),
-        ("a${none}", "is nothing and cannot stand inside a text"),
+        ("a${data}", "cannot be used inside a string"),
+        ("a${none}", "is nothing and cannot be used inside a string"),
     ],
 )
 def test_a_wrong_reference_says_what_there_is(text: str, says: str) -> None:
@@ -61,12 +61,12 @@ def test_a_wrong_reference_says_what_there_is(text: str, says: str) -> None:
 
 
 def test_a_circle_is_named() -> None:
-    with pytest.raises(ConfigError, match="in a circle: a -> b -> a"):
+    with pytest.raises(ConfigError, match="in a cycle: a -> b -> a"):
         replaced("${a}", {"a": "${b}", "b": "${a}"})
 
 
 def test_two_keys_that_become_one_are_refused() -> None:
-    with pytest.raises(ConfigError, match="with its parameters the key is 'n30', as another is"):
+    with pytest.raises(ConfigError, match="the key 'n30' appears twice once parameters are filled in"):
         replaced({"n30": 1, "n${rounds}": 2})
 
 
@@ -104,7 +104,7 @@ def test_overriding_leaves_the_defaults_alone_and_the_last_one_wins() -> None:
         ("round=3", "there is no parameter 'round'. Did you mean 'rounds'"),
         ("data.datset=3", "there is no parameter 'data.datset'. Did you mean 'data.dataset'"),
         ("rounds.x=3", "there is no parameter 'rounds.x'"),
-        ("rounds=many", "found 'many', expected a number, as the default 30 is"),
+        ("rounds=many", "found 'many', expected a number, like the default 30"),
         ("rounds=true", "found True, expected a number"),
         ("rounds=", "found nothing, expected a number"),
         ("fast=3", "found 3, expected true or false"),

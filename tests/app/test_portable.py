@@ -51,16 +51,18 @@ def test_there_and_back(write: Write) -> None:
     [
         (
             rc.RoleSpec("m:C", options={"xs": [1, {"a": threading.Lock()}]}),
-            r"roles.n.role.options.xs\[1\].a: other processes cannot get it: an object of type _thread.lock belongs to",
+            r"roles.n.role.options.xs\[1\].a: it cannot be sent to other processes: "
+            r"an object of type _thread.lock belongs to",
         ),
         (
             rc.RoleSpec("m:C", elements={"data": rc.ElementSpec(value=[np.zeros(3), sys.__stdout__])}),
-            r"roles.n.role.elements.data.value: other processes cannot get it: an object of type _io.TextIOWrapper "
-            r"belongs to this process \(.*\). Have the nodes make it: write `factory=` .*engine `local`",
+            r"roles.n.role.elements.data.value: it cannot be sent to other processes: "
+            r"an object of type _io.TextIOWrapper "
+            r"belongs to this process \(.*\). Create it on the nodes: write `factory=` .*engine `local`",
         ),
         (
             rc.RoleSpec("m:C", elements={"model": rc.ElementSpec(factory=lambda: 1)}),
-            "elements.model.factory: other processes cannot get it: a lambda cannot be imported by a name. Define",
+            "elements.model.factory: it cannot be sent to other processes: a lambda cannot be imported by name. Define",
         ),
     ],
 )
@@ -138,7 +140,8 @@ def deployment_options(tree: dict[str, Any]) -> dict[str, Any]:
 def test_classes_of_the_main_program_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Here, "__module__", "__main__")
     with pytest.raises(
-        ConfigError, match=r"roles.n.role.class: other processes cannot get it: the class Here cannot be imported"
+        ConfigError,
+        match=r"roles.n.role.class: it cannot be sent to other processes: the class Here cannot be imported",
     ):
         portable(made(rc.RoleSpec(Here)))
 
@@ -147,7 +150,7 @@ def test_modules_made_here_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     module = ModuleType("made_here")
     monkeypatch.setitem(sys.modules, "made_here", module)
     monkeypatch.setattr(module, "Here", Here, raising=False)
-    with pytest.raises(ConfigError, match=r"class: the module made_here of made_here:Here was made in this process"):
+    with pytest.raises(ConfigError, match=r"class: the module made_here of made_here:Here was created in this process"):
         portable(made(rc.RoleSpec("made_here:Here")))
 
 
@@ -209,7 +212,9 @@ def test_arguments_and_directories_are_checked_too() -> None:
 def test_elements_are_saved_where_the_operator_has_named_a_directory() -> None:
     element = {"factory": "mine:f", "restore": "model.safetensors"}
     tree = {"name": "app", "roles": {"n": {"role": {"class": "mine:C", "elements": {"model": element}}}}}
-    with pytest.raises(ConfigError, match=r"elements.model.restore: node 'n' saves and restores no elements"):
+    with pytest.raises(
+        ConfigError, match=r"elements.model.restore: node 'n' is not allowed to save or restore elements"
+    ):
         ImportPolicy(("mine",), strict=True).check(tree, "n")
     ImportPolicy(("mine",), strict=True, files="/srv").check(tree, "n")
     ImportPolicy(("mine",)).check(tree, "n")

@@ -145,11 +145,11 @@ def test_modules_of_torch_with_their_weights() -> None:
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        (lambda: 1, "a lambda cannot be imported by a name"),
-        (Own(np.ones(1), lambda x: x), "a lambda cannot be imported by a name"),
+        (lambda: 1, "a lambda cannot be imported by name"),
+        (Own(np.ones(1), lambda x: x), "a lambda cannot be imported by name"),
         ([threading.Lock()], r"an object of type _thread.lock belongs to this process \(cannot pickle"),
         (np.array(["a"]), "numpy.ndarray of dtype str32 cannot be sent"),
-        (Own(np.ones(1), 3).__len__, "the function Own.__len__ cannot be imported by a name"),
+        (Own(np.ones(1), 3).__len__, "the function Own.__len__ cannot be imported by name"),
         (
             [np.ones(1) for _ in range(9000)],
             "an object of type builtins.list holds 9,000 arrays, and 8,192 can be sent at",
@@ -178,7 +178,7 @@ def test_names_are_known_before_anything_is_imported() -> None:
     ],
 )
 def test_tables_that_stand_for_nothing(table: list[Any]) -> None:
-    with pytest.raises(ValueError, match="it cannot be made again here"):
+    with pytest.raises(ValueError, match="it cannot be rebuilt on this node"):
         unpacked(table)
 
 
@@ -200,6 +200,6 @@ def test_the_dtype_of_a_tensor_imports_nothing() -> None:
     for dtype in (f"{never_imported}:s", "torch:load", "load", "float33"):
         table = [["tensor", np.zeros(2, np.float32), dtype, False, False]]
         assert not list(names_in(table))
-        with pytest.raises(ValueError, match=f"{dtype!r} is no dtype"):
+        with pytest.raises(ValueError, match=f"{dtype!r} is not a torch dtype"):
             unpacked(table)
     assert never_imported not in sys.modules

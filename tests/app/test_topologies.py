@@ -107,11 +107,11 @@ def test_the_lists_are_the_callers_own() -> None:
         ("ring(3)", "written ring"),
         ("regular", r"written regular\(K\)"),
         ("regular(4", "closing parenthesis"),
-        ("regular(four)", "'four', expected a whole number"),
+        ("regular(four)", "'four', expected an integer"),
         ("regular(0)", "at least one neighbour"),
         ("random(2)", "expected a number from 0 to 1"),
         ("random(nan)", "expected a number from 0 to 1"),
-        ("random(0.01)", "no graph connected all 10"),
+        ("random(0.01)", "sampled graphs connected all 10"),
         ("small-world(3, 0.1)", "Use an even number"),
         ("small-world(4)", r"written small-world\(K, P\)"),
         ("star(client11)", "its centre is not among the members. Did you mean"),
@@ -135,7 +135,7 @@ def test_a_group_too_small_for_a_regular_graph_is_complete() -> None:
 
 def test_a_specification_is_checked_without_members() -> None:
     assert neighbours("regular(400)", []) == {}
-    with pytest.raises(ConfigError, match=r"no such topology. There are complete, .*regular\(K\)"):
+    with pytest.raises(ConfigError, match=r"no such topology. Available: complete, .*regular\(K\)"):
         neighbours("torus", [])
 
 

@@ -80,7 +80,7 @@ def test_who_goes_on_with_other_data_is_warned(tmp_path: Path, caplog: pytest.Lo
     assert not go_on(16, checkpoints=tmp_path)
     assert not go_on(16, resume=tmp_path / "last-checkpoint.safetensors", checkpoints=tmp_path / "same")
     for changed in {"samples": 15}, {"samples": 16, "clients": 3}:
-        assert "client1/trainer (and 1 more) had other data before" in go_on(
+        assert "client1/trainer (and 1 more) had different data before" in go_on(
             **changed, resume=tmp_path, checkpoints=tmp_path / "other"
         )
 

@@ -41,7 +41,7 @@ def test_nothing_is_overwritten(folder: Path, rolecall: Rolecall) -> None:
         done = rolecall("certs", *command, "--dir", str(folder))
         assert done.code == 2
         assert named in done.err
-        assert "it is there already" in done.err
+        assert "the file already exists" in done.err
     assert {path: path.read_bytes() for path in folder.iterdir()} == before
 
 

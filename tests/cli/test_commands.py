@@ -66,12 +66,12 @@ def test_wrong_usage_is_one_line_and_code_2(rolecall: Rolecall, arguments: list[
     ("arguments", "message"),
     [
         (["run", "."], "this directory has no application in it"),
-        (["run", os.devnull], f"{os.devnull}: this is no file"),
+        (["run", os.devnull], f"{os.devnull}: this is not a file"),
         (["run", "file.yaml"], "file.yaml: the file cannot be read"),
         (["run", "x\udcff.yaml"], "there is no such file"),
-        (["certs", "init", "--dir", "file.yaml"], "file.yaml: the directory cannot be made (File exists)"),
+        (["certs", "init", "--dir", "file.yaml"], "file.yaml: the directory cannot be created (File exists)"),
         (["certs", "init", "--days", "99999999"], "Invalid value for '--days'"),
-        (["status", "--at", ""], "'': this is no address"),
+        (["status", "--at", ""], "'': this is not a valid address"),
         (["replay", "file.yaml"], "file.yaml: this is no directory of a run"),
     ],
 )

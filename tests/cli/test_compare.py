@@ -116,7 +116,7 @@ def test_ctrl_c_keeps_what_is_done(tmp_path: Path) -> None:
         (["fedavg", "--partition", "idd"], "there is no such scheme"),
         (["fedavg", "--device", "egde"], "there is no device profile 'egde'"),
         (["fedavg", "--network", "wify"], "there is no network profile 'wify'"),
-        (["fedavg", "--seeds", "few"], "--seeds few: expected how many, or a list"),
+        (["fedavg", "--seeds", "few"], "--seeds few: expected a count or a list"),
         (["fedavg", "--vary", "fraction"], "--vary fraction: expected KEY=V1,V2"),
         (["fedavg", "--vary", "fractoin=0.1"], "no parameter or option 'fractoin'. Did you mean 'fraction'?"),
         (["fedavg", "--seconds", "3"], "there are several budgets"),

@@ -98,7 +98,7 @@ def test_without_a_command_it_explains_itself(rolecall: Rolecall) -> None:
 def test_a_directory_that_is_not_there(rolecall: Rolecall) -> None:
     done = rolecall("data", "list", "--data-dir", "/no/such/place", "--format", "jsonl")
     assert done.code == done.last["exit_code"] == 3
-    assert done.last["error"] == "/no/such/place: there is no such directory. Check what --data-dir names."
+    assert done.last["error"] == "/no/such/place: there is no such directory. Check --data-dir."
 
 
 def test_files_are_shown_by_site_and_class(rolecall: Rolecall, tmp_path: Path) -> None:

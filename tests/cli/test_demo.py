@@ -37,7 +37,7 @@ def test_an_unknown_demo(rolecall: Rolecall, tmp_path: Path) -> None:
     done = rolecall("demo", "fedvag", "--runs-dir", tmp_path, "--format", "jsonl")
     assert done.code == 2
     known = ", ".join(CATALOGUE) + "; or module:function"
-    message = f"rolecall demo: there is no demo 'fedvag'. Did you mean 'fedavg'? There are: {known}."
+    message = f"rolecall demo: there is no demo 'fedvag'. Did you mean 'fedavg'? Available: {known}."
     assert done.err == f"error: {message}\n"
     assert (done.last["event"], done.last["error"]) == ("failed", message)
     assert list(tmp_path.iterdir()) == []

@@ -178,7 +178,7 @@ def test_relationships_are_made_to_name_others(rolecall: Rolecall, adding: dict[
     said = rolecall("relate", "n1/relating", "adders", "n2/adder", "--add").out
     assert (said, who()) == ("adders of n1/relating now includes n2/adder.\n", ["n1/adder", "n2/adder"])
     absent = rolecall("relate", "n1/relating", "adders", "n1/*", "--remove")
-    assert (absent.code, "n1/* cannot be removed from what it names: n1/adder, n2/adder" in absent.err) == (2, True)
+    assert (absent.code, "n1/* cannot be removed; its targets are: n1/adder, n2/adder" in absent.err) == (2, True)
     assert rolecall("relate", "n1/relating", "adders", "n1/adder", "--remove").code == 0
     assert who() == ["n2/adder"]
     assert rolecall("relate", "n1", "friends", "*/adder").out == "friends of n1 is now */adder.\n"
@@ -293,7 +293,7 @@ def test_a_run_is_stopped_in_good_order(rolecall: Rolecall, state: Path, adding:
     run = detached(state, application(state, name="brief"), "--engine", "processes", "--seed", "0")
     ambiguous = rolecall("status", "n1")
     assert ambiguous.code == 2
-    assert f"it could be any of 2: {adding['id']}, {run['id']}. Say which with --run" in ambiguous.err
+    assert f"it matches 2 runs or nodes: {adding['id']}, {run['id']}. Choose one with --run" in ambiguous.err
     assert rolecall("call", "n1/adder", "add", "numbers=[5]", "--run", "brief").out == "5\n"
     done = rolecall("stop", "brief")
     assert done.out == f"{run['id']} has ended.\n", done.err
@@ -353,7 +353,7 @@ def test_without_runs_and_nodes(rolecall: Rolecall, tmp_path: Path, monkeypatch:
     monkeypatch.setenv("ROLECALL_STATE", str(tmp_path))
     tmp_path.chmod(0o700)
     assert rolecall("ps").out == "No runs or nodes were found on this machine.\n"
-    assert "no run and no node can be found here. Start one: rolecall run APP" in rolecall("status").err
+    assert "no run or node was found. Start one: rolecall run APP" in rolecall("status").err
     tmp_path.chmod(0o755)
     done = rolecall("ps")
     assert (done.code, "other users can read it" in done.err) == (2, True)

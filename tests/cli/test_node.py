@@ -69,7 +69,7 @@ def test_a_node_says_where_it_listens_and_ends_when_it_is_told(secret_file: Path
         out, err = node.communicate()
     assert node.returncode == 0, err
     assert out == ""
-    assert "Stopping in good order" in err
+    assert "Stopping gracefully" in err
 
 
 def test_programs_get_json_lines_and_the_last_is_terminal(certs: Path) -> None:
@@ -158,13 +158,13 @@ def test_without_a_secret_it_does_not_listen_at_all(rolecall: Rolecall) -> None:
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["a"], "Say where it listens (--listen HOST:PORT)"),
+        (["a"], "Pass its own address (--listen HOST:PORT)"),
         (["a", "--listen", "here"], "Write host:port, such as 127.0.0.1:4000"),
         (["a", "--join", "there"], "Write host:port, such as 127.0.0.1:4000"),
         (["a[3-1]", "--listen", "127.0.0.1:0"], "a[3-1]"),
-        (["a", "b", "--listen", "127.0.0.1:65535"], "'127.0.0.1:65536': this is no address"),
+        (["a", "b", "--listen", "127.0.0.1:65535"], "'127.0.0.1:65536': this is not a valid address"),
         (["a/b", "--listen", "127.0.0.1:0"], "a/b"),
-        (["conductor", "--listen", "127.0.0.1:0"], "'conductor' is the name of the node that conducts"),
+        (["conductor", "--listen", "127.0.0.1:0"], "the name 'conductor' is reserved"),
     ],
 )
 def test_what_makes_no_sense_is_refused(

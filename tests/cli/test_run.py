@@ -279,7 +279,7 @@ def test_ctrl_c_ends_a_run_in_good_order(run: Run, tmp_path: Path) -> None:
     assert done.code == 5
     assert (done.last["event"], done.last["status"]) == ("finished", "stopped")
     assert 1 <= done.last["rounds"] < 1000
-    assert done.err == "Stopping in good order; once more to abort.\n"
+    assert done.err == "Stopping gracefully; interrupt again to abort.\n"
     assert (only_run(tmp_path) / "model.safetensors").exists()
     assert signal.getsignal(signal.SIGINT) is before
 
@@ -326,7 +326,7 @@ def test_the_data_directory_is_passed_on(run: Run, tmp_path: Path) -> None:
     assert os.environ["ROLECALL_DATA"] == str(tmp_path)
     done = run(application(tmp_path), "--data-dir", tmp_path / "nowhere")
     assert done.code == 3
-    assert "Check what --data-dir names" in done.err
+    assert "Check --data-dir" in done.err
 
 
 def test_without_matplotlib_there_is_a_hint_and_no_plot(

@@ -107,7 +107,7 @@ async def test_a_foreign_authority_is_not_believed(certs: Path, tmp_path: Path) 
 
     async with node(certs, []) as manager:
         address = await manager.listen()
-        with pytest.raises(LinkRefused, match="the certificate of the node there is not acceptable"):
+        with pytest.raises(LinkRefused, match="the certificate of the remote node is not acceptable"):
             async with connect(address, tls=await asyncio.to_thread(foreign)):
                 pass
 

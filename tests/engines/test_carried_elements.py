@@ -73,6 +73,6 @@ def test_a_role_needs_no_file_on_the_other_node_and_leaves_no_memory_behind(
     assert history.returned["b/porter.carry"] == ["[1. 1.]", "1"]
 
 
-@pytest.mark.parametrize(("holder", "why"), [("Silo", "reads other data"), ("Pinned", "movable = False")])
+@pytest.mark.parametrize(("holder", "why"), [("Silo", "differs from the role's data"), ("Pinned", "movable = False")])
 def test_a_role_that_would_be_another_over_there_stays(holder: str, why: str) -> None:
     assert why in rc.run_sync(carrying("refused", holder=holder)).returned["b/porter.refused"]

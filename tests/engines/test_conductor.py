@@ -233,7 +233,7 @@ async def test_a_deployment_that_fails_on_one_node_is_rolled_back(roles: Any, wh
             await f.conduct()
         says = {
             "refused": "node b: app 'parts': roles.b.part.class: node 'b' does not import 'conducted_roles:Part', "
-            "only other and what is in them. Whoever starts the node decides that, with `--allow`.",
+            "only other and their submodules. Start the node with `--allow PACKAGE` to permit it.",
             "cannot be made": "node b: b/part: Part() raised TypeError: it takes no such option.",
         }
         assert str(raised.value) == says[why]

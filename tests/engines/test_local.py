@@ -202,7 +202,7 @@ async def test_what_was_prepared_gets_another_seed_but_no_other_parameters() -> 
     assert (await rc.run(prepared)).app.seed == 1
     changed = (await rc.run(prepared, seed=2, heartbeat_timeout_s=9.0)).app
     assert (changed.seed, changed.heartbeat_timeout_s) == (2, 9.0)
-    with pytest.raises(rc.errors.ConfigError, match="it is expanded already, so `--set n=3` has no effect"):
+    with pytest.raises(rc.errors.ConfigError, match="it is already expanded, so `--set n=3` has no effect"):
         await rc.run(prepared, overrides=["n=3"])
 
 

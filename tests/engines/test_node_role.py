@@ -134,8 +134,9 @@ async def test_a_node_imports_what_its_operator_allows(engine: Runner) -> None:
 async def test_a_class_of_one_process_does_not_travel(engine: Runner) -> None:
     history = await engine(managing("Picky"), "processes")
     assert history.returned["lead/lead.run"] == (
-        "assign: roles.node.role.class: other processes cannot get it: the class Picky.run.<locals>.Local cannot be "
-        "imported by a name. Define it at the top of a module, or of the script, where other processes can import it."
+        "assign: roles.node.role.class: it cannot be sent to other processes: "
+        "the class Picky.run.<locals>.Local cannot be "
+        "imported by name. Define it at the top of a module, or of the script, where other processes can import it."
     )
     assert (await engine(managing("Picky"), "local")).returned["lead/lead.run"] == "assigned"
 

@@ -192,7 +192,7 @@ async def test_elements_are_saved_in_the_directory_of_the_node_alone(
 
 async def test_what_an_allowed_module_has_imported_itself_is_not_allowed(nodes: Any, conduct: Any) -> None:
     app = averaging(nodes, dim={"$import": "standing_roles:os.getpid"})
-    with pytest.raises(ConfigError, match=r"'standing_roles:os.getpid' was made in posix"):
+    with pytest.raises(ConfigError, match=r"'standing_roles:os.getpid' is defined in posix"):
         await conduct(app)
 
 
@@ -300,7 +300,7 @@ async def test_a_node_that_does_not_listen_joins(nodes: Any, joining: Any, condu
     ("address", "problem"),
     [
         (None, r"nodes.n2: it has no address, which the engine `nodes` needs"),
-        ("here", r"nodes.n2.address: 'here': this is no address"),
+        ("here", r"nodes.n2.address: 'here': this is not a valid address"),
     ],
 )
 async def test_addresses_that_lead_nowhere(conduct: Any, address: str | None, problem: str) -> None:

@@ -212,7 +212,7 @@ def test_silent_nodes_are_named_with_the_reason_and_waited_for(monkeypatch: pyte
     history = rc.run_sync(app, engine="processes", observers=[listen], workers="each")
     assert history.digest == rc.run_sync(toy()).digest
     assert re.search(r"nothing was heard of it for \d s: .*process_roles.py:\d+ in _fall_silent blocks", said["w1"][0])
-    assert re.search(r"waits for the GIL, which C code keeps; at work: .*:\d+ in keep_the_gil\.", said["w2"][0])
+    assert re.search(r"waits for the GIL, which C code holds; running: .*:\d+ in keep_the_gil\.", said["w2"][0])
     assert re.search(r"its process \d+ is stopped, .* After 90 s it is lost \(heartbeat_timeout_s\)", said["w3"][0])
 
 
@@ -326,7 +326,9 @@ class _Local(rc.Role):
 def test_objects_that_live_here_cannot_go_there() -> None:
     boss = rc.RoleSpec("process_roles:Boss", options={"rounds": threading.Lock()})
     app = msgspec.structs.replace(toy(), roles={**toy().roles, "server": {"boss": boss}})
-    with pytest.raises(ConfigError, match=r"roles.server.boss.options.rounds: other processes cannot get it: .*lock"):
+    with pytest.raises(
+        ConfigError, match=r"roles.server.boss.options.rounds: it cannot be sent to other processes: .*lock"
+    ):
         rc.run_sync(app, engine="processes")
 
 
@@ -450,7 +452,7 @@ def test_a_second_signal_aborts(running: Any) -> None:
             os.kill(pid, signal.SIGSTOP)
     process.send_signal(signal.SIGINT)
     assert process.stderr is not None
-    assert "once more to abort" in process.stderr.readline()
+    assert "interrupt again to abort" in process.stderr.readline()
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=15)
     assert process.returncode == 130

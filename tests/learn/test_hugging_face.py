@@ -99,7 +99,7 @@ def test_a_table_arrives_elsewhere_with_its_transform() -> None:
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        (lambda: texts().with_transform(lambda rows: rows), r"a lambda cannot be imported by a name\. Define it at"),
+        (lambda: texts().with_transform(lambda rows: rows), r"a lambda cannot be imported by name\. Define it at"),
         (
             lambda: texts().to_iterable_dataset(),
             r"IterableDataset belongs to this process .* give a builder that function, as in `data=read`",

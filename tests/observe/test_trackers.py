@@ -63,7 +63,7 @@ class Missed(logging.Handler):
         self.noticed = threading.Event()
 
     def emit(self, record: logging.LogRecord) -> None:
-        if "mlflow misses metrics of n/learner" in record.getMessage():
+        if "mlflow is missing metrics of n/learner" in record.getMessage():
             self.noticed.set()
 
 
@@ -115,7 +115,7 @@ def test_a_library_that_is_not_installed_is_named_with_the_command(name: str, mo
 
 def test_a_tracker_that_takes_no_run_is_named() -> None:
     pytest.importorskip("mlflow")
-    with pytest.raises(rc.errors.ConfigError, match="mlflow=nonsense://: it takes no run"):
+    with pytest.raises(rc.errors.ConfigError, match="mlflow=nonsense://: it refused to create a run"):
         rc.run_sync(APP, mlflow="nonsense://")
 
 
@@ -207,7 +207,7 @@ def test_a_dead_mlflow_server_does_not_stall_a_run(listens, monkeypatch, caplog)
         history = rc.run_sync(APP, mlflow=f"http://me:secret@127.0.0.1:{server.getsockname()[1]}")
     assert history.last("accuracy") == 0.5
     said = [record.getMessage() for record in caplog.records if record.name == "rolecall.observe.trackers"]
-    assert "does not answer, and has not got all metrics" in said[-1] and "secret" not in str(said)
+    assert "does not answer, and has not received all metrics" in said[-1] and "secret" not in str(said)
 
 
 @pytest.mark.parametrize("source", ["import something_it_needs", "raise TypeError('something_it_needs')"])

@@ -301,7 +301,7 @@ async def test_an_argument_changed_by_its_handler(opened) -> None:
     async with opened() as o:
         sent = Batch([1])
         with pytest.raises(
-            rc.errors.ValueChanged, match=r"b/server\.spoil: an argument, as its handler got it, was changed"
+            rc.errors.ValueChanged, match=r"b/server\.spoil: an argument, as its handler received it, was changed"
         ):
             await o.client.server.spoil(sent)
         assert sent == Batch([1]) and o.violations == []
@@ -312,7 +312,7 @@ async def test_an_argument_changed_by_a_handler_that_fails(opened) -> None:
         with pytest.raises(ValueError, match="anyway"):
             await o.client.server.spoil_and_fail(Batch([1]))
         [violation] = o.violations
-        assert violation.startswith("b/server.spoil_and_fail: an argument, as its handler got it, was changed")
+        assert violation.startswith("b/server.spoil_and_fail: an argument, as its handler received it, was changed")
 
 
 async def test_an_argument_changed_by_its_handler_after_it_has_returned(opened) -> None:
@@ -320,7 +320,7 @@ async def test_an_argument_changed_by_its_handler_after_it_has_returned(opened) 
         await o.client.server.keep(Batch([1]))
         await o.client.server.change()
         [violation] = o.violations
-        assert violation.startswith("b/server.keep: an argument, as its handler got it, was changed")
+        assert violation.startswith("b/server.keep: an argument, as its handler received it, was changed")
 
 
 async def test_a_result_changed_after_it_was_returned(opened) -> None:

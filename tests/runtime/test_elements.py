@@ -200,7 +200,7 @@ async def test_a_missing_element_says_what_to_write(filled) -> None:
         with pytest.raises(rc.errors.ElementError) as error:
             await w("a/one", User)
         assert str(error.value) == (
-            "a/one: element 'planner': the configuration does not fill it. "
+            "a/one: element 'planner': the configuration does not provide it. "
             "Add `elements: {planner: {class: ...}}` to the role, or declare it optional."
         )
 
@@ -566,7 +566,7 @@ async def test_a_lazy_element_is_saved_if_it_was_loaded(filled, tmp_path: Path) 
             "element 'thing': object: a value of type object cannot be serialized",
         ),
         (AnyUser, {"make": dict, "save": "nowhere/x"}, "element 'thing': .*x: there is no directory .*nowhere"),
-        (FreshUser, {"make": Fixed, "save": "x"}, "element 'planner': it is built anew at each call"),
+        (FreshUser, {"make": Fixed, "save": "x"}, "element 'planner': it is rebuilt at each call"),
     ],
 )
 async def test_files_that_cannot_be_are_found_at_the_start(filled, tmp_path: Path, cls, source, message) -> None:
@@ -622,7 +622,7 @@ async def test_an_extension_adds_to_what_the_role_wants_of_an_element(filled) ->
             rc.errors.ElementError, match=r"a/three: element 'model': Line is not a Scorable: it has no evaluate"
         ):
             await w("a/three", extended, model=Line, planner=Fixed)
-        with pytest.raises(rc.errors.ElementError, match=r"'planner': the configuration does not fill it"):
+        with pytest.raises(rc.errors.ElementError, match=r"'planner': the configuration does not provide it"):
             await w("a/four", extended, model=Scored)
 
 

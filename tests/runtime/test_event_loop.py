@@ -71,7 +71,7 @@ def test_one_interrupt_stops_a_run_and_keeps_its_history(
     TORN_DOWN.clear()
     history = where(lambda: interrupted(1, engine))
     assert (history.status, history.last("time"), TORN_DOWN) == ("stopped", 0, ["a/b"])
-    assert capsys.readouterr().err == "Stopping in good order; once more to abort.\n"
+    assert capsys.readouterr().err == "Stopping gracefully; interrupt again to abort.\n"
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 

@@ -33,7 +33,7 @@ def test_the_first_signal_drains(number: signal.Signals, uvloop: bool) -> None:
 
     with words.interrupts() as interrupts:
         assert anyio.run(interrupts.run, body, backend_options={"use_uvloop": uvloop}) == "drained"
-    assert words.notices == ["Stopping in good order; once more to abort."]
+    assert words.notices == ["Stopping gracefully; interrupt again to abort."]
 
 
 @pytest.mark.parametrize("uvloop", [False, True])

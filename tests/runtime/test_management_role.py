@@ -217,7 +217,7 @@ async def test_what_leads_nowhere_is_refused_and_changes_nothing(world) -> None:
 async def test_a_node_keeps_its_managers(world) -> None:
     async with befriended(world) as w:
         boss = await w.role("a/boss", LooseBoss)
-        with pytest.raises(rc.errors.RelationshipError, match="managers can be added to a node, and none taken away"):
+        with pytest.raises(rc.errors.RelationshipError, match="managers can be added to a node, but not removed"):
             await boss.native("b").relate("manager", [], rc.RoleId("b/node"))
         await boss.native("b").relate("manager", ["b/one"])  # of its roles: the node has its own
         await boss.native("b").relate("manager", ["b/one"], rc.RoleId("b/node"), how="add")
@@ -284,7 +284,7 @@ async def test_without_a_log_of_its_own_a_node_tells_its_observers(world) -> Non
         assert (record.node, record.what) == ("b", "relate")
         who = {"who": "a/boss", "role": "b/patient", "relationship": "friends", "targets": ["b/t*"]}
         assert record.facts == who and type(record.facts["who"]) is str
-        with pytest.raises(rc.errors.RelationshipError, match=r"b/x cannot be removed from what it names: b/t\*"):
+        with pytest.raises(rc.errors.RelationshipError, match=r"b/x cannot be removed; its targets are: b/t\*"):
             await boss.native("b").relate("friends", ["b/x"], patient.id, how="remove")
 
 

@@ -291,7 +291,7 @@ async def test_take_with_no_source_left_raises(opened) -> None:
 
 async def test_a_source_that_is_none_of_the_group_is_a_mistake(opened) -> None:
     async with opened as o, o.reader.first.done.subscribe() as events:
-        with pytest.raises(rc.errors.LifecycleError, match="b/s2 is none of its sources"):
+        with pytest.raises(rc.errors.LifecycleError, match="b/s2 is not one of its sources"):
             await events.take(source=rc.RoleId("b/s2"))
 
 

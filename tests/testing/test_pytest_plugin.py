@@ -114,7 +114,7 @@ def test_the_command_line_chooses_seeds(run) -> None:  # type: ignore[no-untyped
 def test_no_seeds_at_all_are_refused(run, many: str) -> None:  # type: ignore[no-untyped-def]
     result = run(TIMES, "--sim-seeds", many)
     assert result.ret != 0
-    result.stdout.fnmatch_lines([f"*{many} seeds are none*"])
+    result.stdout.fnmatch_lines([f"*With {many} seeds, a test would pass*"])
 
 
 def test_a_wrong_marker_is_refused(run) -> None:  # type: ignore[no-untyped-def]

@@ -105,7 +105,7 @@ def test_what_cannot_travel_names_the_parameter() -> None:
     [
         ((), {}, "argument 'params' is missing"),
         ((), {"epochs": 1}, "argument 'params' is missing"),
-        ((1, 2, 3, 4, 5), {}, "5 arguments given, where it takes 4"),
+        ((1, 2, 3, 4, 5), {}, "5 arguments given, but it takes 4"),
         ((PARAMS,), {"epoch": 1}, "there is no argument 'epoch'"),
         ((PARAMS,), {"params": PARAMS}, "argument 'params' is given twice"),
     ],

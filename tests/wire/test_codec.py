@@ -484,7 +484,7 @@ def tensors_message(first: int, spec: list[tuple[str, str, tuple[int, ...]]], *r
         (array_message(1, "object", (1,)), "unknown dtype 'object'"),
         (array_message(1, "float64", (-1,)), "negative dimension"),
         (array_message(1, "float64", (-1, -1)), "negative dimension"),
-        (array_message(1, "float64", (2,)), "takes 16 bytes, but 8 came"),
+        (array_message(1, "float64", (2,)), "takes 16 bytes, but 8 arrived"),
         (array_message(1, "float64", (2**40, 2**40)), "impossible shape"),
         (array_message(1, "float64", (0, 2**62), b""), "impossible shape"),
         (array_message(1, "float64", (1,) * 40), "40 dimensions"),

@@ -71,7 +71,7 @@ async def test_other_protocols_are_hung_up_on(linked: Any, data: bytes, caplog: 
     async with linked() as net:
         node = await net.node("a")
         await raw(node.address, data)
-        await net.until(lambda: "not HTTP/2 as it should be" in caplog.text)
+        await net.until(lambda: "not valid HTTP/2" in caplog.text)
         await still_serves(net, node)
 
 
@@ -83,7 +83,7 @@ async def test_who_asks_for_nothing_is_hung_up_on(
     async with linked() as net:
         node = await net.node("a")
         await raw(node.address, PREFACE + SETTINGS)
-        await net.until(lambda: "nothing was asked for 0.02 s" in caplog.text)
+        await net.until(lambda: "no request for 0.02 s" in caplog.text)
         await still_serves(net, node)
 
 

@@ -123,7 +123,7 @@ async def test_an_address_in_use_is_named() -> None:
 @pytest.mark.parametrize("address", ["", "4000", "host", "host:", ":4000", "host:70000", "host:port", "::1:4000"])
 async def test_what_is_no_address_cannot_be_dialled(address: str) -> None:
     async with exchange() as a:
-        with pytest.raises(ConfigError, match="no address"):
+        with pytest.raises(ConfigError, match="not a valid address"):
             await a.dial(address)
 
 

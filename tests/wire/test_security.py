@@ -75,9 +75,9 @@ def test_a_certificate_can_do_what_a_node_does_and_no_more(tmp_path: Path) -> No
 def test_nothing_is_overwritten(tmp_path: Path) -> None:
     create_authority(tmp_path)
     issue(tmp_path, "a")
-    with pytest.raises(ConfigError, match=r"ca\.pem: it is there already"):
+    with pytest.raises(ConfigError, match=r"ca\.pem: the file already exists"):
         create_authority(tmp_path)
-    with pytest.raises(ConfigError, match=r"a\.pem: it is there already"):
+    with pytest.raises(ConfigError, match=r"a\.pem: the file already exists"):
         issue(tmp_path, "a")
 
 

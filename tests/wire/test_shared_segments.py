@@ -112,7 +112,7 @@ def test_a_file_on_disk_cannot_be_sealed(tmp_path: Path) -> None:
 @pytest.mark.parametrize("size", [0, 1, SIZE - 1, SIZE + 1, 1 << 40])
 def test_a_segment_of_another_size_than_announced_is_refused(size: int) -> None:
     segment = Segment(1, SIZE)
-    with pytest.raises(Malformed, match="was announced, and 1,048,576 came"):
+    with pytest.raises(Malformed, match="was announced, but 1,048,576 arrived"):
         map_readonly(segment.fd, size)
     segment.close()
 

@@ -131,7 +131,7 @@ async def test_the_certificate_of_another_authority_is_refused(
     async with linked() as net:
         a = await net.node("a", tls=files["a"])
         b = await net.node("b", tls=foreign)
-        with pytest.raises(LinkRefused, match="certificate of the node there is not acceptable") as raised:
+        with pytest.raises(LinkRefused, match="certificate of the remote node is not acceptable") as raised:
             await b.manager.dial(a.address)
         assert raised.value.code == "certificate"
         await net.until(lambda: warnings_of(caplog))
@@ -146,7 +146,9 @@ async def test_a_dialler_with_the_certificate_of_another_authority_is_refused(
     async with linked() as net:
         a = await net.node("a", tls=files["a"])
         b = await net.node("b", tls=mixed, listen=False)
-        with pytest.raises(LinkRefused, match="not accept this node's certificate: it is of an authority") as raised:
+        with pytest.raises(
+            LinkRefused, match="not accept this node's certificate: it was issued by an unknown authority"
+        ) as raised:
             await b.manager.dial(a.address)
         assert raised.value.code == "certificate"
         await net.until(lambda: warnings_of(caplog))

@@ -123,9 +123,9 @@ def _file(value: bytes) -> bytes:
         (b"", "not a complete safetensors file"),
         (b"\xff" * 8, "not a complete safetensors file"),
         (b"\x04\0\0\0\0\0\0\0nope", "not a complete safetensors file"),
-        (_file(b"?"), "holds no value that rolecall saved"),
-        (_file(b"\xc2\x80"), "holds no value that rolecall saved"),
-        (_file(b"wQ=="), "holds no value that rolecall saved"),
+        (_file(b"?"), "does not hold a complete value saved by rolecall"),
+        (_file(b"\xc2\x80"), "does not hold a complete value saved by rolecall"),
+        (_file(b"wQ=="), "does not hold a complete value saved by rolecall"),
     ],
 )
 def test_a_file_of_something_else(tmp_path: Path, content: bytes, message: str) -> None:

@@ -43,25 +43,25 @@ SEED_LIMIT = 2**63
 
 
 def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) -> App:
-    """Return the application that runs: one node, one role, one value for each that is meant.
+    """Return the application with its ranges, patterns and parameters expanded into single nodes, roles and values.
 
-    Relationships keep their patterns, which stay live. An expanded application is only checked again, since its file
-    may have been changed by hand.
+    Relationships keep their patterns, which also match roles that join later. An application that is already expanded
+    is only checked again, since its file may have been edited.
 
     Args:
         overrides: parameters with new values, such as `"rounds=3"`.
-        seed: replaces the application's; without either, one is drawn.
+        seed: replaces the application's seed; if neither is set, a random one is chosen.
 
     Raises:
-        ConfigError: it refers to a node, role or parameter that it does not have, or a value cannot be used.
+        ConfigError: the application refers to an unknown node, role or parameter, or a value is invalid.
     """
     overrides = (overrides,) if isinstance(overrides, str) else overrides
     if not app.is_expanded:
         written = with_presets(_substituted(app, overrides))
         result = _Expansion(written, _seed(written, seed), with_fields(app, parameters=written.parameters)).app()
     elif override := next(iter(overrides), None):
-        problem = f"it is expanded already, so `--set {override}` has no effect"
-        raise app.source.error((), problem, "Run what it was made from")
+        problem = f"it is already expanded, so `--set {override}` has no effect"
+        raise app.source.error((), problem, "Run the original application file")
     else:
         result = app if seed is None else with_fields(app, seed=_seed(app, seed))
     structure.check(result)
@@ -175,7 +175,7 @@ class _Expansion:
             twice = [name for name, count in Counter(names).items() if count > 1 or name in found]
             if twice:
                 other = next(other for other, made in self.ranges.items() if twice[0] in made)
-                raise self.source.error(("nodes", key), f"the node {twice[0]!r} is also made by {other!r}")
+                raise self.source.error(("nodes", key), f"the node {twice[0]!r} is also defined by {other!r}")
             is_uniform = len(names) > LARGE and "$" not in repr(node)
             for ordinal, name in enumerate(names[:1] if is_uniform else names):
                 found[name] = self.node(node, ValueScope(ordinal, len(names), name, name, self.seed), ("nodes", key))
@@ -264,11 +264,11 @@ class _Expansion:
         except ValueError as error:
             raise self.source.error(path, str(error)) from None
         if name == NATIVE:
-            raise self.source.error(path, f"every node has a role {name!r} of its own", "Take another name")
+            raise self.source.error(path, f"the name {name!r} is reserved on every node", "Choose another name")
         patterns = [place for place in places if is_pattern(place[0])]
         if len(patterns) > 1:
             before, path = (("roles", key, name) for key, _ in patterns[:2])
-            problem = f"the role {name!r} on the node {node!r} is there already, from {self.source.where(before)}"
+            problem = f"the role {name!r} on the node {node!r} is already defined in {self.source.where(before)}"
             raise self.source.error(path, problem, "Give one of them another name")
         own = next((key for key, _ in places if not is_pattern(key)), places[0][0])
         return own, (patterns or places)[0][1]
@@ -295,7 +295,7 @@ class _Expansion:
         sources = [key for key, is_given in given.items() if is_given]
         if not sources:
             hint = "Write `class: module:ClassName` or `factory: module:name`"
-            raise self.source.error(path, "nothing says what this element is made of", hint)
+            raise self.source.error(path, "this element has no class, factory or value", hint)
         if len(sources) > 1:
             raise self.source.error(path, f"found {' and '.join(sources)}, expected exactly one of them")
         if sources == ["value"] and spec.options:

@@ -40,11 +40,11 @@ Marker = Callable[[Any], dict[str, Any]]
 def load(path: str | os.PathLike[str]) -> App:
     """Read an application from a YAML file, or from the variable `app` of a Python file.
 
-    A directory stands for the `app.yaml` or `app.py` in it. Nothing that the file names is imported; `validate` does
-    that.
+    For a directory, its `app.yaml` or `app.py` is read. The classes that the file names are not imported until
+    `validate`.
 
     Raises:
-        ConfigError: it is not an application; the message names file, line and key.
+        ConfigError: the file is not a valid application; the message names the file, line and key.
     """
     found = _found(Path(path))
     if found.suffix.lower() == ".py":
@@ -63,7 +63,7 @@ def _found(path: Path) -> Path:
             raise ConfigError(str(path), f"this directory has no application in it ({', '.join(names)})")
         return inside[0]
     if path.exists() and not path.is_file():
-        raise ConfigError(str(path), "this is no file", hint="Name an app.yaml, or a Python file that defines `app`")
+        raise ConfigError(str(path), "this is not a file", hint="Name an app.yaml, or a Python file that defines `app`")
     if not path.is_file():
         raise ConfigError(str(path), "there is no such file", hint=_nearest_file(path))
     if path.suffix.lower() not in (".yaml", ".yml", ".json", ".py"):
@@ -119,7 +119,7 @@ def _included(target: Path, key: KeyPath, source: SourceMap, including: tuple[Pa
     if target.resolve() in including:
         circle = (*including[including.index(target.resolve()) :], target.resolve())
         names = " -> ".join(file.name for file in circle)
-        raise source.error(key, f"the files include each other in a circle: {names}")
+        raise source.error(key, f"the files include each other in a cycle: {names}")
     if len(including) > INCLUDES_LIMIT:
         raise source.error(key, f"the files include each other more than {INCLUDES_LIMIT} deep")
     return target
@@ -172,10 +172,10 @@ def _from_python(path: Path) -> App:
 
 
 def save(app: App, path: str | os.PathLike[str]) -> None:
-    """Write an application as a YAML file, whole or not at all.
+    """Write an application to a YAML file, atomically.
 
-    Live Python objects cannot be written; a marker such as `{$live: "list of ArrayDataset"}` takes their place, and a
-    run from the file says that the object must be given from Python.
+    Live Python objects cannot be written. They are replaced by a marker such as `{$live: "list of ArrayDataset"}`, and
+    running the file reports that the object must be passed from Python.
     """
     text, path = dump(_with_public_paths(written(app))), Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)

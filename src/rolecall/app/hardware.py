@@ -26,7 +26,7 @@ SERVER_NETWORK: Final = "lan"
 def with_hardware(
     app: App, devices: Devices | None = None, network: Networks | None = None, *, clients: str | None = None
 ) -> App:
-    """Return the application with a device and an access line for each node, for the engine `sim`.
+    """Return the application with a device and a network link for each node, for the engine `sim`.
 
     Client number i gets the same hardware in every application with the same seed, whatever its node is called.
 

@@ -273,7 +273,7 @@ def _check_origin(module: types.ModuleType, search: Sequence[str]) -> None:
                 if candidate.resolve().parent not in Path(loaded).resolve().parents:
                     raise NotFound(
                         f"the module {name} was imported from {loaded}, and not from {candidate}",
-                        "Rename one of them, or run the two applications in processes of their own",
+                        "Rename one of them, or run the two applications in separate processes",
                     )
                 return
 
@@ -291,7 +291,7 @@ def _similar(name: str, search: Sequence[str]) -> str:
     if close:
         return close.replace("'", f"'{parent}.", 1) if parent else close
     if parent:
-        return f"In {parent} there are: {', '.join(sorted(siblings)[:12]) or 'no modules'}"
+        return f"Modules in {parent}: {', '.join(sorted(siblings)[:12]) or 'no modules'}"
     return "Is it installed, or beside the application's file?"
 
 
@@ -372,11 +372,11 @@ def _source(name: str) -> str | None:
 
 
 class ImportPolicy(msgspec.Struct, frozen=True):
-    """What the operator of a node lets others have imported there, and where elements may be saved.
+    """The modules that applications may import on a node, and where they may save elements. Set by its operator.
 
-    `packages` are names of modules, each with all below it; `directories` are where modules may be looked up. When
-    `strict`, what a name leads to must also have been made in these packages: `mine:os.system` is not of `mine`; and
-    elements are saved and restored in the directory `files`, or not at all.
+    `packages` are module names, each including its submodules; `directories` are where modules may be looked up. With
+    `strict`, an object must also be defined in these packages (`mine:os.system` does not belong to `mine`), and
+    elements may be saved and restored only in the directory `files`.
     """
 
     packages: tuple[str, ...] = ("rolecall",)
@@ -386,22 +386,22 @@ class ImportPolicy(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, tree: dict[str, Any]) -> ImportPolicy:
-        """Return the policy that allows what an application names, for nodes that belong to its run."""
+        """Return a policy that allows everything an application names, for the nodes of its own run."""
         own = {module.partition(".")[0] for module in modules(tree)}
         return cls(tuple(sorted(own | {"rolecall"})), tuple(tree.get("import_from", ())))
 
     def check(self, tree: dict[str, Any], node: str, source: str | None = None) -> None:
-        """Raise `ConfigError` where an application names something for a node that may not be imported there.
+        """Raise `ConfigError` if an application names something that the node may not import.
 
-        `source` is how the message names the application.
+        `source` is the name of the application in the message.
         """
         keys = SourceMap(source or f"app {tree.get('name')!r}")
         for path, name in references(tree, node):
             if not self._allows(name):
                 raise keys.error(
                     path,
-                    f"node {node!r} does not import {name!r}, only {', '.join(self.packages)} and what is in them",
-                    "Whoever starts the node decides that, with `--allow`",
+                    f"node {node!r} does not import {name!r}, only {', '.join(self.packages)} and their submodules",
+                    "Start the node with `--allow PACKAGE` to permit it",
                 )
         for directory in tree.get("import_from", ()):
             if directory not in self.directories:
@@ -409,11 +409,11 @@ class ImportPolicy(msgspec.Struct, frozen=True):
         if self.strict and self.files is None:
             for path, _ in leaves(tree.get("roles", {}).get(node, {}), ("roles", node)):
                 if path[3:4] == ("elements",) and path[5:] in (("save",), ("restore",)):
-                    problem = f"node {node!r} saves and restores no elements"
-                    raise keys.error(path, problem, "Its operator can name a directory for it, with --save-dir")
+                    problem = f"node {node!r} is not allowed to save or restore elements"
+                    raise keys.error(path, problem, "Start the node with --save-dir DIR")
 
     def check_origins(self, tree: dict[str, Any], node: str, source: str | None = None) -> None:
-        """Import what is named for a node, and raise `ConfigError` where it comes from elsewhere."""
+        """Import what an application names for a node, and raise `ConfigError` if it is defined in another package."""
         if not self.strict:
             return
         keys = SourceMap(source or f"app {tree.get('name')!r}")
@@ -421,11 +421,11 @@ class ImportPolicy(msgspec.Struct, frozen=True):
             found = load(name, keys.where(path))
             origin = getattr(found, "__module__", None)
             if ":" in name and (not isinstance(origin, str) or not self._includes(origin)):
-                whence = f"was made in {origin}" if origin else "is a module, or of unknown origin"
+                whence = f"is defined in {origin}" if origin else "is a module, or of unknown origin"
                 raise keys.error(
                     path,
-                    f"{name!r} {whence}, and node {node!r} takes only what is of {', '.join(self.packages)}",
-                    "Whoever starts the node decides that, with `--allow`",
+                    f"{name!r} {whence}, and node {node!r} allows only objects from {', '.join(self.packages)}",
+                    "Start the node with `--allow PACKAGE` to permit it",
                 )
 
     def _allows(self, name: str) -> bool:

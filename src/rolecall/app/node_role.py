@@ -46,7 +46,7 @@ class LinkInfo(msgspec.Struct, frozen=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """What a node is doing; `roles` are those there are, `ended` the last ones that were."""
+    """The status of a node: `roles` are its current roles, and `ended` those that ended most recently."""
 
     name: str
     incarnation: int
@@ -68,9 +68,9 @@ class MovedRole(msgspec.Struct, frozen=True):
 
 
 class NodeRole(ManagementRole):
-    """The management of a node, as a role: `<node>/node`, on every engine.
+    """The role that manages a node, `<node>/node`, on every engine.
 
-    Its services are open to the members of the node's relationship `manager` and to nobody else.
+    Only members of the node's relationship `manager` may call its services.
     """
 
     assigned = Topic(RoleInfo)
@@ -85,7 +85,7 @@ class NodeRole(ManagementRole):
 
     @property
     def application(self) -> str | None:
-        """The name of the application that the node has a part in, if there is one."""
+        """The name of the application that the node belongs to, if any."""
         return self._app.name if self._app is not None else None
 
     # ------------------------------------------------------------------------------------------ assigning
@@ -94,17 +94,17 @@ class NodeRole(ManagementRole):
     async def assign(
         self, spec: RoleSpec, name: str, relationships: dict[str, list[str]] | None = None, start: bool = True
     ) -> RoleId:
-        """Have a new role on this node; return its id once it is ready and others know of it.
+        """Create a role on this node; return its id once it is ready and has been announced to the other roles.
 
-        Its main routine, if it has one, is started then. What the application says for roles of its name holds, and
-        `${name}` in its values stands for a parameter of the application;
-        `relationships` are set besides. With `start=False` the role waits for `start`, and its messages with it.
-        Over the wire, classes travel as `module:QualName`, and the node imports them if its operator allows.
+        Its main routine, if it has one, then starts. The application's settings for roles of this name apply, `${name}`
+        in its values refers to a parameter of the application, and `relationships` are added. With `start=False`, the
+        role and its messages wait for `start`. A remote caller's classes are sent as `module:QualName`, and the node
+        imports them if its import policy allows it.
 
         Raises:
-            ConfigError: the name is taken or cannot be used, or a class or factory cannot be imported or may not.
+            ConfigError: the name is taken or invalid, or importing a class or factory fails or is not allowed.
             LifecycleError: the node has no application.
-            RolecallError: whatever loading its elements or its `setup()` raised; the role is gone then.
+            RolecallError: loading its elements or its `setup()` failed; the role is then removed.
         """
         app, role = self._require_app(), RoleId(f"{self._node.name}/{name}")
         self._audit("assign", role=role, role_class=str(spec.class_))
@@ -150,16 +150,16 @@ class NodeRole(ManagementRole):
 
     @service(allow=MANAGER, concurrent=True)
     async def move(self, role: RoleId, to: str, timeout_s: float | None = None) -> MovedRole:
-        """Move a role of this node to another one; return when it goes on there.
+        """Move a role of this node to another node; return once it has resumed there.
 
-        Others reach it as before, and lose no message. Its state goes with it, and so do the contents of its elements;
-        its `setup()` runs over there, `teardown()` here. Its main routine and its resumable tasks leave at their next
-        safe point and are entered again from the state; its other handlers end first. They may take until `timeout_s`
-        or a deadline of the caller, where there is one.
+        The role keeps its id, and no message is lost. Its state and the contents of its elements move with it;
+        `setup()` runs on the new node and `teardown()` on this one. Its main routine and resumable tasks exit at their
+        next safe point and are called again with the state. Its other handlers finish first. They may take until
+        `timeout_s` or the caller's deadline, if there is one.
 
         Raises:
-            ConfigError: there is no such node, or it does not import what the role is made of.
-            LifecycleError: the role is not ready, or something of it has not ended within 30 s; it goes on here.
+            ConfigError: there is no such node, or it may not import the classes of the role.
+            LifecycleError: the role is not ready, or its work has not ended within 30 s; it stays on this node.
         """
         self._audit("move", role=role, to=to)
         waiting = self._waiting(self._instance(role))
@@ -169,7 +169,7 @@ class NodeRole(ManagementRole):
             return await self._move(role, to)
 
     async def _move(self, role: RoleId, to: str) -> MovedRole:
-        raise LifecycleError(f"{role} cannot move: node {self._node.name!r} belongs to no run.")
+        raise LifecycleError(f"{role} cannot move: node {self._node.name!r} is not part of a run.")
 
     def _spec_of(self, role: RoleId) -> RoleSpec:
         """Return the specification of a role that is here."""
@@ -180,7 +180,7 @@ class NodeRole(ManagementRole):
 
     @service(allow=MANAGER)
     async def status(self) -> NodeStatus:
-        """Return what the node is doing."""
+        """Return the status of the node and its roles."""
         node = self._node
         return NodeStatus(
             name=node.name,
@@ -196,7 +196,7 @@ class NodeRole(ManagementRole):
 
     @service(allow=MANAGER)
     async def open_nodes(self) -> list[str] | None:
-        """Return the nodes of this process that are open, if others are dormant; else None."""
+        """Return the open nodes of this process if others are dormant, and otherwise None."""
         directory = self._node.directory
         if directory.dormant is None or not directory.dormant.roles:
             return None
@@ -204,12 +204,12 @@ class NodeRole(ManagementRole):
 
     @service(allow=MANAGER)
     async def contacts(self) -> dict[str, str]:
-        """Return where other nodes listen, as far as this one knows; none where all are in one process."""
+        """Return the known addresses of other nodes; empty if all nodes are in one process."""
         return self.links.contacts if self.links is not None else {}
 
     @service(allow=MANAGER)
     async def add_contacts(self, contacts: dict[str, str]) -> None:
-        """Take note of where other nodes listen; a link is made when there is something to send."""
+        """Record the addresses of other nodes; a link is opened when there is something to send."""
         self._audit("add_contacts", contacts=contacts)
         if self.links is None:
             raise LifecycleError(f"node {self._node.name!r} has no links: its nodes are all in one process.")

@@ -65,7 +65,7 @@ def unpacked(table: list[Any], search: tuple[str, ...] = ()) -> Any:
     except importing.NotFound:
         raise
     except Exception as error:
-        raise ValueError(f"it cannot be made again here: {type(error).__name__}: {error}") from error
+        raise ValueError(f"it cannot be rebuilt on this node: {type(error).__name__}: {error}") from error
 
 
 def imported(value: Any, where: str, search: tuple[str, ...] = ()) -> Any:
@@ -99,7 +99,7 @@ class _Packer(ObjectPacker):
             hint = "Define it at the top of a module, or of the script, where other processes can import it"
             if getattr(value, "__module__", None) == "__main__" and importing.script() is None:
                 hint = "Save what the notebook defines as a module and import that, or run it with the engine `local`"
-            raise NotPortable(f"{describe_object(value)} cannot be imported by a name", hint)
+            raise NotPortable(f"{describe_object(value)} cannot be imported by name", hint)
         return name
 
     def reduce(self, value: Any) -> Any:
@@ -116,15 +116,15 @@ def _of_hugging_face(value: Any) -> tuple[Any, ...] | None:
     from rolecall.learn.data.hugging import is_hugging, reduced  # which an application without data does not need
 
     if is_hugging(value, "IterableDataset"):
-        raise TypeError("where its samples are read from was opened here")
+        raise TypeError("it reads its samples from a source that was opened in this process")
     return reduced(value) if is_hugging(value, "Dataset") else None
 
 
 # -------------------------------------------------------------------------------------------------------- applications
 
-_ELSEWHERE = "Put it into a module of its own and name it in the application, or run with the engine `local`"
+_ELSEWHERE = "Move it to a separate module and name it in the application, or run with the engine `local`"
 _MADE_THERE = (
-    "Have the nodes make it: write `factory=` with a function of a module, or give a builder that function, as in "
+    "Create it on the nodes: write `factory=` with a function of a module, or give a builder that function, as in "
     "`data=read`; or run with the engine `local`"
 )
 
@@ -163,11 +163,11 @@ def portable(app: App) -> dict[str, Any]:
     for path, item in leaves(tree, ()):
         if isinstance(item, dict) and "$live" in item:
             problem, hint = item["$live"]
-            raise app.source.error(path, f"other processes cannot get it: {problem}", hint or _MADE_THERE)
+            raise app.source.error(path, f"it cannot be sent to other processes: {problem}", hint or _MADE_THERE)
     named = {name.partition(":")[0].partition(".")[0]: (path, name) for path, name in importing.references(tree)}
     for top, (path, name) in named.items():
         if ":" in name and top in sys.modules and not any(finder.find_spec(top, None) for finder in sys.meta_path):
-            problem = f"the module {top} of {name} was made in this process, and others do not find it"
+            problem = f"the module {top} of {name} was created in this process, and others cannot import it"
             raise app.source.error(path, problem, _ELSEWHERE)
     return tree
 

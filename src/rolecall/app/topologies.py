@@ -147,7 +147,7 @@ def _parsed(text: str) -> _Topology:
     wanted = kind.partition("(")[2].rstrip(")").split(", ") if "(" in kind else []
     topology = _Topology(text, kind, ())
     if not kind:
-        raise topology.error("there is no such topology", f"{nearest(name, forms)} There are {', '.join(_KINDS)}")
+        raise topology.error("there is no such topology", f"{nearest(name, forms)} Available: {', '.join(_KINDS)}")
     if (len(given) != len(wanted) or "" in given) and (given or kind not in ("star(NAME)", "dynamic(GRAPH)")):
         raise topology.error(f"{len(given)} arguments were given", f"It is written {kind}")
     return topology._replace(arguments=tuple(map(_argument, itertools.repeat(topology), wanted, given)))
@@ -156,9 +156,9 @@ def _parsed(text: str) -> _Topology:
 def _argument(topology: _Topology, kind: str, text: str) -> Any:
     if kind == "K":
         if not (text.isascii() and text.isdigit() and len(text) < 10):
-            raise topology.error(f"the number of neighbours is {text!r}, expected a whole number")
+            raise topology.error(f"the number of neighbours is {text!r}, expected an integer")
         if int(text) < 1:
-            raise topology.error("everybody needs at least one neighbour")
+            raise topology.error("every member needs at least one neighbour")
         return int(text)
     if kind == "P":
         try:
@@ -274,7 +274,9 @@ def _regular(topology: _Topology, members: Sequence[str], rng: random.Random) ->
             f"Use regular({degree + 1})",
         )
     if degree == 1 and size > 2:
-        raise topology.error("with one neighbour each, the graph falls into pairs", "Use regular(2) or ring")
+        raise topology.error(
+            "with one neighbour each, the graph splits into disconnected pairs", "Use regular(2) or ring"
+        )
     return _connected(topology, members, lambda: networkx.random_regular_graph(degree, size, seed=rng))
 
 
@@ -306,8 +308,8 @@ def _connected(topology: _Topology, members: Sequence[str], draw: Callable[[], n
         if networkx.is_connected(graph):
             return [(members[one], members[other]) for one, other in graph.edges]
     raise topology.error(
-        f"in {_DRAWS_LIMIT} draws, no graph connected all {len(members)} members",
-        f"Give them more edges; P above {math.log(len(members)) / len(members):.2g} is likely to do",
+        f"none of {_DRAWS_LIMIT} sampled graphs connected all {len(members)} members",
+        f"Give them more edges; P above {math.log(len(members)) / len(members):.2g} is usually enough",
     )
 
 

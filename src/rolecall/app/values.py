@@ -97,7 +97,7 @@ def _fitting(old: Any, new: Any, text: str, where: str) -> Any:
         if isinstance(old, kind):
             if isinstance(new, kind) and isinstance(new, bool) == isinstance(old, bool):
                 return new
-            raise ConfigError(where, f"found {shown(new)}, expected {expected}, as the default {old!r} is")
+            raise ConfigError(where, f"found {shown(new)}, expected {expected}, like the default {old!r}")
     return new
 
 
@@ -195,7 +195,9 @@ class Substitution:
                 return value
             if len(dict(pairs)) < len(pairs):
                 twice = next(key for index, (key, _) in enumerate(pairs) if key in dict(pairs[:index]))
-                raise self._source.error((*path, twice), f"with its parameters the key is {twice!r}, as another is")
+                raise self._source.error(
+                    (*path, twice), f"the key {twice!r} appears twice once parameters are filled in"
+                )
             return dict(pairs)
         if type(value) is list and not is_numbers(value):
             items = [self.of(item, (*path, index)) for index, item in enumerate(value)]
@@ -233,13 +235,13 @@ class Substitution:
             return "$$"  # stays escaped: `resolved` reads the text next
         value = self._parameter(found[1].strip(), path)
         if isinstance(value, (dict, list)) or value is None:
-            raise self._source.error(path, f"{found[0]} is {shown(value)} and cannot stand inside a text")
+            raise self._source.error(path, f"{found[0]} is {shown(value)} and cannot be used inside a string")
         return ("true" if value else "false") if isinstance(value, bool) else str(value)
 
     def _parameter(self, name: str, path: KeyPath) -> Any:
         if name in self._open:
             chain = " -> ".join((*self._open[self._open.index(name) :], name))
-            raise self._source.error(path, f"the parameters refer to each other in a circle: {chain}")
+            raise self._source.error(path, f"the parameters refer to each other in a cycle: {chain}")
         if len(self._open) >= CHAIN_LIMIT:
             raise self._source.error(path, f"the parameters refer to each other more than {CHAIN_LIMIT} deep")
         value: Any = self._parameters
@@ -313,8 +315,8 @@ def _text(text: str, scope: ValueScope, path: KeyPath, source: SourceMap) -> Any
         if found[1] == "$":
             return "$"
         if found[1] not in names:
-            hint = nearest(found[1], names) + f" There are ${', $'.join(names)}; write $$ for a dollar sign"
-            raise source.error(path, f"${found[1]} has no meaning", hint)
+            hint = nearest(found[1], names) + f" Available: ${', $'.join(names)}; write $$ for a dollar sign"
+            raise source.error(path, f"${found[1]} is not a built-in value", hint)
         return getattr(scope, found[1])
 
     whole = _NAME.fullmatch(text)
@@ -324,7 +326,7 @@ def _text(text: str, scope: ValueScope, path: KeyPath, source: SourceMap) -> Any
 def _form(value: dict[Any, Any], scope: ValueScope, path: KeyPath, source: SourceMap, key: KeyPath) -> Any:
     name = next(name for name in value if isinstance(name, str) and name.startswith("$"))
     if len(value) > 1:
-        raise source.error(path, f"{name} stands beside other keys: {shown(value)}", "Let it stand alone")
+        raise source.error(path, f"{name} is combined with other keys: {shown(value)}", "Make it the only key")
     content, path = value[name], (*path, name)
     match name:
         case "$random":
@@ -344,7 +346,7 @@ def _form(value: dict[Any, Any], scope: ValueScope, path: KeyPath, source: Sourc
                 return value
             raise source.error(path, f"found {shown(content)}, expected 'module:name'")
     known = ("$random", "$range", "$cycle", "$import")
-    raise source.error(path, f"there is no value {name}", f"{nearest(name, known)} There are: {', '.join(known)}")
+    raise source.error(path, f"there is no value {name}", f"{nearest(name, known)} Available: {', '.join(known)}")
 
 
 def _random(value: Any, scope: ValueScope, path: KeyPath, source: SourceMap, key: KeyPath) -> Any:
@@ -374,7 +376,7 @@ def _random(value: Any, scope: ValueScope, path: KeyPath, source: SourceMap, key
 
 def _bounds(value: list[Any], path: KeyPath, source: SourceMap, *, whole: bool) -> tuple[Any, Any]:
     if len(value) != 2 or not all(_is_number(item, whole=whole) for item in value):
-        what = "two whole numbers" if whole else "two finite numbers"
+        what = "two integers" if whole else "two finite numbers"
         raise source.error(path, f"found {value!r}, expected [low, high], {what}")
     if value[0] > value[1]:
         hint = f"Write [{value[1]}, {value[0]}]"
@@ -406,7 +408,7 @@ def _steps(value: Any, path: KeyPath, source: SourceMap) -> tuple[Any, Any, int 
         raise source.error(path, f"found {shown(value)}, expected {{from: ..., to: ..., step: ...}}")
     for name, number in value.items():
         if name not in known:
-            hint = f"{nearest(str(name), known)} There are from, to, step"
+            hint = f"{nearest(str(name), known)} Available: from, to, step"
             raise source.error((*path, name), f"unknown key {name!r}", hint)
         if not _is_number(number):
             raise source.error((*path, name), f"found {shown(number)}, expected a number")
@@ -414,5 +416,5 @@ def _steps(value: Any, path: KeyPath, source: SourceMap) -> tuple[Any, Any, int 
     if "to" not in value:
         return start, step, None
     if step == 0 or (value["to"] - start) / step < 0:
-        raise source.error(path, f"from {start} it never comes to {value['to']} in steps of {step}")
+        raise source.error(path, f"from {start} it never reaches {value['to']} in steps of {step}")
     return start, step, math.floor((value["to"] - start) / step + 1e-9) + 1

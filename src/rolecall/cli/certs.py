@@ -19,7 +19,7 @@ Directory: TypeAlias = Annotated[
 
 @app.callback(invoke_without_command=True)
 def certs(context: typer.Context) -> None:
-    """Certificates for mutual TLS: an authority, and one for each node.
+    """Create a certificate authority and node certificates for mutual TLS.
 
     Example:  rolecall certs init && rolecall certs issue alice
     """
@@ -34,7 +34,7 @@ def init(
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
 ) -> None:
-    """Create an authority: DIR/ca.pem, which every node gets, and DIR/ca.key.
+    """Create a CA: DIR/ca.pem, which every node gets, and DIR/ca.key.
 
     The key is needed only to issue certificates; keep it off the nodes.
     No file is overwritten.
@@ -83,7 +83,7 @@ def _nodes(names: list[str], directory: Path) -> list[str]:
         raise ConfigError("certs issue", str(error)) from None
     for node in nodes:
         if node != "ca" and (path := directory / f"{node}.pem").exists():
-            raise ConfigError(str(path), "it is there already", hint="Move it away first if it is to be replaced")
+            raise ConfigError(str(path), "the file already exists", hint="To replace it, move it away first")
     return nodes
 
 

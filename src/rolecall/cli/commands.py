@@ -51,7 +51,7 @@ def rolecall(
 ) -> None:
     """Roles, channels and nodes for distributed machine learning.
 
-    Begin with:  [bold]rolecall demo[/bold]  (ten clients learn to read digits, offline)
+    Start with:  [bold]rolecall demo[/bold]  (ten clients learn to read digits, offline)
 
     Example:  rolecall run examples/fedavg/app.yaml --set rounds=5 --seed 7
     """
@@ -64,7 +64,7 @@ def rolecall(
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line and return its exit code; `arguments` are those of the process unless given."""
+    """Run the command line and return its exit code; `arguments` defaults to those of the process."""
     open_standard_streams()
     given = list(sys.argv[1:] if arguments is None else arguments)
     for stream in (sys.stdout, sys.stderr):

@@ -32,7 +32,7 @@ def compare(
         typer.Argument(
             metavar="NAME...",
             help="Architectures (see rolecall demo --list), all, or builders of your own: module:function or file.py. "
-            "LABEL=NAME gives one another name.",
+            "LABEL=NAME sets the label of one.",
         ),
     ],
     dataset: Annotated[
@@ -43,7 +43,7 @@ def compare(
         typer.Option(
             "--model",
             metavar="NAME",
-            help="mlp, lenet5 or cnn; by default cnn, or mlp for what that cannot take. Or your own, as module:Class.",
+            help="mlp, lenet5 or cnn; or your own, as module:Class. Default: cnn if the data suits it, else mlp.",
         ),
     ] = None,
     clients: Annotated[int, typer.Option("--clients", metavar="N", min=2, help="Number of nodes with data.")] = 10,
@@ -57,7 +57,7 @@ def compare(
             "--each",
             metavar="N",
             min=1,
-            help=f"Without --partition: N random samples for each; {_EACH:,}, or an equal share of fewer.",
+            help=f"Without --partition: N random samples per client. Default: {_EACH:,}, or an equal split if fewer.",
         ),
     ] = None,
     samples: Annotated[
@@ -71,11 +71,13 @@ def compare(
     ] = None,
     rounds: Annotated[
         int | None,
-        typer.Option("--rounds", metavar="N", min=1, help="Budget of a run: N times --share of all samples; 200."),
+        typer.Option(
+            "--rounds", metavar="N", min=1, help="Budget of a run: N times --share of all samples. Default: 200."
+        ),
     ] = None,
     share: Annotated[
         float | None,
-        typer.Option("--share", metavar="X", min=0.0, max=1.0, help="Fraction of all samples in one of --rounds; 0.4."),
+        typer.Option("--share", metavar="X", min=0.0, max=1.0, help="Fraction of all samples per round. Default: 0.4."),
     ] = None,
     seeds: Annotated[
         str, typer.Option("--seeds", metavar="N|LIST", help="Number of seeds (0, 1, ...), or a list: 3,5 (one: 3,).")
@@ -93,7 +95,7 @@ def compare(
         typer.Option(
             "--best",
             metavar="BY",
-            help="Show each contender's best of the sweep, by accuracy, loss, or to --target: time, bytes, messages, "
+            help="Show each contender's best setting: by accuracy, loss, or cost to --target in time, bytes, messages, "
             "samples. Implies --keep-going.",
         ),
     ] = None,
@@ -107,9 +109,9 @@ def compare(
     stop_at_target: Annotated[
         bool, typer.Option("--stop-at-target", show_default=False, help="End each run once it reaches --target.")
     ] = False,
-    lr: Annotated[float | None, typer.Option("--lr", metavar="X", help="Learning rate of all; 0.1.")] = None,
+    lr: Annotated[float | None, typer.Option("--lr", metavar="X", help="Learning rate. Default: 0.1.")] = None,
     batch_size: Annotated[
-        int | None, typer.Option("--batch-size", metavar="N", min=1, help="Batch size of all; 32.")
+        int | None, typer.Option("--batch-size", metavar="N", min=1, help="Batch size. Default: 32.")
     ] = None,
     tuned: Annotated[
         bool,
@@ -126,16 +128,16 @@ def compare(
     network: Annotated[
         str, typer.Option("--network", metavar="NAME", help="The clients' network link, a mix, or a list.")
     ] = "wifi",
-    points: Annotated[int, typer.Option("--points", metavar="N", min=1, help="Number of tests during a run.")] = 20,
+    points: Annotated[int, typer.Option("--points", metavar="N", min=1, help="Evaluations per run.")] = 20,
     test_samples: Annotated[
-        int, typer.Option("--test-samples", metavar="N", min=1, help="Samples of a test; the last one uses all.")
+        int, typer.Option("--test-samples", metavar="N", min=1, help="Samples per evaluation; the last one uses all.")
     ] = 2000,
     jobs: Annotated[int, typer.Option("--jobs", metavar="N", min=1, max=64, help="Number of concurrent runs.")] = 1,
-    out: Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory of kept results.")] = Path("compare"),
+    out: Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory for the results.")] = Path("compare"),
     over: Annotated[
         str, typer.Option("--over", metavar="AXES", help="Axes of the figure: rounds, samples, time, bytes, messages.")
     ] = "samples,time,bytes",
-    log: Annotated[str, typer.Option("--log", metavar="AXES", help="Those of them with a logarithmic scale.")] = "",
+    log: Annotated[str, typer.Option("--log", metavar="AXES", help="Axes with a logarithmic scale.")] = "",
     spread: Annotated[
         str, typer.Option("--spread", metavar="HOW", help="The band over the seeds: range, std or none.")
     ] = "range",
@@ -299,7 +301,7 @@ def seeds_of(text: str) -> list[int]:
     """Return seeds, given as a number of them or as a list."""
     parts = [part.strip() for part in text.split(",") if part.strip()]
     if not parts or not all(part.isdecimal() and len(part) <= 18 for part in parts):
-        raise ConfigError(f"--seeds {text}", "expected how many, or a list", hint="As in --seeds 3 or --seeds 3,5")
+        raise ConfigError(f"--seeds {text}", "expected a count or a list", hint="As in --seeds 3 or --seeds 3,5")
     seeds = list(dict.fromkeys(map(int, parts))) if "," in text else list(range(min(int(parts[0]), _SEEDS_MAX + 1)))
     if not 0 < len(seeds) <= _SEEDS_MAX:
         raise ConfigError(f"--seeds {text}", f"found {len(seeds)} seeds", hint=f"Give 1 to {_SEEDS_MAX:,}")

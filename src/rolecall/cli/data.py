@@ -20,7 +20,7 @@ app = typer.Typer()
 
 @app.callback(invoke_without_command=True)
 def data(context: typer.Context) -> None:
-    """Data sets: which there are, which of them are on this machine, and how clients share them.
+    """List the data sets, and show how they are partitioned among clients.
 
     Example:  rolecall data list
     """
@@ -46,7 +46,7 @@ def show(
     dataset: Annotated[
         str,
         typer.Argument(
-            metavar="NAME", help="A data set of rolecall data list; or a CSV or Parquet file, folder or quoted pattern."
+            metavar="NAME", help="A name from rolecall data list, or a CSV or Parquet file, folder or quoted pattern."
         ),
     ],
     partition: Annotated[
@@ -54,11 +54,11 @@ def show(
         typer.Option("--partition", metavar="HOW", help="iid (default), dirichlet(0.1), shards(2), quantity(0.5), ..."),
     ] = None,
     clients: Annotated[
-        int | None, typer.Option("--clients", metavar="N", min=1, help="How many clients it is split among (10).")
+        int | None, typer.Option("--clients", metavar="N", min=1, help="Number of clients. Default: 10.")
     ] = None,
     seed: Seed = None,
     plot: Annotated[
-        Path | None, typer.Option("--plot", metavar="FILE", help="Draw it, too: as .png, .svg or .pdf.")
+        Path | None, typer.Option("--plot", metavar="FILE", help="Also save a plot as .png, .svg or .pdf.")
     ] = None,
     format: FormatOption = Format.TEXT,
     data_dir: DataDir = None,
@@ -75,7 +75,7 @@ def show(
 ) -> None:
     """Show how many samples of each label each client holds, as in a run with the same seed (by default 0).
 
-    Files are shown as they are, one for each client, unless --partition or --clients splits their rows anew.
+    Files are shown as they are, one for each client, unless --partition or --clients repartitions their rows.
 
     Example:  rolecall data show digits --partition "dirichlet(0.1)" --clients 10 --plot digits.png
     """
@@ -85,7 +85,7 @@ def show(
         if label is not None:
             holdings = count_table_labels(dataset, label, options or [], partition, clients, seed)
         elif options or Path(dataset).suffix or "*" in dataset or os.sep in dataset:
-            raise ConfigError(dataset, "files need the name of their column of labels", hint="Add --label COLUMN")
+            raise ConfigError(dataset, "the label column of the files is not specified", hint="Add --label COLUMN")
         else:
             partition = partition or "iid"
             counts = held_labels(dataset, partition, clients or 10, seed)
@@ -213,5 +213,5 @@ def use_data_dir(data_dir: Path | None) -> None:
     if data_dir is None:
         return
     if not data_dir.is_dir():
-        raise DataError(data_dir, "there is no such directory", hint="Check what --data-dir names")
+        raise DataError(data_dir, "there is no such directory", hint="Check --data-dir")
     os.environ["ROLECALL_DATA"] = str(data_dir.resolve())

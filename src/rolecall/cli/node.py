@@ -37,7 +37,7 @@ def node(
         typer.Option(
             "--listen",
             metavar="HOST:PORT",
-            help="Address for conductors and other nodes; port 0: any. Of several nodes each takes the next port.",
+            help="Address for conductors and other nodes; port 0 picks any. Several nodes use consecutive ports.",
         ),
     ] = None,
     advertise: Annotated[
@@ -46,7 +46,7 @@ def node(
             "--advertise",
             metavar="HOST:PORT",
             help="Its address for other nodes, if that differs: behind NAT, or in a container with a published port. "
-            "Port 0: that of --listen. Of several nodes each takes the next port.",
+            "Port 0 means the port of --listen. Several nodes use consecutive ports.",
         ),
     ] = None,
     join: Annotated[
@@ -76,7 +76,7 @@ def node(
         typer.Option(
             "--audit",
             metavar="FILE",
-            help="File for a line about each join, denial, assignment and stop; by default NAME.audit.jsonl in "
+            help="Audit log of each join, denial, assignment and stop; by default NAME.audit.jsonl in "
             "the user's state directory, for each node.",
         ),
     ] = None,
@@ -87,13 +87,13 @@ def node(
 
     A conductor, which is rolecall run APP --engine nodes, deploys to it. It
     imports only rolecall's own roles and models, and the packages of --allow.
-    Several names make as many nodes in this process, which share the modules
+    Several names start several nodes in this process, which share the modules
     they import.
 
     While it serves, rolecall ps on its machine lists it, and status, logs,
     call, assign and stop work on it.
 
-    Ctrl-C or SIGTERM stops its roles in good order, and ends the node.
+    Ctrl-C or SIGTERM stops its roles gracefully, and the node exits.
 
     Example:  rolecall node edge1 --listen 10.0.0.5:4000 --certs certs --allow myproject
     """
@@ -133,7 +133,7 @@ def _nodes(names: list[str]) -> list[str]:
     except ValueError as error:
         raise ConfigError("rolecall node", str(error)) from None
     if any(role.home == "conductor" for role in ids):
-        raise ConfigError("rolecall node", "'conductor' is the name of the node that conducts", hint="Choose another")
+        raise ConfigError("rolecall node", "the name 'conductor' is reserved", hint="Choose another name")
     return nodes
 
 
@@ -146,11 +146,11 @@ def _addresses(
     if listen is None:
         if join is None:
             raise ConfigError(
-                "rolecall node", "nobody could reach this node, and it would reach nobody",
-                hint="Say where it listens (--listen HOST:PORT), or where a conductor does (--join HOST:PORT)",
+                "rolecall node", "this node has no address to listen on and no conductor to join",
+                hint="Pass its own address (--listen HOST:PORT), or that of a conductor (--join HOST:PORT)",
             )  # fmt: skip
         if advertise is not None:
-            raise ConfigError("--advertise", "this node listens nowhere", hint="Add --listen HOST:PORT")
+            raise ConfigError("--advertise", "this node does not listen on any address", hint="Add --listen HOST:PORT")
         return [(None, None)] * count
 
     def at(address: str, number: int) -> str:

@@ -25,7 +25,7 @@ At: TypeAlias = Annotated[
 DockerAt: TypeAlias = Annotated[
     str | None,
     typer.Option(
-        "--docker-host", metavar="ADDRESS", envvar="DOCKER_HOST", help="The Docker Engine; by default that of docker."
+        "--docker-host", metavar="ADDRESS", envvar="DOCKER_HOST", help="Docker Engine; default: as for docker."
     ),
 ]
 
@@ -76,7 +76,7 @@ class ControlTargets:
         found = there if self._run is None else [entry for entry in there if _is_called(entry, self._run)]
         if self._run is not None and not found:
             ids = [entry.id for entry in there]
-            hint = f"There are: {', '.join(ids)}" if ids else _HINT
+            hint = f"Available: {', '.join(ids)}" if ids else _HINT
             raise ConfigError("--run", f"nothing here is called {self._run!r}.{nearest(self._run, ids)}", hint=hint)
         return [ControlTarget(entry) for entry in found]
 
@@ -84,7 +84,7 @@ class ControlTargets:
         """Return all targets; raise `ConfigError` if there are none."""
         targets = self.all()
         if not targets:
-            raise ConfigError("this machine", "no run and no node can be found here", hint=_HINT)
+            raise ConfigError("this machine", "no run or node was found", hint=_HINT)
         return targets
 
     def single(self) -> ControlTarget:
@@ -138,7 +138,7 @@ def _is_called(entry: RunEntry, name: str) -> bool:
 def _single(what: str, targets: Sequence[ControlTarget]) -> ControlTarget:
     if len(targets) > 1:
         ids = ", ".join(target.id for target in targets)
-        raise ConfigError(what, f"it could be any of {len(targets)}: {ids}", hint="Say which with --run")
+        raise ConfigError(what, f"it matches {len(targets)} runs or nodes: {ids}", hint="Choose one with --run")
     return targets[0]
 
 
@@ -176,6 +176,6 @@ RunOption: TypeAlias = Annotated[
         "--run",
         metavar="RUN",
         autocompletion=complete_names,
-        help="The run or node, as rolecall ps names it, where several match.",
+        help="The run or node, as rolecall ps names it, if several match.",
     ),
 ]

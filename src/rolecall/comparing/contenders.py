@@ -90,7 +90,7 @@ def _load(text: str, where: str, what: str) -> Any:
         return importing.load(f"{module.__name__}:{function}", f"{where}: {text}")
     if ":" in text:
         return importing.load(text, f"{where}: {text}", [str(Path.cwd())])
-    hint = f"{nearest(text, CATALOGUE).strip()} There are: {', '.join(CATALOGUE)}; or module:function".strip()
+    hint = f"{nearest(text, CATALOGUE).strip()} Available: {', '.join(CATALOGUE)}; or module:function".strip()
     raise ConfigError(where, f"there is no {what} {text!r}", hint=hint)
 
 
@@ -137,7 +137,7 @@ class BuiltApp:
             level = self.find_level(key)
             if level is None:
                 known = self.known_options()
-                hint = f"{nearest(key, known).strip()} There are: {', '.join(known)}".strip()
+                hint = f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
                 problem = f"{self.contender.name} has no parameter or option {key!r}"
                 raise ConfigError(f"{key}={value}", problem, hint=hint)
             app = _set_parameter(app, key, value) if level == "builder" else _set_role_option(app, key, value)

@@ -134,7 +134,7 @@ def _split_by_name(given: Mapping[str, Any], names: Sequence[str]) -> tuple[dict
             continue
         for name in [whose] if whose in own else whose.split(","):
             if name not in own:
-                hint = f"{nearest(name, names).strip()} Compared are: {', '.join(names)}".strip()
+                hint = f"{nearest(name, names).strip()} The contenders are: {', '.join(names)}".strip()
                 raise ConfigError(text, f"{name!r} is not compared", hint=hint)
             own[name][key] = value
     return general, own
@@ -155,7 +155,7 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
     if not takers:
         known = list(dict.fromkeys(name for each in built for name in each.known_options()))
         who = f"{built[0].contender.name} has" if len(built) == 1 else "the contenders have"
-        hint = f"{nearest(key, known).strip()} There are: {', '.join(known)}".strip()
+        hint = f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
         raise ConfigError(f"{key}={describe(value)}", f"{who} no parameter or option {key!r}", hint=hint)
     names = [contender.name for contender in takers]
     packaged = {getattr(each.builder, "func", each.builder) for each in takers}

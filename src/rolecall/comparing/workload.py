@@ -123,7 +123,7 @@ def model_of(work: Workload) -> ElementSpec:
     if ":" in work.model:
         return model_element(importing.load(work.model, f"--model {work.model}", [str(Path.cwd())]))
     if work.model not in MODELS:
-        hint = f"{nearest(work.model, MODELS).strip()} There are: {', '.join(MODELS)}, or module:Class".strip()
+        hint = f"{nearest(work.model, MODELS).strip()} Available: {', '.join(MODELS)}, or module:Class".strip()
         raise ConfigError(f"--model {work.model}", f"there is no model {work.model!r}", hint=hint)
     return ElementSpec(importing.find(MODELS[work.model]), options={"dataset": work.dataset})
 

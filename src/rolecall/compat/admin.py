@@ -172,7 +172,7 @@ class LegacyRoutes:
     def _node(self, name: str) -> NodeRole:
         handle = self._handle()
         if not name and len(handle.names) != 1:
-            raise CallerError(f"Say which node; there are {len(handle.names)}: {', '.join(handle.names)}.")
+            raise CallerError(f"Specify the node; there are {len(handle.names)}: {', '.join(handle.names)}.")
         return handle.node(name or handle.names[0])
 
     async def _apply(self, channel: str, pattern: str) -> Message:

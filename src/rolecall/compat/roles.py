@@ -53,7 +53,7 @@ async def call_screened(method: Any, role: Any, updates: Any, params: Tensors, *
     for who in updates:
         if who not in valid:
             role.log(left_out=who)
-            role.logger.warning("The update of %s is invalid and is left out", who)
+            role.logger.warning("The update of %s is invalid and is excluded", who)
     return await method(role, valid, params, *args, **kwargs)
 
 

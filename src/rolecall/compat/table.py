@@ -243,7 +243,9 @@ MODULES_WITHOUT_ALL: Final = frozenset(
 )
 """Modules that had no `__all__`, so that a star import bound all their names."""
 
-_BAD: Final = "invalid updates are left out of a round; set `quorum=1.0` on the role that collects them to fail instead"
+_BAD: Final = (
+    "invalid updates are excluded from a round; set `quorum=1.0` on the role that collects them to fail instead"
+)
 
 MEMBERS: Final[dict[str, list[Member]]] = {
     "rolecall.app.node_role": [

@@ -70,7 +70,7 @@ class Client:
     ) -> Any:
         """Call a service or task of a role in the name of its node; return the result as JSON data.
 
-        The services of the role `<node>/node` manage the node. Of a stream, the first item is returned.
+        The services of the role `<node>/node` manage the node. For a stream, the first item is returned.
         """
         async with aclosing(self.stream(role, channel, arguments, timeout_s=timeout_s)) as results:
             return await anext(results, None)
@@ -247,7 +247,7 @@ async def _hello(address: str, channel: Channel, nonce: bytes, timeout_s: float)
     try:
         return await AdminStub(channel, timeout=timeout_s).hello(HelloRequest(nonce=nonce))
     except ssl.SSLCertVerificationError as error:
-        problem = f"the certificate of the node there is not acceptable: {error.verify_message}"
+        problem = f"the certificate of the remote node is not acceptable: {error.verify_message}"
         raise LinkRefused(address, "certificate", problem) from None
     except (OSError, StreamTerminatedError, TimeoutError) as error:
         raise Unreachable(address, 1, str(error) or type(error).__name__) from None

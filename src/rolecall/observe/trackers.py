@@ -88,7 +88,7 @@ class _Feed:
             logger.warning("%s does not answer; the run starts, and its metrics are sent when it does", self._label)
         elif (refusal := self._refusal) is not None:
             self._refusal = None
-            raise ConfigError(self._label, f"it takes no run: {summary_of(refusal)}") from refusal
+            raise ConfigError(self._label, f"it refused to create a run: {summary_of(refusal)}") from refusal
 
     def __call__(self, record: Record) -> None:
         """Queue a metric; never blocks."""
@@ -105,11 +105,11 @@ class _Feed:
         self._waiting.put(None)
         if not self._wait_for(self._ended):
             self._is_abandoned = True
-            logger.error("%s does not answer, and has not got all metrics. Is the server running?", self._label)
+            logger.error("%s does not answer, and has not received all metrics. Is the server running?", self._label)
         elif self._refusal is not None:
-            logger.error("%s has got no metrics: %s", self._label, summary_of(self._refusal))
+            logger.error("%s received no metrics: %s", self._label, summary_of(self._refusal))
         if self._dropped:
-            logger.error("%s was too slow, and misses %d metrics", self._label, self._dropped)
+            logger.error("%s was too slow, so %d metrics were dropped", self._label, self._dropped)
 
     def _wait_for(self, event: threading.Event) -> bool:
         """Return whether the event was set before the tracker had been stuck for too long."""
@@ -135,7 +135,7 @@ class _Feed:
             self._busy_since_s = time.monotonic()
             self._tracker.close(self._ok)
         except Exception as error:  # the run is over, and its result counts more
-            logger.error("%s has not got all metrics: %s", self._label, summary_of(error))
+            logger.error("%s did not receive all metrics: %s", self._label, summary_of(error))
         finally:
             self._ended.set()
 
@@ -149,7 +149,7 @@ class _Feed:
             self._tracker.log(values)
         except Exception as error:  # each library has its own
             if not self._is_failing:
-                logger.warning("%s misses metrics of %s: %s", self._kind, metric.role, summary_of(error))
+                logger.warning("%s is missing metrics of %s: %s", self._kind, metric.role, summary_of(error))
             self._is_failing = True
         else:
             self._is_failing = False

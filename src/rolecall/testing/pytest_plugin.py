@@ -29,7 +29,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--sim-check",
         action="store_true",
         default=bool(os.environ.get("CI")),
-        help="Run each seed twice, and fail if the runs differ; on where CI is set.",
+        help="Run each seed twice, and fail if the runs differ; the default if CI is set.",
     )
     group.addoption("--no-sim-check", action="store_false", dest="sim_check", help="Run each seed once.")
 
@@ -39,7 +39,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         "simulation(seeds=1, order='shuffled', threads='inline'): run the coroutine test in virtual time, for each "
-        "seed; --sim-seeds replaces how many.",
+        "seed; --sim-seeds overrides their number.",
     )
 
 
@@ -91,7 +91,7 @@ def _seeds(config: pytest.Config, mark: pytest.Mark) -> list[int]:
         return [one]
     count = many if many is not None else mark.kwargs.get("seeds", 1)
     if count < 1:
-        raise pytest.UsageError(f"{count} seeds are none: a test would pass without having run. Give 1 or more.")
+        raise pytest.UsageError(f"With {count} seeds, a test would pass without running. Give 1 or more.")
     return list(range(count))
 
 

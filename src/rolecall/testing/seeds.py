@@ -209,7 +209,7 @@ class SeedRun:
         try:
             self._once(second)
         except self._failures as error:
-            error.add_note("It is raised the second time only: the test, or what it tests, keeps something.")
+            error.add_note("Only the second run raised this: the test, or the tested code, keeps state between runs.")
             raise
         if first.digests != second.digests:
             diverged = Diverged(self._seed, " + ".join(first.digests), " + ".join(second.digests))

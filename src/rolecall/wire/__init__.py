@@ -1,4 +1,4 @@
-"""How nodes talk: values as bytes, and what is accepted from outside."""
+"""Communication between nodes: serialization, and limits on incoming data."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ WAITING_LINES = 100_000
 
 
 class Audit:
-    """Appends to a file that its owner alone may read; made where it may block, and written from anywhere.
+    """An audit log, appended to a file that only its owner can read. Opening it blocks; `write` is safe anywhere.
 
     Raises:
         ConfigError: the file cannot be opened.
@@ -43,14 +43,14 @@ class Audit:
         self._thread.start()
 
     def write(self, event: str, **what: Any) -> None:
-        """Have a line written soon; never waits."""
+        """Queue a line for writing; never blocks."""
         try:
             self._lines.put_nowait(audit_line(self._node, event, facts_of(what)))
         except queue.Full:
             self._lost += 1
 
     def close(self) -> None:
-        """Write what waits, and close the file; blocks."""
+        """Write the queued lines and close the file; blocks."""
         self._lines.put(None)
         self._thread.join()
         os.close(self._file)

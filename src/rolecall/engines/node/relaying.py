@@ -79,7 +79,7 @@ class Relays:
                 await self._carry(relay.peer, batches)
         except RolecallError as error:
             if self._relays.get(relay.peer) is relay:
-                self._give_up(relay.peer, f"the conductor could not carry a message there: {error}")
+                self._give_up(relay.peer, f"the conductor could not relay a message to it: {error}")
 
     def _give_up(self, peer: str, why: str) -> None:
         self.close(peer)

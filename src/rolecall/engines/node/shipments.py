@@ -76,7 +76,7 @@ class Shipment:
 def segments_of(pieces: Pieces, sizes: Sequence[int]) -> list[Segment]:
     """Return the segments of a shipment from its parts, one after another; a segment in one piece is not copied."""
     if sum(map(len, pieces)) != sum(sizes):
-        raise Malformed(f"{sum(map(len, pieces)):,} bytes have come of a shipment of {sum(sizes):,}.")
+        raise Malformed(f"Received {sum(map(len, pieces)):,} bytes of a transfer of {sum(sizes):,}.")
     found: list[Segment] = []
     rest = pieces[::-1]
     pieces.clear()  # each is dropped once it has been copied: they may be most of the memory that there is

@@ -54,7 +54,7 @@ def blocked_at(pid: int) -> str:
     if own := _own(handler):
         return f"{_place(own[0])} blocks its event loop"
     at_work = [_place(own[0]) for own in map(_own, others) if own]
-    return f"its event loop waits for the GIL, which C code keeps; at work: {', '.join(at_work)}" if at_work else ""
+    return f"its event loop waits for the GIL, which C code holds; running: {', '.join(at_work)}" if at_work else ""
 
 
 def _dump(pid: int) -> str:

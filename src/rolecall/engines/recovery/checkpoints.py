@@ -311,7 +311,9 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
     """
     if str(resume) in (*_MODEL, "failed"):
         if directory is None:
-            raise ConfigError(f"resume {resume}", "of which run?", hint='Give checkpoints="its/directory"')
+            raise ConfigError(
+                f"resume {resume}", "the checkpoint directory is not specified", hint='Give checkpoints="its/directory"'
+            )
         file = Path(directory, _CHECKPOINT.format(resume))
     else:
         file = Path(resume)
@@ -328,18 +330,18 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
         if not untested and (failed := file.parent / _CHECKPOINT.format("failed")).exists():
             hint = f"Its run has failed; resume from {failed}"
         raise ConfigError(f"resume {resume}", f"there is no checkpoint {file}", hint=hint)
-    raise ConfigError(f"resume {resume}", f"there is no directory {file.parent}", hint="Name that of a run")
+    raise ConfigError(f"resume {resume}", f"there is no directory {file.parent}", hint="Give a run directory")
 
 
 def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
     """Return the checkpoint in a file; raise `ConfigError` where it is of another application."""
     checkpoint = read_checkpoint(file)
     if checkpoint.application != deployed.app.name:
-        problem = f"{file} is of the application {checkpoint.application!r}, not {deployed.app.name!r}"
+        problem = f"{file} belongs to the application {checkpoint.application!r}, not {deployed.app.name!r}"
         raise ConfigError("resume", problem)
     for role in checkpoint.roles:
         if deployed.find(role) is None:
-            raise ConfigError("resume", f"{file} has the role {role}, which the application has not")
+            raise ConfigError("resume", f"{file} has the role {role}, which the application lacks")
     return checkpoint
 
 
@@ -389,7 +391,7 @@ def _other_optimizer(model: Any, memory: Tensors) -> str | None:
     except Exception as error:
         with suppress(Exception):  # where this fails too, the memory is not the cause
             model.apply_gradient(params, still)
-            return f"the checkpoint has the memory of another optimizer than {model!r} ({summary_of(error)})"
+            return f"the checkpoint has the state of a different optimizer than {model!r} ({summary_of(error)})"
     return None
 
 
@@ -436,7 +438,7 @@ def _warn_of_other_data(before: dict[RoleId, str], now: dict[RoleId, str]) -> No
     if changed:
         role, more = changed[0], f" (and {len(changed) - 1} more)" if len(changed) > 1 else ""
         logger.warning(
-            "resume: %s%s had other data before: %s; now: %s. Where samples are held out, these may be some that the "
-            "model has learned, so that tests look better than they are",
+            "resume: %s%s had different data before: %s; now: %s. Held-out samples may include some that the "
+            "model was trained on, which inflates the test results",
             role, more, before[role], now[role],
         )  # fmt: skip

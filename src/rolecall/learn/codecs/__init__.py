@@ -1,4 +1,4 @@
-"""Codecs: what an update becomes on the wire. Give one to a builder as `upload=`, `download=` or `sharing=`."""
+"""Codecs compress updates for sending. Pass one to a builder as `upload=`, `download=` or `sharing=`."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def make_codec(given: Codec | str | None = None) -> Codec | None:
         given: a codec, or text such as `"half"`, `"ef(topk(0.1))"` or `"mymodule:MyCodec(0.1)"`.
 
     Raises:
-        ConfigError: it is no codec, or one of its options is invalid.
+        ConfigError: it is not a codec, or one of its options is invalid.
     """
     if given is None or (isinstance(given, str) and given.strip().lower() == "none"):
         return None

@@ -30,7 +30,7 @@ class GaussianPrivacy:
         count_noise: the standard deviation of the noise on the count of unclipped changes. By default a twentieth of
             the expected clients of a round, and at least `noise_multiplier`.
         lost_rounds: how many rounds a crashed run made after its last checkpoint. Each resume that is given them adds
-            them to the account for good.
+            them to the privacy account permanently.
         noise_seed: makes noise and sampling reproducible, for experiments. Anyone who knows it can remove the noise.
     """
 
@@ -48,12 +48,12 @@ class GaussianPrivacy:
         noise = self.noise_multiplier
         require(self, "noise_multiplier", is_number(noise) and noise >= 0, "Give a number of 0 or more")
         require(self, "clip", is_number(self.clip) and self.clip > 0, "Give a number above 0")
-        require(self, "clip_lr", is_number(self.clip_lr) and 0 < self.clip_lr <= 10, "It is above 0 and at most 10")
-        require(self, "delta", is_number(self.delta) and 0 < self.delta < 1, "It is above 0 and below 1")
+        require(self, "clip_lr", is_number(self.clip_lr) and 0 < self.clip_lr <= 10, "Give a number in (0, 10]")
+        require(self, "delta", is_number(self.delta) and 0 < self.delta < 1, "Give a number in (0, 1)")
         require(self, "lost_rounds", is_integer(self.lost_rounds) and self.lost_rounds >= 0, "Give an int of 0 or more")
         require(self, "noise_seed", self.noise_seed is None or is_integer(self.noise_seed), "Give an int, or None")
         if self.quantile is not None:
-            require(self, "quantile", is_number(self.quantile) and 0 < self.quantile < 1, "It is above 0 and below 1")
+            require(self, "quantile", is_number(self.quantile) and 0 < self.quantile < 1, "Give a number in (0, 1)")
         elif self.count_noise is not None or self.clip_lr != GaussianPrivacy.clip_lr:
             problem = "clip_lr and count_noise have no effect with a fixed bound"
             raise ConfigError(type(self).__name__, problem, hint="Give quantile=0.5 for adaptive clipping")
@@ -62,7 +62,7 @@ class GaussianPrivacy:
             require(self, "count_noise", is_number(self.count_noise) and self.count_noise > noise / 2, hint)
 
     def split_noise(self, clients: float) -> tuple[float, float]:
-        """Return the noise multiplier of a sum of so many changes, and the deviation of the noise on their count.
+        """Return the noise multiplier of a sum of `clients` changes, and the deviation of the noise on their count.
 
         Together they cost as much privacy as `noise_multiplier` does with a fixed bound.
         """

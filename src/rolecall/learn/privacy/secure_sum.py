@@ -66,7 +66,7 @@ class SecureSum:
         return FixedPoint(self.bits, self.step or _DEFAULT_STEPS[self.bits])
 
     def fit_fixed_point(self, bound: float | None, clients: int) -> FixedPoint:
-        """Return the encoding for a sum of so many vectors, whose norms are at most `bound` if there is one."""
+        """Return the encoding for a sum of `clients` vectors, whose norms are at most `bound` if there is one."""
         if bound is None or self.step is not None:
             return self.fixed_point
         return FixedPoint(self.bits, bound * clients / 2 ** (self.bits - 2))  # half of the range is a margin
@@ -77,7 +77,7 @@ class SecureSum:
         return self.threshold or 2
 
     def plan_graph(self, clients: int) -> tuple[int, int]:
-        """Return the number of neighbours and the threshold for a round of so many clients.
+        """Return the number of neighbours and the threshold for a round with this many clients.
 
         Raises:
             ConfigError: the corrupt clients alone would reach `threshold`.
@@ -89,7 +89,7 @@ class SecureSum:
         corrupt = _count(self.corrupt, clients)
         if self.threshold is not None and self.threshold <= corrupt:
             problem = f"with corrupt={self.corrupt}, {corrupt} of {clients} clients may collude"
-            hint = f"Give a threshold above {corrupt}, leave it out, or lower `corrupt`"
+            hint = f"Give a threshold above {corrupt}, omit it, or lower `corrupt`"
             raise ConfigError("SecureSum", f"{problem}, and threshold={self.threshold} can unmask any other", hint=hint)
         majority = min(clients // 2 + 1, clients - _count(self.dropouts, clients))
         return clients - 1, self.threshold or max(2, corrupt + 1, majority)

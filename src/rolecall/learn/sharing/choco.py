@@ -35,7 +35,7 @@ class Choco:
     Every node has a public estimate `e` of its model, of which its neighbours keep copies. It sends `q = Q(x - e)`,
     all add `q` to their `e`, and the node moves by `gamma * sum_j w_j (e_j - e)`. This keeps the mean of all models.
 
-    A lost message would leave a copy wrong for good, so each message has a checksum of the sender's estimate. A node
+    A lost message would leave a copy wrong permanently, so each message has a checksum of the sender's estimate. A node
     whose copy differs ignores that neighbour, and asks it in its next message for the whole estimate, which arrives
     one round later. As after any lost message, the mean is not kept exactly in these rounds.
 

@@ -46,7 +46,7 @@ class ManualFraction:
 
 
 class RandomFraction:
-    """One of `choices`, sampled anew by each node in each round. The default is the distribution of JWINS."""
+    """One of `choices`, sampled again by each node in each round. The default is the distribution of JWINS."""
 
     def __init__(self, choices: Sequence[float] = (0.1, 0.15, 0.2, 0.25, 0.3, 0.4, 1.0)) -> None:
         given: object = choices

@@ -69,7 +69,7 @@ class TopK(PartialSharing):
         self.lower_bound = check_fraction(self, "lower_bound", lower_bound, zero=True)
         if per_layer and transform != "identity":
             problem = f"the coefficients of the transform {transform} belong to no single layer"
-            raise ConfigError(type(self).__name__, problem, hint="Leave out per_layer or transform")
+            raise ConfigError(type(self).__name__, problem, hint="Omit per_layer or transform")
         if rank_by == "value" and accumulate != "none":
             problem = "rank_by='value' does not use the accumulated changes"
             raise ConfigError(type(self).__name__, problem, hint="Give accumulate='none'")

@@ -137,7 +137,7 @@ def load_content(value: Any, content: Any, where: str) -> None:
     kind = kind_of(value)
     if kind == "fingerprint" and value.fingerprint() != content:
         hint = "Give that node the same files and seed the partition, or leave the role on the node that has its data"
-        raise DataError(where, "the other node reads other data than the role has", hint)
+        raise DataError(where, "the data on the target node differs from the role's data", hint)
     try:
         if kind == "methods" and (pair := content_methods(value)) is not None:
             getattr(value, pair[1])(content)

@@ -205,8 +205,8 @@ async def _filled(instance: ElementOwner, declared: ElementDeclaration, source: 
         return _Lazy(builder, instance.spawn)
     if declared.load == "fresh":
         if source.save is not None:
-            problem = "it is built anew at each call, so there is nothing that could be saved"
-            raise ElementError(instance.id, declared.name, problem, hint="Leave out `save:`")
+            problem = "it is rebuilt at each call, so there is nothing to save"
+            raise ElementError(instance.id, declared.name, problem, hint="Remove `save:`")
         return builder.fresh
     return await builder.load()
 
@@ -219,7 +219,7 @@ def _default(instance: ElementOwner, declared: ElementDeclaration) -> ElementSou
     raise ElementError(
         instance.id,
         declared.name,
-        "the configuration does not fill it",
+        "the configuration does not provide it",
         hint=f"Add `elements: {{{declared.name}: {{class: ...}}}}` to the role, or declare it optional",
     )
 

@@ -211,7 +211,7 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         first, self._signal = self._signal is None, number
         if first:
             self.stop()
-            self._notice("Stopping in good order; once more to abort.")
+            self._notice("Stopping gracefully; interrupt again to abort.")
         elif self._last_words is None and self._scope is not None and self._scope.cancel_called:
             raise KeyboardInterrupt
         else:

@@ -72,7 +72,7 @@ class Related(msgspec.Struct, frozen=True):
 
 
 class ManagementRole(Role):
-    """The management of a node, as the role `<node>/node`; open to members of the relationship `manager` only."""
+    """The role that manages a node, `<node>/node`. Only members of the relationship `manager` may call it."""
 
     changed = Topic(RoleStatus)
     related = Topic(Related)
@@ -90,7 +90,7 @@ class ManagementRole(Role):
 
     @service(allow=MANAGER)
     async def counters(self) -> dict[str, int]:
-        """Return what the node has counted since it began: messages handled, errors of handlers, dead letters."""
+        """Return the node's counters since its start: handled messages, errors of handlers, dead letters."""
         return self._counted()
 
     @service(allow=MANAGER)
@@ -142,7 +142,7 @@ class ManagementRole(Role):
 
     @service(allow=MANAGER, concurrent=True)
     async def pause(self, role: RoleId) -> None:
-        """Pause a role; returns when nothing of it runs."""
+        """Pause a role; return once none of its code is running."""
         self._audit("pause", role=role)
         instance = self._instance(role)
         waiting = self._waiting(instance)
@@ -152,13 +152,13 @@ class ManagementRole(Role):
 
     @service(allow=MANAGER)
     async def resume(self, role: RoleId) -> None:
-        """Let a paused role take work again."""
+        """Resume a paused role."""
         self._audit("resume", role=role)
         await self._instance(role).resume()
 
     @service(allow=MANAGER, concurrent=True)
     async def stop(self, role: RoleId) -> None:
-        """Stop a role; returns when it has stopped, or at once to a handler of the role itself."""
+        """Stop a role and wait until it has stopped; a call from the role's own handler returns at once."""
         self._audit("stop", role=role)
         instance = self._instance(role)
         if self._waiting(instance) is not None:
@@ -181,15 +181,16 @@ class ManagementRole(Role):
     async def relate(
         self, relationship: str, targets: list[str], role: RoleId | None = None, how: How = "replace"
     ) -> None:
-        """Have a relationship of a role, or of all roles of the node, name others from now on.
+        """Change the members of a relationship of one role, or of all roles of the node.
 
-        `targets` are role ids and patterns, which stay live: who matches later is in. With "add" they come to those
-        there are, with "remove" they are taken out, as they were given: not a role from among those of a pattern.
+        `targets` are role ids and patterns; a pattern also matches roles that join later. "add" adds them to the
+        current
+        targets. "remove" removes them exactly as they were given, so it cannot remove one role from a pattern.
 
         Raises:
             UnknownRole: there is no such role here.
-            RelationshipError: a target is no role id or pattern, what is to be removed is not there, or the managers
-                of the node would be replaced.
+            RelationshipError: a target is not a role id or pattern, a target to remove is absent, or the managers of
+                the node would be replaced.
         """
         self._guard(role, relationship, how)
         where = role or RoleId(self._node.name)
@@ -197,18 +198,18 @@ class ManagementRole(Role):
             check_target(target, where, relationship)
         there = self._node.patterns(self._node.local_name(role) if role is not None else None, relationship)
         if how == "remove" and (absent := next((target for target in targets if target not in there), None)):
-            problem = f"{absent} cannot be removed from what it names: {', '.join(there) or 'nobody'}"
+            problem = f"{absent} cannot be removed; its targets are: {', '.join(there) or 'none'}"
             raise RelationshipError(where, relationship, problem)
         patterns = merged(there, targets, how)
         self._set(role, relationship, Target(patterns))
 
     @service(allow=MANAGER)
     async def alias(self, relationship: str, of: str, role: RoleId | None = None) -> None:
-        """Have a relationship of a role, or of all roles of the node, stand for another one of theirs.
+        """Make a relationship of one role, or of all roles of the node, an alias of another relationship.
 
         Raises:
             UnknownRole: there is no such role here.
-            RelationshipError: the other is not configured, or leads back to this one.
+            RelationshipError: the other relationship is not configured, or the aliases would form a cycle.
         """
         self._guard(role, relationship, "replace")
         self._set(role, relationship, Target(alias=of))
@@ -224,7 +225,7 @@ class ManagementRole(Role):
         if role is not None:
             self._any_instance(role)
         if role == self.id and relationship == MANAGER and how != "add":
-            raise RelationshipError(role, relationship, "managers can be added to a node, and none taken away")
+            raise RelationshipError(role, relationship, "managers can be added to a node, but not removed")
 
     # ------------------------------------------------------------------------------------------ inside
 

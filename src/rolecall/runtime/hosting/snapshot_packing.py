@@ -92,7 +92,7 @@ class SnapshotPacker(ObjectPacker):
             name = name_in_torch(value) or ""
         if not name:
             hint = "Define it at the top level of a module"
-            return self._keep_local(value, NotPortable(f"{describe_object(value)} cannot be imported by a name", hint))
+            return self._keep_local(value, NotPortable(f"{describe_object(value)} cannot be imported by name", hint))
         if name not in HARMLESS and not _is_data_type(value):
             self.named[name] = value
         return name

@@ -85,7 +85,7 @@ class Checker:
             store[key] = packed, self._watch((*args, *kwargs.values()), label, "an argument", caller)
         packed, sent = store[key]
         args, kwargs = codec.decode(chunk_decode(packed), label)
-        received = self._watch((*args, *kwargs.values()), label, "an argument, as its handler got it,", caller)
+        received = self._watch((*args, *kwargs.values()), label, "an argument, as its handler received it,", caller)
         self.look()
         return args, kwargs, (sent, received)
 

@@ -326,7 +326,7 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
             if source in self._lost:
                 raise self._lost[source].copied()
             if source not in self._sources:
-                raise errors.LifecycleError(f"{self.label}: {source} is none of its sources.")
+                raise errors.LifecycleError(f"{self.label}: {source} is not one of its sources.")
         self._require_entered()
 
     def _require_any(self, none: Iterable[RoleId]) -> None:
@@ -337,7 +337,7 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
 
     def _require_entered(self) -> None:
         if not self._entered:
-            raise errors.LifecycleError(f"{self.label}: no event will come. Use it inside `async with`.")
+            raise errors.LifecycleError(f"{self.label}: the subscription is not active. Use it inside `async with`.")
 
     def drain(self) -> list[tuple[RoleId, T]]:
         return self._buffer.drain()
@@ -409,7 +409,7 @@ class LocalInbox(InboxEnd[T], Generic[T]):
         if key is not None and self.declaration.key is None:
             raise errors.DeclarationError(
                 f"{type_name(type(self._instance.role))}.{self.name}",
-                f"its messages have no key, so none would ever be taken by the key {key!r}",
+                f"its messages have no key, so none can be selected by the key {key!r}",
                 hint="Declare it as `rc.Inbox(..., key=lambda message: ...)`",
             )
 

@@ -51,11 +51,11 @@ _incoming: Final = incoming
 
 
 def encode(value: Any, type: Any = Any, *, where: str = "value") -> list[Segment]:
-    """Return `value` as segments: MessagePack, and then the bytes of each array in it, which are not copied.
+    """Return `value` as segments: MessagePack, followed by the bytes of each array in it, which are not copied.
 
-    The segments share memory with the arrays: the value must not be changed until they have been sent. `type` is what
-    the value is declared as; the names of subclasses go with it. Raises `NotEncodable`, which says which part of the
-    value cannot travel, starting from `where`.
+    The segments share memory with the arrays, so the value must not be changed until they have been sent. `type` is its
+    declared type; the names of subclasses are included. Raises `NotEncodable`, which gives the path from `where` to the
+    part that cannot be encoded.
     """
     try:
         if value.__class__ in _PLAIN:
@@ -75,7 +75,7 @@ def decode(
     """Return the value of declared type `type` that `encode` made the segments from.
 
     Its arrays are read-only views of the segments. Raises `WrongType` (place, expected, found) for a value of
-    another type, `Malformed` for bytes that are no value, `LimitExceeded` for a value beyond `limits`, and
+    another type, `Malformed` for invalid bytes, `LimitExceeded` for a value beyond `limits`, and
     `RemoteError` for what a `__post_init__` of the type raises.
     """
     return unpack(decoder_for(type, where), segments, limits, type, where)
@@ -262,7 +262,7 @@ class ArgsCodec:
         """Return the arguments as segments, the bytes of arrays uncopied; see `rolecall.wire.encode`.
 
         Raises `WrongArgument` where they do not fit the signature in number or name, and `NotEncodable`,
-        which names the parameter, for one that cannot travel. `encodable` may replace an
+        which names the parameter, for one that cannot be sent. `encodable` may replace an
         argument that cannot be encoded itself.
         """
         self._check_names(len(args), kwargs)
@@ -319,7 +319,7 @@ class ArgsCodec:
         if not kwargs and len(self._required) <= positional <= len(self._names):
             return
         if positional > len(self._names):
-            self._raise_wrong(f"{positional} arguments given, where it takes {len(self._names)}")
+            self._raise_wrong(f"{positional} arguments given, but it takes {len(self._names)}")
         given = set(self._names[:positional])
         for name in kwargs:
             if name not in self._hints:

@@ -117,7 +117,7 @@ def array_from(dtype: str, shape: Sequence[int], raw: bytes | memoryview) -> npt
     expected = check_shape(dtype, shape)
     raw = aligned(dtype, raw)
     if len(raw) != expected:
-        raise Malformed(f"A {dtype} array {list(shape)} takes {expected:,} bytes, but {len(raw):,} came.")
+        raise Malformed(f"A {dtype} array {list(shape)} takes {expected:,} bytes, but {len(raw):,} arrived.")
     flat = np.frombuffer(raw, STORAGE[dtype]) if expected else np.empty(0, STORAGE[dtype])
     array = flat.reshape(shape)
     array.flags.writeable = False

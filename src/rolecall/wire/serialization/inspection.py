@@ -274,7 +274,7 @@ def load_value(path: str | os.PathLike[str], type: Any = Any) -> Any:
         arrays = [entries[str(i)]["data"] for i in range(1, len(entries) - int(metadata.get(_ATTACHMENT, 0)) + 1)]
         return decode([base64.b64decode(metadata[_VALUE]), *arrays], type, limits=_LIMITS, where=str(path))
     except (KeyError, ValueError, Malformed) as error:
-        raise DataError(path, f"holds no value that rolecall saved, or a part of one: {error}") from error
+        raise DataError(path, f"does not hold a complete value saved by rolecall: {error}") from error
 
 
 # ---------------------------------------------------------------------------------------------- writing

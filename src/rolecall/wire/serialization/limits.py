@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 class Malformed(RolecallError):
-    """Raised when bytes that arrived are not a message: cut short, damaged, or written by something else."""
+    """Raised when received bytes are not a valid message: truncated, corrupted, or written by another program."""
 
 
 class LimitExceeded(Malformed):
-    """Raised when what arrived claims more than this node accepts, before memory is taken for it."""
+    """Raised when a received message exceeds a limit of this node, before memory is allocated for it."""
 
     def __init__(self, limit: str, found: int, allowed: int) -> None:
         other = f", or raise Limits({limit}=...) on the receiving node" if limit in WireLimits.__struct_fields__ else ""
@@ -30,7 +30,7 @@ class LimitExceeded(Malformed):
 
 
 class LinkOverflow(RolecallError):
-    """Raised when too much waits for a link: its peer takes less than is sent, or is cut off."""
+    """Raised when the send buffer of a link is full, because its peer is too slow or unreachable."""
 
     def __init__(self, peer: str, limit: str, found: int, allowed: int) -> None:
         super().__init__(
@@ -42,7 +42,7 @@ class LinkOverflow(RolecallError):
 
 
 class WireLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Upper bounds for what comes from another node, checked before memory is taken for it."""
+    """Limits on data from other nodes, checked before memory is allocated for it."""
 
     frame_bytes: int = 64 << 20
     """Bytes of one `Chunk`."""
@@ -53,7 +53,7 @@ class WireLimits(msgspec.Struct, frozen=True, kw_only=True):
     tensors: int = 8_192
     """Arrays in one message, each array inside `Tensors` included."""
     packed_bytes: int = 4 << 20
-    """Bytes of the compressed segments of one message, once unpacked, which the receiving event loop does."""
+    """Bytes of the compressed segments of one message after decompression, which runs on the receiving event loop."""
     depth: int = 64
     """Levels of lists, dicts and structs inside one another."""
 

@@ -147,7 +147,7 @@ class ObjectPacker(ABC):
         new = made is copyreg.__newobj__  # type: ignore[attr-defined]
         class_, *arguments = reduced[1] if new else (made, *reduced[1])
         if not isinstance(class_, type):
-            raise NotPortable(f"{describe_object(value)} is more than a class and a state")
+            raise NotPortable(f"{describe_object(value)} cannot be rebuilt from its class and state")
         state, items, pairs = (*reduced[2:5], None, None, None)[:3]
         rest = [self._all(arguments), [], self.reference(state), self._all(items or ()), self._pairs(pairs or ())]
         return ["object" if new else "called", self.name_of(class_), *rest]
@@ -237,7 +237,7 @@ class ObjectUnpacker:
             case (("object" | "called"), (name, arguments, keywords, state, items, pairs)):
                 class_ = self._import(name)
                 if not isinstance(class_, type):
-                    raise TypeError(f"{name} is no class")
+                    raise TypeError(f"{name} is not a class")
                 make = functools.partial(class_.__new__, class_) if kind == "object" else _constructor(class_)
                 made[index] = make(*self._all(arguments), **self._pairs(keywords))
                 self._fill(made[index], self.value(state), items, pairs)
@@ -268,7 +268,7 @@ class ObjectUnpacker:
 
         kind = getattr(torch, dtype, None)  # never imported by its name: no import policy has seen it
         if not isinstance(kind, torch.dtype):
-            raise TypeError(f"{dtype!r} is no dtype of torch")
+            raise TypeError(f"{dtype!r} is not a torch dtype")
         tensor = torch.as_tensor(np.array(array) if isinstance(array, np.ndarray) else array.clone()).to(kind)
         if is_parameter:
             return torch.nn.Parameter(tensor, requires_grad=requires_grad)

@@ -44,13 +44,13 @@ def create_authority(
 ) -> tuple[Path, Path]:
     """Write `ca.pem` and `ca.key` into `directory`, and return their paths.
 
-    Raises `ConfigError` when one is there: a new authority would make all certificates of the old one useless.
+    Raises `ConfigError` if either exists, since a new authority would invalidate all certificates of the old one.
     """
     folder = Path(directory)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(str(folder), f"the directory cannot be made ({error.strerror})") from None
+        raise ConfigError(str(folder), f"the directory cannot be created ({error.strerror})") from None
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{name} authority")])
     builder = _builder(subject, subject, key.public_key(), days, now)
@@ -63,9 +63,9 @@ def create_authority(
 def issue(
     directory: str | Path, node: str, *, days: int = _NODE_DAYS, now: datetime.datetime | None = None
 ) -> TlsFiles:
-    """Write `NODE.pem` and `NODE.key` into the directory that has the authority's files; return where all are.
+    """Write `NODE.pem` and `NODE.key` into the directory that has the authority's files; return the paths.
 
-    Raises `ConfigError` for a name no node can have, when a certificate of that name is there, and when the
+    Raises `ConfigError` for an invalid node name, if a certificate of that name already exists, and if the
     authority is missing, damaged or expired.
     """
     folder = Path(directory)
@@ -141,7 +141,7 @@ def _write(
     paths = folder / f"{stem}.pem", folder / f"{stem}.key"
     for path in paths:
         if path.exists():
-            raise ConfigError(str(path), "it is there already", hint="Move it away first if it is to be replaced")
+            raise ConfigError(str(path), "the file already exists", hint="To replace it, move it away first")
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -161,7 +161,7 @@ def _load_authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePri
     try:
         key = serialization.load_pem_private_key(_read(path), password=None)
     except (ValueError, TypeError) as error:
-        raise ConfigError(str(path), f"this is no private key ({error})") from None
+        raise ConfigError(str(path), f"this is not a private key ({error})") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
         raise ConfigError(str(path), f"it does not belong to {folder / 'ca.pem'}")
     return certificate, key
@@ -172,7 +172,7 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise ConfigError(
-            str(path), f"it cannot be read ({error.strerror})", hint="`rolecall certs init` makes an authority"
+            str(path), f"it cannot be read ({error.strerror})", hint="`rolecall certs init` creates an authority"
         ) from None
 
 
@@ -180,14 +180,14 @@ def _load(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(_read(path))
     except ValueError as error:
-        raise ConfigError(str(path), f"this is no certificate ({error})") from None
+        raise ConfigError(str(path), f"this is not a certificate ({error})") from None
 
 
 # ----------------------------------------------------------------------------------------------------- reading
 
 
 def read_certificate(path: str | Path) -> CertificateFacts:
-    """Return what a certificate file says; raise `ConfigError` for anything else."""
+    """Return the fields of a certificate file; raise `ConfigError` if it is not a certificate."""
     return _facts(_load(Path(path)))
 
 

@@ -52,7 +52,7 @@ def chunk_decode(buffer: bytes | bytearray | memoryview, limits: WireLimits = DE
     """Return the segments of a `Chunk` as views of `buffer`, without a copy, skipping unknown fields.
 
     The views are read-only, but `buffer` must not be written to as long as they live. Raises `Malformed` for
-    what is no `Chunk`, and `LimitExceeded` for one larger than `limits`.
+    an invalid `Chunk`, and `LimitExceeded` for one larger than `limits`.
     """
     view = memoryview(buffer).toreadonly()
     segments: list[memoryview] = []
@@ -328,7 +328,7 @@ class MessageCutter:
         flags, size = self._prefix[0], int.from_bytes(self._prefix[1:], "big")
         self._prefix = b""
         if flags:
-            raise Malformed(f"A gRPC message with flags {flags:#04x} came; links do not compress whole messages.")
+            raise Malformed(f"Received a gRPC message with flags {flags:#04x}; links do not compress whole messages.")
         if size > self._limit:
             raise LimitExceeded("frame_bytes", size, self._limit)
         if size <= end - position and size <= _SMALL_BYTES:

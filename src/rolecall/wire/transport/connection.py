@@ -131,7 +131,7 @@ class Connection:
         prefix = await self._read(_PREFIX_BYTES)
         size = int.from_bytes(prefix[1:], "big")
         if prefix[0]:
-            raise Malformed(f"A gRPC message with flags {prefix[0]:#04x} came instead of a handshake.")
+            raise Malformed(f"Received a gRPC message with flags {prefix[0]:#04x} instead of a handshake.")
         HANDSHAKE_LIMITS.check("frame_bytes", size)
         return chunk_decode(await self._read(size), HANDSHAKE_LIMITS)
 

@@ -70,7 +70,7 @@ async def connect(host: str, port: int, tls: ssl.SSLContext | None) -> Connectio
         await call.send_request()
     except ssl.SSLCertVerificationError as error:
         channel.close()
-        problem = f"the certificate of the node there is not acceptable: {error.verify_message}"
+        problem = f"the certificate of the remote node is not acceptable: {error.verify_message}"
         raise LinkRefused(format_address(host, port), "certificate", problem) from None
     except (StreamTerminatedError, H2Error) as error:
         channel.close()
@@ -256,7 +256,7 @@ class Listener:
         if protocol.processor.streams:
             self._watch(protocol)
         else:
-            logger.info("%s: disconnected: nothing was asked for %g s", protocol.remote, _IDLE_S)
+            logger.info("%s: disconnected: no request for %g s", protocol.remote, _IDLE_S)
             protocol.connection.transport.abort()
 
     def _lost(self, protocol: TunedProtocol) -> None:

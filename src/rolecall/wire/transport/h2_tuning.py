@@ -231,7 +231,7 @@ class TunedStream(Stream):
             async with asyncio.timeout(_REQUEST_S):
                 return await super().recv_data(size)
         except TimeoutError:
-            raise GRPCError(Status.DEADLINE_EXCEEDED, f"No request came within {_REQUEST_S:g} s.") from None
+            raise GRPCError(Status.DEADLINE_EXCEEDED, f"No request arrived within {_REQUEST_S:g} s.") from None
 
     def start_reading(self, sink: Callable[[memoryview], None], on_end: Callable[[], None]) -> None:
         """Call `sink` with all data from now on, past h2 and grpclib, and `on_end` at the regular end."""
@@ -369,7 +369,7 @@ class TunedProtocol(H2Protocol, asyncio.BufferedProtocol):
         try:
             self.connection.reader.feed(data)
         except ProtocolError as error:
-            self.problem = f"what came is not HTTP/2 as it should be ({error})"
+            self.problem = f"the received data is not valid HTTP/2 ({error})"
             self.processor.close(self.problem)
             return
         if self.connection.paused:

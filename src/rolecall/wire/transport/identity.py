@@ -178,14 +178,14 @@ _LINGER_S: Final = 0.5  # with unread data, closing at once would take the alert
 _alerts: contextvars.ContextVar[list[bytes]] = contextvars.ContextVar("alerts")
 
 _TEXTS: Final = {
-    "UNKNOWN_CA": "it is of an authority that is not known there",
+    "UNKNOWN_CA": "it was issued by an unknown authority",
     "CERTIFICATE_EXPIRED": "it is not valid now",
     "CERTIFICATE_REVOKED": "it has been revoked",
     "CERTIFICATE_REQUIRED": "there is none",
     "BAD_CERTIFICATE": "it is damaged, or not for this use",
     "CERTIFICATE_UNKNOWN": "it is not acceptable",
-    "UNSUPPORTED_CERTIFICATE": "it is of a kind that is not supported there",
-    "DECRYPT_ERROR": "it does not fit its key",
+    "UNSUPPORTED_CERTIFICATE": "its type is not supported",
+    "DECRYPT_ERROR": "it does not match its key",
 }
 
 
@@ -322,8 +322,8 @@ def check_listening(host: str, tls: TlsFiles | None, secret: bytes | None) -> No
     if not is_loopback(host):
         raise ConfigError(
             f"listen on {host}",
-            "other machines can reach this address, and without TLS anyone there could read along or join",
-            hint="Listen on 127.0.0.1, or make certificates with `rolecall certs init` and `rolecall certs issue`",
+            "other machines can reach this address, and without TLS anyone there could read the traffic or join",
+            hint="Listen on 127.0.0.1, or create certificates with `rolecall certs init` and `rolecall certs issue`",
         )
     if secret is None:
         raise ConfigError(
@@ -348,7 +348,7 @@ def tls_context(files: TlsFiles, *, listens: bool = False) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cafile=files.authority)
     except (ssl.SSLError, OSError) as error:
-        raise ConfigError(str(files.authority), f"this is no certificate of an authority ({_reason(error)})") from None
+        raise ConfigError(str(files.authority), f"this is not a CA certificate ({_reason(error)})") from None
     try:
         context.load_cert_chain(files.certificate, files.key, password=str)  # rather than asking on the terminal
     except (ssl.SSLError, OSError) as error:

@@ -101,9 +101,9 @@ def map_readonly(fd: int, size: int) -> npt.NDArray[np.uint8]:
     """
     found = os.fstat(fd)
     if not stat.S_ISREG(found.st_mode) or found.st_size != size or not size:
-        raise Malformed(f"Shared memory of {size:,} bytes was announced, and {found.st_size:,} came.")
+        raise Malformed(f"Shared memory of {size:,} bytes was announced, but {found.st_size:,} arrived.")
     if memory_files.get_seals(fd) & SEAL_SIZE != SEAL_SIZE:
-        raise Malformed("Shared memory came whose size can still change.")
+        raise Malformed("Shared memory arrived whose size can still change.")
     return np.frombuffer(mmap.mmap(fd, size, mmap.MAP_SHARED, mmap.PROT_READ, **_UNTRACKED), np.uint8)
 
 

@@ -24,9 +24,9 @@ def parse_address(address: str) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     if not colon or not host or not port.isascii() or not port.isdigit() or not int(port) <= 65_535:
-        raise ConfigError(repr(address), "this is no address", hint="Write host:port, such as 127.0.0.1:4000")
+        raise ConfigError(repr(address), "this is not a valid address", hint="Write host:port, such as 127.0.0.1:4000")
     if ":" in host and not bracketed:
-        raise ConfigError(repr(address), "this is no address", hint=f"Write IPv6 in brackets: [{host}]:{port}")
+        raise ConfigError(repr(address), "this is not a valid address", hint=f"Write IPv6 in brackets: [{host}]:{port}")
     return (host[1:-1] if bracketed else host), int(port)
 
 
@@ -101,7 +101,7 @@ def check_descriptors(wanted: int, purpose: str) -> None:
         needed = len(os.listdir("/proc/self/fd")) + wanted
         if soft != resource.RLIM_INFINITY and needed > soft:
             problem = f"they need about {needed:,} open files and sockets, and this process may have {soft:,}"
-            raise ConfigError(purpose, problem, hint=f"Raise the limit: `ulimit -n {needed}`, as root if need be")
+            raise ConfigError(purpose, problem, hint=f"Raise the limit: `ulimit -n {needed}`, as root if necessary")
 
 
 def is_exhausted(error: BaseException) -> bool:
