@@ -76,15 +76,15 @@ class Killer(threading.Thread):
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=40)
+    parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--every", type=float, default=20.0, help="seconds between kills")
-    parser.add_argument("--pause", type=float, default=2.0, help="seconds between rounds of the disturbed run")
+    parser.add_argument("--pause", type=float, default=3.0, help="seconds between rounds of the disturbed run")
     parser.add_argument("--seed", type=int, default=0)
     add_docker_options(parser)
     options = parser.parse_args()
 
     model = rc.ElementSpec(MLP, options={"hidden": 32, "dataset": "fashion-mnist"})
-    app = fedavg.app(model, "fashion-mnist", clients=CLIENTS, rounds=options.rounds, batch_size=64, seed=options.seed)
+    app = fedavg.app(model, "fashion-mnist", clients=CLIENTS, rounds=options.rounds, batch_size=256, seed=options.seed)
     undisturbed = rc.run_sync(app)
     print(f"undisturbed, in one process: accuracy {undisturbed.last('accuracy'):.4f}", flush=True)
 
