@@ -34,7 +34,7 @@ def provide_containers(options: argparse.Namespace) -> Iterator[rc.config.Contai
     sys.path.append(str(Path(__file__).parents[1]))
     from tests.docker_engines import start_engine
 
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the engine is removed
     with start_engine() as engine:
         os.environ["DOCKER_HOST"] = engine.host
         yield rc.config.Containers(**engine.containers, env=env)
