@@ -230,3 +230,27 @@ def test_without_a_policy_or_a_deadline_a_lost_worker_ends_an_allreduce():
 def test_a_policy_does_not_change_the_numbers_of_an_allreduce():
     app = allreduce.app(MODEL, shares(3), **OPTIONS | {"rounds": 3})
     assert len({rc.run_sync(each, engine="sim").digest for each in (app, rc.with_policy(app, "continue"))}) == 1
+
+
+# ------------------------------------------------------------------------------------------------ checkpoints
+
+
+@pytest.mark.parametrize("name", ["dpsgd", "prsgd", "wagma"] if SOAK else ["dpsgd"])
+def test_checkpoints_do_not_stall_after_a_peer_has_skipped_rounds(name, tmp_path, caplog):
+    module, worker, own = PEERS[name]
+    failed = []
+
+    class FailsOnce(worker):
+        async def run_local_steps(self, params, round):
+            await anyio.sleep(1)
+            if self.id.home == "node2" and round == 3 and not failed:
+                failed.append(round)
+                raise MemoryError
+            return await super().run_local_steps(params, round)
+
+    app = rc.with_policy(module.app(MODEL, shares(4), trainer=FailsOnce, **OPTIONS | own), "rerun", backoff_s=3.5)
+    history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=3)
+    assert {node for node, _ in logged(history, "caught_up")} == {"node2"}
+    assert history.metrics[-1].time_s < ROUNDS + 5 and "for others to end round" not in caplog.text
+    longer = rc.run_sync(app, engine="sim", resume=tmp_path, overrides=[f"rounds={ROUNDS + 2}"])
+    assert {state.round for state in longer.states.values()} == {ROUNDS + 2}

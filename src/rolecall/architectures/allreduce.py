@@ -214,8 +214,10 @@ class AllReduceWorker(RejoiningReplica):
         self._gradient_round = None
         if self.state.round < round and await self.download_model(source) is None:
             raise rc.Refused(f"it could not download the model of {source}")
-        while self.state.round < round:
-            await self.skip_round()
+        if self.state.round < round:
+            self.state.round = round
+            if round >= self.rounds:  # no earlier test, for which all others would wait
+                await self.report_round(round, self.params)
         await self.aggregator.reform(list(aggregators.values()), formation)
         self._partners = aggregators.keys()
 

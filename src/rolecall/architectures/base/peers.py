@@ -73,8 +73,8 @@ class Peer(RejoiningReplica, RoundExchange):
     def _align_with_checkpoints(self) -> None:
         """Count safe points from the last checkpoint as the others do; a peer that has returned did not stop there."""
         host: Any = self._host
-        if (gate := host.node.gate) is not None and (round := getattr(gate, "round", None)) is not None:
-            gate.begun[f"{self.id}.main"] = self.state.round - round
+        if (gate := host.node.gate) is not None and gate.round is not None:
+            gate.begun[f"{self.id}.main"] = self.state.round - gate.round
 
     @abstractmethod
     async def one_round(self, params: Tensors, round: int) -> Tensors:
