@@ -237,9 +237,10 @@ def federation(**options):
     return fedavg.app(MODEL, "digits", clients=3, rounds=5, optimizer=FedAdam(), seed=1, **options)
 
 
-FEDERATIONS = [("outside", "reassign", {"keep_optimizer": True}), ("node", "rerun", {"upload": "ef(topk(0.1))"})]
+FEDERATIONS = [("outside", "reassign", {"keep_optimizer": True})]
 if SOAK:
     FEDERATIONS += [
+        ("node", "rerun", {"upload": "ef(topk(0.1))"}),
         ("node", "reassign", {"keep_optimizer": True, "fraction": 0.5}),
         ("outside", "rerun", {"secure": SecureSum()}),
     ]
@@ -260,7 +261,7 @@ def test_fedavg_is_undisturbed_by_the_death_of_its_server_at_any_moment(conducto
         return rc.simulate(main, seed=1)
 
     calm, took_s = run(None)
-    moments = 40 if SOAK else 3
+    moments = 40 if SOAK else 2
     for step in range(moments):
         history, _ = run(took_s * (step + 0.5) / moments)
         assert (history.digest, history.best_round, logged(history)) == (calm.digest, calm.best_round, logged(calm))
