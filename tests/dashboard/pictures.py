@@ -1,4 +1,7 @@
-"""Take the pictures of the dashboard in docs/images: `python -m tests.dashboard.pictures [DIRECTORY]`."""
+"""Take the pictures of the dashboard in docs/images: `python -m tests.dashboard.pictures [DIRECTORY]`.
+
+The live run has a deadline of one second for each round, so it needs a machine that is not busy.
+"""
 
 from __future__ import annotations
 
