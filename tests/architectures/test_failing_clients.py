@@ -129,12 +129,12 @@ def test_without_anybody_left_the_run_ends_with_the_error_of_the_first(name: str
 def test_fewer_than_the_quorum_end_the_run_with_all_their_errors(net: Any, shards: Any) -> None:
     app = fedavg.app(net, data(shards), rounds=3, quorum=0.75, seed=7)
     app = flawed(app, "client2/trainer", "raises", "client4")
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"of the 3 replies .*client2/trainer and 1 more: ValueErr"):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"of the 3 required replies .*client2/trainer and 1 more: ValueErr"):
         rc.run_sync(app)
     app = fedavg.app(net, data(shards), rounds=3, quorum=0.75, seed=7)
     app = flawed(app, "client2/trainer", "sends NaN", "client4")
     with pytest.raises(
-        rc.errors.ApplicationFailed, match=r"2 of the 3 replies .*client2/trainer: .*client4/trainer: Invalid"
+        rc.errors.ApplicationFailed, match=r"2 of the 3 required replies .*client2/trainer: .*client4/trainer: Invalid"
     ):
         rc.run_sync(app)
 
@@ -230,7 +230,7 @@ def test_testing_on_clients_goes_on_without_those_that_fail(how: str, net: Any, 
 def test_testing_needs_the_quorum_of_training(how: str, net: Any, shards: Any) -> None:
     app = fedavg.app(net, data(shards), rounds=2, quorum=1.0, deadline_s=60, seed=7)
     made = type("Made", (Untested,), {"how": how, "__module__": __name__})
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"of the 4 replies .*client2/trainer: "):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"of the 4 required replies .*client2/trainer: "):
         rc.run_sync(with_class(app, made, "client2", role="trainer"), engine="sim")
 
 

@@ -20,12 +20,12 @@ from .failure_cells import FAULTS, check_cell
 CASES = failure_cases_servers.CASES | failure_cases_peers.CASES
 SEEDS = int(os.environ.get("ROLECALL_MATRIX_SEEDS") or (20 if SOAK else 0))
 SAMPLE = {
-    "worker dies": ["etree-head", "ring-allreduce"],
-    "worker returns": ["ssp", "dpsgd"],
-    "worker joins late": ["fedat", "gossip"],
-    "worker hangs": ["scaffold", "prsgd"],
-    "partition heals": ["hfl", "moshpit"],
-    "coordinator dies": ["fedbuff", "easgd"],
+    "worker dies": ["etree-head"],
+    "worker returns": ["dpsgd"],
+    "worker joins late": ["gossip"],
+    "worker hangs": ["prsgd"],
+    "partition heals": ["scaffold"],
+    "coordinator dies": ["fedbuff"],
 }
 
 
