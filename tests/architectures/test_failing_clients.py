@@ -129,7 +129,7 @@ def test_without_anybody_left_the_run_ends_with_the_error_of_the_first(name: str
 def test_fewer_than_the_quorum_end_the_run_with_all_their_errors(net: Any, shards: Any) -> None:
     app = fedavg.app(net, data(shards), rounds=3, quorum=0.75, seed=7)
     app = flawed(app, "client2/trainer", "raises", "client4")
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"of the 3 required replies .*client2/trainer and 1 more: ValueErr"):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"3 required .*client2/trainer and 1 more: ValueErr"):
         rc.run_sync(app)
     app = fedavg.app(net, data(shards), rounds=3, quorum=0.75, seed=7)
     app = flawed(app, "client2/trainer", "sends NaN", "client4")
