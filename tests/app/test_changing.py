@@ -132,7 +132,7 @@ def test_a_file_s_role_gets_a_class_beside_the_file(tmp_path: Path) -> None:
         ("client2/client", Doubling, {"factor": 1}, "replace client2/client: .*Doubling.* takes no option 'factor'"),
         ("client*/client", None, {"factor": "x"}, "factor: found 'x', but Client.* takes factor: int"),
         ("client*/client", f"{__name__}:Doublin", {}, "has no 'Doublin'. Did you mean 'Doubling'"),
-        ("client*/client", int, {}, "is no role class"),
+        ("client*/client", int, {}, "is not a role class"),
     ],
 )
 def test_what_does_not_fit_is_named_at_once(roles: str, role: Any, options: dict[str, Any], says: str) -> None:

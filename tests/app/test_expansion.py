@@ -207,14 +207,14 @@ def test_the_seed_is_the_one_given_or_the_files_or_a_new_one() -> None:
     assert all(isinstance(seed, int) and 0 <= seed < 2**31 for seed in drawn)
     for seed in (np.int64(7), np.uint8(7)):
         assert type(rc.expand(app(), seed=seed).seed) is type(rc.expand(app(seed=seed)).seed) is int
-    with pytest.raises(ConfigError, match="seed: found -1, expected a whole number from 0"):
+    with pytest.raises(ConfigError, match="seed: found -1, expected an integer from 0"):
         rc.expand(app(seed=-1))
 
 
 @pytest.mark.parametrize("seed", [1.5, True, "7", np.float64(7), np.True_, [7]])
 def test_a_seed_is_a_whole_number(seed: Any) -> None:
     for expand in (lambda: rc.expand(app(), seed=seed), lambda: rc.expand(app(seed=seed))):
-        with pytest.raises(ConfigError, match=r"seed: found .*, expected a whole number"):
+        with pytest.raises(ConfigError, match=r"seed: found .*, expected an integer"):
             expand()
 
 

@@ -111,7 +111,7 @@ def test_overriding_leaves_the_defaults_alone_and_the_last_one_wins() -> None:
         ("sizes=3", "found 3, expected a list"),
         ("data=3", "found 3, but this is a group of parameters. The parameters are: rounds, .*, data.parts"),
         ("data={datset: x}", "no parameter 'data.datset'. Did you mean 'data.dataset'"),
-        ("sizes=[1", r"--set sizes=\[1:1: this is not readable as YAML"),
+        ("sizes=[1", r"--set sizes=\[1:1: invalid YAML"),
     ],
 )
 def test_a_wrong_override_says_what_there_is(overrides: str, says: str) -> None:

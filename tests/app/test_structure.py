@@ -59,7 +59,7 @@ def test_relationships_that_lead_somewhere(relationships: Any) -> None:
         ),
         (
             {"client*": {"a": rc.config.Alias("b"), "b": rc.config.Alias("a")}},
-            "the aliases of client1/g lead in a circle: a -> b -> a",
+            "the aliases of client1/g form a cycle: a -> b -> a",
         ),
         (
             {"client*/g": {"a": rc.Topology("rng", of="client*/g")}},

@@ -40,8 +40,8 @@ def test_what_fits_together_passes(write: Write) -> None:
         ),
         ("MODULE:Trainer", "MODULEs:Trainer", "there is no module small_roles_.*s .* Did you mean 'small_roles_"),
         ("MODULE:Trainer", "MODULE.Trainer", "expected module:name .* Did you mean small_roles_.*:Trainer"),
-        ("MODULE:Trainer", "MODULE:NoRole", "is no role class"),
-        ("MODULE:Trainer", "MODULE:Learner", "Learner is abstract: it does not say what train does"),
+        ("MODULE:Trainer", "MODULE:NoRole", "is not a role class"),
+        ("MODULE:Trainer", "MODULE:Learner", "Learner is abstract: it does not implement train"),
         ("trainer:\n", "trainer:\n      extensions: [MODULE:Probe]\n", r"extensions\[0\]: .*Did you mean 'Prober'"),
         ("trainer:\n", "trainer:\n      extensions: [MODULE:NoRole]\n", "is not a role class"),
         (
@@ -53,7 +53,7 @@ def test_what_fits_together_passes(write: Write) -> None:
         (
             MODEL,
             "modle: {class: MODULE:Model}",
-            r"(?s)2 things are wrong:.*has no element 'modle' .*Did you mean 'model'.*the element "
+            r"(?s)2 problems were found:.*has no element 'modle' .*Did you mean 'model'.*the element "
             r"'model' \(Model\) is missing",
         ),
         (
@@ -74,7 +74,7 @@ def test_what_fits_together_passes(write: Write) -> None:
         (
             "MODULE:Model, options: {hidden: 4}",
             "MODULE:Data, options: {index: 1, of: 2}",
-            "a Data is no Model, as the role declares",
+            "a Data is not a Model, which the role declares",
         ),
         ("MODULE:Model, options: {hidden: 4}", "MODULE:Data, options: {index: 1}", "(?s)Data needs the option 'of'"),
         (
@@ -82,28 +82,28 @@ def test_what_fits_together_passes(write: Write) -> None:
             "factory: model",
             "model.factory: found 'model', expected module:name",
         ),
-        ("class: MODULE:Model, options: {hidden: 4}", "value: 3", "a int is no Model"),
+        ("class: MODULE:Model, options: {hidden: 4}", "value: 3", "a int is not a Model"),
         (
             "trainers: client*",
             "trainer: client*",
-            r"(?s)app.yaml:9: roles.server.main: Server works with 'trainers', which is not configured "
+            r"(?s)app.yaml:9: roles.server.main: Server needs the relationship 'trainers', which is not set "
             r".*no role of server has a relationship 'trainer'. Did you mean 'trainers'",
         ),
         (
             "client*/trainer}",
             "server/main}",
-            r"relationships.server.trainers: Server \(server/main\) is no Learner, as server/main declares",
+            r"relationships.server.trainers: Server \(server/main\) is not a Learner, which server/main declares",
         ),
-        ("    store: {class: MODULE:Store}\n", "", "Server works with 'store', which is not configured"),
+        ("    store: {class: MODULE:Store}\n", "", "Server needs the relationship 'store', which is not set"),
         (
             "client*/trainer}",
             "client*/trainer, store: client*/*}",
-            r"(?s)'store' is one role, and here are 3 .*is no Store",
+            r"(?s)'store' must be one role, but has 3 .*is not a Store",
         ),
         (
             "server/main.run",
             "server/main.rnu",
-            r"app.yaml:19: start: 'rnu' is no service or task of Server \(server/main\). Did you mean 'run'",
+            r"app.yaml:19: start: 'rnu' is not a service or task of Server \(server/main\). Did you mean 'run'",
         ),
         ("{rounds: 3}", "{round: 3}", r"start.with: Server.run: .*argument.* Its signature is \(rounds: int\)"),
         ("{rounds: 3}", "{rounds: many}", "argument 'rounds' is str, not int"),
@@ -149,7 +149,7 @@ def test_more_than_ten_problems_are_counted(write: Write) -> None:
     path = write("clients: 3", "clients: 1")
     options = ", ".join(f"x{index}: 1" for index in range(14))
     path.write_text(path.read_text().replace('{lr: "${lr}"}', f"{{{options}}}"))
-    with pytest.raises(ConfigError, match=r"(?s)14 things are wrong:.*and 4 more"):
+    with pytest.raises(ConfigError, match=r"(?s)14 problems were found:.*and 4 more"):
         rc.validate(rc.load(path))
 
 
@@ -179,7 +179,7 @@ def test_live_classes_and_values_are_checked_alike() -> None:
 
     rc.validate(app(3))
     with pytest.raises(
-        ConfigError, match=r"app 'live': roles.a.x.elements.size: a list is no int, as the role declares"
+        ConfigError, match=r"app 'live': roles.a.x.elements.size: a list is not a int, which the role declares"
     ):
         rc.validate(app([3]))
 
@@ -200,7 +200,7 @@ class Ticking(rc.Role):
 
 def test_a_stream_is_not_started() -> None:
     app = rc.App(name="s", nodes={"n": rc.NodeSpec()}, roles={"n": {"r": rc.RoleSpec(Ticking)}}, start="n/r.ticks")
-    with pytest.raises(ConfigError, match=r"start: 'ticks' is no service or task of Ticking \(n/r\)"):
+    with pytest.raises(ConfigError, match=r"start: 'ticks' is not a service or task of Ticking \(n/r\)"):
         rc.validate(app)
 
 

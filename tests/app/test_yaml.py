@@ -109,14 +109,14 @@ def test_anchors_and_merges() -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("a: 1\nb: 2\na: 3", "f.yaml:3: the key 'a' is here twice, first in line 1"),
-        ("a:\n  b: 1\n  b: 2", "f.yaml:3: a: the key 'b' is here twice, first in line 2"),
+        ("a: 1\nb: 2\na: 3", "f.yaml:3: the key 'a' appears twice, first in line 1"),
+        ("a:\n  b: 1\n  b: 2", "f.yaml:3: a: the key 'b' appears twice, first in line 2"),
         ("a: !!python/object/apply:os.system [echo]", "there is no tag '!!python/object/apply:os.system'"),
         ("a: !include other.yaml", "`include: \\[other.yaml\\]`"),
         ("a: &x [*x]", "f.yaml:1: .*contains itself by an alias"),
         ("a: &x {<<: *x}", "contains itself by an alias"),
         ("a: *x", "undefined alias 'x'"),
-        ("a: b: c", "f.yaml:1: this is not readable as YAML.*quotes"),
+        ("a: b: c", "f.yaml:1: invalid YAML.*Quote text"),
         ("a:\n\t- b", "f.yaml:2: .*no tabs"),
         ("a: 1\n---\nb: 1", "second document"),
         ("? [1, 2]\n: 3", "a key must be text or a number"),

@@ -277,7 +277,7 @@ def on_digits(role_class: str, *clients: str) -> rc.App:
 def test_a_client_whose_process_is_killed_is_left_out() -> None:
     history = rc.run_sync(on_digits("Killed", "client2"), engine="processes", workers="each")
     assert left_out(history) == [(2, "client2/trainer")]
-    assert "was ended by SIGKILL" in str(history.last("why"))
+    assert "was killed by SIGKILL" in str(history.last("why"))
     assert history.curve("clients") == [(1, 3), (2, 2), (3, 2)]
 
 

@@ -72,7 +72,9 @@ def test_a_trainers_own_metrics_are_averaged_and_kept_for_each(engine: str, capl
     assert history.last("client_size") == pytest.approx(sum(n * n for n in sizes) / sum(sizes))
     assert history.curve("client_size", role="client2/trainer")[-1] == (2, sizes[1])
     assert len(history.curve("client_accuracy", role="client2/trainer")) == 2
-    with pytest.raises(rc.errors.CallerError, match=r"'client9/\*' is none of the roles that .* 'train_odd': client1"):
+    with pytest.raises(
+        rc.errors.CallerError, match=r"'client9/\*' is not among the roles that .* 'train_odd': client1"
+    ):
         history.curve("train_odd", role="client9/*")
 
 

@@ -72,7 +72,7 @@ def test_wrong_usage_is_one_line_and_code_2(rolecall: Rolecall, arguments: list[
         (["certs", "init", "--dir", "file.yaml"], "file.yaml: the directory cannot be created (File exists)"),
         (["certs", "init", "--days", "99999999"], "Invalid value for '--days'"),
         (["status", "--at", ""], "'': this is not a valid address"),
-        (["replay", "file.yaml"], "file.yaml: this is no directory of a run"),
+        (["replay", "file.yaml"], "file.yaml: this is not the directory of a finished run"),
     ],
 )
 def test_odd_arguments_are_named(

@@ -61,4 +61,4 @@ def test_a_failure_fails_again(rolecall, recorded) -> None:  # type: ignore[no-u
 def test_what_is_no_run_is_refused(rolecall, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
     done = rolecall("replay", str(tmp_path))
     assert done.code == 2
-    assert "no directory of a run" in done.err
+    assert "not the directory of a finished run" in done.err

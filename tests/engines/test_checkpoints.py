@@ -190,7 +190,7 @@ def test_checkpoints_that_cannot_be_written_are_told_and_cost_nothing_else(
     observers = [lambda record: place.rmdir() if isinstance(record, Metric) and place.exists() else None]
     history = rc.run_sync(counters(counter(rounds=2)), checkpoints=place, checkpoint_every=2, observers=observers)
     assert history.status == "ok"
-    assert "there is none after round 2" in caplog.text and "cannot be written" in caplog.text
+    assert "none was saved after round 2" in caplog.text and "cannot be written" in caplog.text
 
 
 def test_routines_that_do_not_all_come_to_safe_points_go_on_without(
@@ -199,7 +199,7 @@ def test_routines_that_do_not_all_come_to_safe_points_go_on_without(
     app = counters(counter(rounds=100, pause_s=1), counter(rounds=9, pause_s=1), rc.RoleSpec(Endless))
     options: dict[str, Any] = {"checkpoints": tmp_path / "new", "checkpoint_every": 2}
     history = rc.run_sync(app, engine="sim", **options)
-    why = "there is none after round 0: a/r0.main, a/r1.main waited 66 s for others to end round 2"
+    why = "none was saved after round 0: a/r0.main, a/r1.main waited 66 s for others to end round 2"
     assert caplog.messages == [f"checkpoints: {why}"]
     assert history.metrics[-1].time_s < 167, "they waited once"
 

@@ -284,7 +284,7 @@ async def test_a_deployment_whose_fifth_node_fails_is_rolled_back_on_the_other_f
         assert roles.SEEN == []
         assert all(cast(Any, node.native.role)._app is None for node in f.nodes.values())  # they take the next one
         said = [line for line in f.lines if line.startswith("info deployment")]
-        assert len(said) == 1 and "n5 could not take its roles" in said[0]
+        assert len(said) == 1 and "n5 could not set up its roles" in said[0]
 
 
 async def test_the_progress_of_a_deployment_is_told(roles: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -292,7 +292,7 @@ async def test_the_progress_of_a_deployment_is_told(roles: Any, monkeypatch: pyt
     async with fleet(app()) as f:
         await f.conduct()
     one, two, done = [line for line in f.lines if line.startswith("info deployment")]
-    assert one.startswith("info deployment: 1 of 3 nodes have their roles, ") and one.endswith(" the last")
+    assert one.startswith("info deployment: 1 of 3 nodes have their roles, ") and ", most recently " in one
     assert two.startswith("info deployment: 2 of 3 nodes have their roles, ")
     assert done.startswith("info deployment: 3 nodes have their 3 roles, after 0.")
 
@@ -302,7 +302,7 @@ async def test_a_node_serves_one_application_at_a_time(roles: Any) -> None:
         await f.conduct()
         again = await f.linked.agents.call(Agent.deploy, DeployRequest(application=f.application))
         assert [[deployed.role for deployed in roles] for roles in again.values()] == [[f"{n}/part"] for n in NODES]
-        with pytest.raises(rc.errors.QuorumMissed, match=r"node '.' has the application 'parts' already"):
+        with pytest.raises(rc.errors.QuorumMissed, match=r"node '.' already runs the application 'parts'"):
             await f.linked.agents.call(Agent.deploy, DeployRequest(application=f.application))
         await f.linked.agents.call(Agent.finish)
 
@@ -380,7 +380,7 @@ async def test_a_node_that_does_not_end_is_named(roles: Any, monkeypatch: pytest
     async with fleet(app({"b": "wait in teardown"})) as f:
         ending = await f.conduct()
         assert ending.status == "ok"
-        assert "warning b: has not stopped its roles in time, and is ended" in f.lines
+        assert "warning b: has not stopped its roles in time, and is terminated" in f.lines
 
 
 # ---------------------------------------------------------------------------------------------- joining

@@ -201,7 +201,7 @@ def test_what_the_engine_cannot_do_is_named_with_what_helps(docker_engine: Any) 
         ({"image": None, "base": "machine"}, "image rolecall:.*: the build from machine failed: .*/bin/sh"),
         ({"mounts": ["/nowhere"]}, "container of box1: the Docker Engine refused to create it: .*/nowhere"),
         ({"gpus": 3}, "GPUs of the containers: each container asks for 3, but the machine has 2"),
-        ({"mounts": []}, "its container .* ended with exit code 127; its last words: .*python"),
+        ({"mounts": []}, "its container .* ended with exit code 127; its last output: .*python"),
         ({"engine": "unix:///nowhere"}, "Docker Engine unix:///nowhere: cannot connect .No such file"),
         ({"engine": "nowhere"}, "Docker Engine nowhere: invalid connection settings .Missing protocol"),
     ):
@@ -224,7 +224,7 @@ def test_containers_that_cannot_reach_this_machine_are_told_of(docker_engine: An
     elsewhere = ["unshare", "--net", "sh", "-c", run]  # a machine with no way to that of the engine
     done = subprocess.run(elsewhere, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert "error: listen on 10." in done.stderr
-    assert "say with --listen HOST:PORT where they reach this one." in done.stderr
+    assert "pass an address that they can reach with --listen HOST:PORT." in done.stderr
 
 
 def test_a_socket_that_is_not_for_this_user_is_named(docker_engine: Any, tmp_path: Path) -> None:
@@ -439,7 +439,7 @@ def test_a_swarm_runs_it_too(docker_engine: Any, tmp_path: Path, monkeypatch: py
         assert rc.run_sync(app, engine="swarm").digest == rc.run_sync(app).digest
 
         failing = inside(docker_engine, "fail", engine=engine.host)
-        with pytest.raises(rc.errors.ApplicationFailed, match=r"its task \w+ ended: .*\(3\); its last words: out"):
+        with pytest.raises(rc.errors.ApplicationFailed, match=r"its task \w+ ended: .*\(3\); its last output: out"):
             rc.run_sync(failing, engine="swarm")
 
         replaced = msgspec.structs.replace(

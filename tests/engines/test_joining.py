@@ -144,7 +144,7 @@ def test_what_starts_must_be_there() -> None:
         name="x", nodes={"a": rc.NodeSpec(), "b": rc.NodeSpec(join="later")}, roles={"b": {"r": rc.RoleSpec("m:R")}}
     )
     wrong = rc.App(name="x", nodes=app.nodes, roles=app.roles, start="b/r.run")
-    with pytest.raises(ConfigError, match="the node 'b' joins later, so its roles are not there when"):
+    with pytest.raises(ConfigError, match="the node 'b' joins later, so its roles do not exist when"):
         rc.expand(wrong)
     with pytest.raises(ConfigError, match="all of them join later"):
         rc.expand(rc.App(name="x", nodes={"b": rc.NodeSpec(join="later")}))

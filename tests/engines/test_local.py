@@ -82,7 +82,7 @@ async def test_an_observer_that_fails_costs_nobody_a_record(caplog: pytest.LogCa
     history = await rc.run(app(*[Chatty] * 9, start=rc.Call("n*/role.run", {"value": 1})), observers=[fails])
     assert len(history.metrics) == 18
     assert len(seen) == len(caplog.records) == 10
-    assert "it is told no more" in caplog.text
+    assert "it is no longer called" in caplog.text
 
 
 class Crowded(rc.Role):
@@ -391,11 +391,11 @@ class Explaining(rc.Role):
 def test_a_text_has_no_curve_and_the_error_names_what_has() -> None:
     history = rc.run_sync(app(Explaining))
     assert history.curve("loss") == [(1.0, 0.5)]
-    with pytest.raises(rc.errors.CallerError, match=r"'why' is text\..* Metrics with numbers are loss, round"):
+    with pytest.raises(rc.errors.CallerError, match=r"'why' is text\..* The numeric metrics are loss, round"):
         history.curve("why")
     with pytest.raises(rc.errors.CallerError, match=r"no role logged a metric 'los'\. Did you mean 'loss'\?"):
         history.curve("los")
-    with pytest.raises(rc.errors.CallerError, match=r"no role logged a metric 'epoch'\. Metrics"):
+    with pytest.raises(rc.errors.CallerError, match=r"no role logged a metric 'epoch'\. The numeric"):
         history.curve("loss", over="epoch")
 
 

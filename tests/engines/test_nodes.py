@@ -242,7 +242,7 @@ async def test_the_certificate_of_another_node_is_refused(nodes: Any, conduct: A
 
 async def test_a_node_that_answers_by_another_name_is_refused(nodes: Any, conduct: Any) -> None:
     swapped = {**nodes, "n2": nodes["n3"], "n3": nodes["n2"]}
-    with pytest.raises(ApplicationFailed, match=r"LinkRefused: .*node 'n[23]' answers there, and not 'n[23]'"):
+    with pytest.raises(ApplicationFailed, match=r"LinkRefused: .*the node at this address is 'n[23]', not 'n[23]'"):
         await conduct(averaging(swapped))
 
 
@@ -269,7 +269,7 @@ async def test_another_conductor_waits_its_turn(nodes: Any, conduct: Any, certs:
         tasks.start_soon(first)
         await begun.wait()
         async with other:
-            with pytest.raises(Unreachable, match="linked with another life of node 'conductor'"):
+            with pytest.raises(Unreachable, match="linked with another incarnation of node 'conductor'"):
                 await other.dial(nodes["n1"], "n1")
         stop.set()
     assert ended[0].status == "stopped"
@@ -309,7 +309,7 @@ async def test_addresses_that_lead_nowhere(conduct: Any, address: str | None, pr
 
 
 async def test_the_name_of_the_conductor_is_taken(conduct: Any) -> None:
-    with pytest.raises(ConfigError, match="this is the name of the node that conducts"):
+    with pytest.raises(ConfigError, match="this name is reserved for the conductor"):
         await conduct(averaging({"n1": "127.0.0.1:1", "conductor": "127.0.0.1:2"}))
 
 

@@ -184,7 +184,7 @@ def test_a_process_that_ends_by_itself() -> None:
     run = Run(toy("exit in setup"))
     assert isinstance(run.error, ApplicationFailed)
     assert str(run.error).startswith("node w2 failed in the run: NodeLost: w2/node was lost: its process ")
-    assert "ended with exit code 3; its last words: out of | memory" in str(run.error)
+    assert "ended with exit code 3; its last output: out of | memory" in str(run.error)
 
 
 def test_a_process_that_is_killed() -> None:
@@ -192,7 +192,7 @@ def test_a_process_that_is_killed() -> None:
     assert isinstance(run.error, ApplicationFailed)
     assert isinstance(run.error.__cause__, NodeLost)
     assert "node w2 failed" in str(run.error)
-    assert "was ended by SIGKILL" in str(run.error)
+    assert "was killed by SIGKILL" in str(run.error)
 
 
 def test_silent_nodes_are_named_with_the_reason_and_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,7 +211,9 @@ def test_silent_nodes_are_named_with_the_reason_and_waited_for(monkeypatch: pyte
     app = msgspec.structs.replace(app, roles={**app.roles, **workers})
     history = rc.run_sync(app, engine="processes", observers=[listen], workers="each")
     assert history.digest == rc.run_sync(toy()).digest
-    assert re.search(r"nothing was heard of it for \d s: .*process_roles.py:\d+ in _fall_silent blocks", said["w1"][0])
+    assert re.search(
+        r"nothing was heard from it for \d s: .*process_roles.py:\d+ in _fall_silent blocks", said["w1"][0]
+    )
     assert re.search(r"waits for the GIL, which C code holds; running: .*:\d+ in keep_the_gil\.", said["w2"][0])
     assert re.search(r"its process \d+ is stopped, .* After 90 s it is lost \(heartbeat_timeout_s\)", said["w3"][0])
 
@@ -219,7 +221,7 @@ def test_silent_nodes_are_named_with_the_reason_and_waited_for(monkeypatch: pyte
 def test_a_worker_that_is_killed_takes_all_its_nodes_along() -> None:
     run = Run(toy("be killed", on_failure="continue", quorum=0.3), workers=2)  # server and w2, w1 and w3
     assert isinstance(run.error, ApplicationFailed)
-    lost = {line.partition(":")[0] for line in run.lines if "was ended by SIGKILL" in line}
+    lost = {line.partition(":")[0] for line in run.lines if "was killed by SIGKILL" in line}
     assert lost <= {"error server", "error w2"}
 
 
@@ -236,7 +238,7 @@ def test_by_default_no_node_that_can_be_lost_takes_one_along_that_is_needed() ->
     workers = {name: {"worker": replace(app.roles[name]["worker"], on_failure="continue")} for name in NAMES[1:]}
     run = Run(replace(app, roles={**app.roles, **workers}), workers=None)
     assert run.history is not None, run.error
-    lost = {line.partition(":")[0] for line in run.lines if "was ended by SIGKILL" in line}
+    lost = {line.partition(":")[0] for line in run.lines if "was killed by SIGKILL" in line}
     assert "error w2" in lost and "error server" not in lost
 
 

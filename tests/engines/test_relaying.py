@@ -210,7 +210,7 @@ async def test_a_run_can_be_stopped_while_nodes_are_missing() -> None:
     stop = anyio.Event()
 
     def waits(record: Record) -> None:
-        if isinstance(record, LogLine) and "waits for nodes to join" in record.text:
+        if isinstance(record, LogLine) and "waiting for nodes to join" in record.text:
             stop.set()
 
     async with standing("server", hidden=("server",), access=Credentials.of()):

@@ -210,7 +210,7 @@ async def test_what_must_come_true_is_waited_for(sim_seed: int) -> None:
     def six_answers_of_nobody() -> None:
         assert not sim.events
 
-    with pytest.raises(InvariantViolated, match=r"six answers of nobody has not come true: it had 2 s"):
+    with pytest.raises(InvariantViolated, match=r"six answers of nobody did not become true: the limit was 2 s"):
         async with rc.simulation(asking()) as sim:
             sim.eventually(six_answers_of_nobody, within_s=2)
 

@@ -197,6 +197,6 @@ async def test_a_peer_that_takes_not_even_answers_is_lost(cluster) -> None:
         assert wall.lost == []
         await asyncio.sleep(0)
         [reason] = wall.lost
-        assert reason.startswith("it takes nothing any more: The link to x holds 10 frames")
+        assert reason.startswith("it no longer accepts data: The link to x holds 10 frames")
         with pytest.raises(LinkOverflow):
             network.send("x", f.PutFrame(1, "x/peer", "box", "a/role"))

@@ -109,7 +109,10 @@ def test_a_table_arrives_elsewhere_with_its_transform() -> None:
 )
 def test_what_cannot_travel_says_so(data: Any, says: str) -> None:
     app = fedavg.app(torch.nn.Linear(8, 2), data(), clients=1)
-    with pytest.raises(rc.errors.ConfigError, match=rf"elements\.data\.options\.dataset: other processes .*{says}"):
+    with pytest.raises(
+        rc.errors.ConfigError,
+        match=rf"elements\.data\.options\.dataset: it cannot be sent to other processes: .*{says}",
+    ):
         rc.run_sync(app, engine="processes")
 
 

@@ -99,7 +99,7 @@ def test_what_goes_wrong_is_said_at_once_and_not_endlessly() -> None:
     assert lines[0] == "warning: watchdog: blocked for 2 s"
     assert lines[1] == "warning: dead letter: event to a/b.trained: role ended"
     assert sum("dead letter:" in line for line in lines) == 5
-    assert "warning: 100 dead letters in all; log.txt has every one" in lines
+    assert "warning: 100 dead letters in all; log.txt lists all" in lines
 
 
 def test_how_far_the_nodes_are_is_said() -> None:
@@ -120,7 +120,7 @@ def test_a_simulated_run_says_the_digest_of_its_events_and_how_to_have_a_failure
             assert "2.5 s simulated; digest of events 12cd\nrun directory: runs/x\n" in out.getvalue()
         else:
             progress.failed(failure)
-            told = "2.5 s simulated; digest of events 12cd\nto have it again: rolecall replay runs/x\n"
+            told = "2.5 s simulated; digest of events 12cd\nto reproduce it: rolecall replay runs/x\n"
             assert out.getvalue().endswith(told)
 
 
@@ -132,14 +132,14 @@ def test_rounds_say_how_many_failed_and_the_end_says_who_and_why() -> None:
         progress.record(metric("server/coordinator", float(round), round=round, accuracy=0.5))
     left_out = {
         "client3/trainer": Absence(rounds=2, last=3, why="ValueError: no such column\nand more"),
-        "client4/trainer": Absence(rounds=1, last=2, why="NodeLost: its process was ended by SIGKILL"),
+        "client4/trainer": Absence(rounds=1, last=2, why="NodeLost: its process was killed by SIGKILL"),
     }
     progress.finished(structs.replace(SUMMARY, left_out=left_out))
     lines = out.getvalue().splitlines()
     assert lines[:2] == ["round    1  accuracy 0.5000     1.0 s", "round    2  accuracy 0.5000  failures 2     2.0 s"]
     assert lines[-5:-3] == [
         "warning: client3/trainer excluded from 2 of 3 rounds: ValueError: no such column",
-        "warning: client4/trainer lost in round 2: NodeLost: its process was ended by SIGKILL",
+        "warning: client4/trainer lost in round 2: NodeLost: its process was killed by SIGKILL",
     ]
 
 
@@ -214,7 +214,7 @@ def test_of_many_roles_the_first_say_how_they_ended() -> None:
         progress.record(metric(f"n{number}/walker", 0.1, sent=number))
     progress.finished(SUMMARY)
     lines = [line for line in out.getvalue().splitlines() if "/walker" in line or "more" in line]
-    assert lines[-2:] == ["n19/walker  sent 19", "... and 5 roles more; metrics.jsonl has every one"]
+    assert lines[-2:] == ["n19/walker  sent 19", "... and 5 roles more; metrics.jsonl lists all"]
 
 
 def test_what_started_calls_returned_is_told() -> None:

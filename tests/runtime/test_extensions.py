@@ -181,7 +181,7 @@ async def test_an_extension_does_not_widen_a_relationship(world) -> None:
 
 
 def test_what_cannot_be_combined_is_refused() -> None:
-    with pytest.raises(rc.errors.DeclarationError, match=r"Base: the extension .* is no role class"):
+    with pytest.raises(rc.errors.DeclarationError, match=r"Base: the extension .* is not a role class"):
         combined(Base, (int,))  # type: ignore[arg-type]
     assert combined(Base, ()) is Base
     assert combined(Base, (Prober, Tester)).__name__ == "Base+Prober+Tester"

@@ -307,7 +307,7 @@ async def test_a_stop_that_waits_says_for_what(world, settle) -> None:
             calls.start_soon(call)
             await settle()
             await w.instance("a/patient").stop()
-        assert w.lines == ["warning a/patient: does not stop before a/patient.stubborn does, which was cancelled"]
+        assert w.lines == ["warning a/patient: shutdown is waiting for a/patient.stubborn, which was cancelled"]
 
 
 async def test_a_new_role_may_take_the_name_of_one_that_ended(world) -> None:

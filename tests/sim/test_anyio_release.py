@@ -15,5 +15,5 @@ def test_a_release_of_anyio_that_simulations_do_not_know_is_named(monkeypatch, c
     monkeypatch.delattr(changed)
     spec = importlib.util.find_spec(backend.__name__)
     assert spec is not None and spec.loader is not None
-    with pytest.raises(rc.errors.ConfigError, match=r"^anyio 4\.\d+.*do not know this release .*Install anyio"):
+    with pytest.raises(rc.errors.ConfigError, match=r"^anyio 4\.\d+.*do not support this release .*Install anyio"):
         spec.loader.exec_module(importlib.util.module_from_spec(spec))

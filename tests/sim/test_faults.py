@@ -206,7 +206,7 @@ def test_a_schedule_as_json() -> None:
     assert schedule.to_json() == (
         '[{"at_s":1.0,"fault":{"kind":"crash","node":"c"}},{"at_s":3.0,"fault":{"kind":"cut","a":"a","b":"b"}}]'
     )
-    with pytest.raises(ConfigError, match=r"faults\.json: this is no schedule of faults: Invalid value 'crsh'"):
+    with pytest.raises(ConfigError, match=r"faults\.json: this is not a fault schedule: Invalid value 'crsh'"):
         Schedule.from_json('[{"at_s": 1, "fault": {"kind": "crsh"}}]', "faults.json")
 
 
@@ -225,7 +225,7 @@ def test_a_fault_of_a_node_that_is_not_there() -> None:
         (lambda: Slow("a", 0), r"fault `slow a 0`: factor is 0\. Give a number above 0"),
         (lambda: Skew("a", rate=-1.0), r"rate is -1\.0"),
         (lambda: Skew("a", float("inf")), r"offset_s is inf"),
-        (lambda: Pause("a", for_s=-1), r"for_s is -1\. Give seconds, from 0 on"),
+        (lambda: Pause("a", for_s=-1), r"for_s is -1\. Give 0 or more seconds"),
         (lambda: DiskFull("a", free_bytes=-1), r"free_bytes is -1"),
         (lambda: Crash("a", how="slowly"), r"how is 'slowly'\. Give 'reset' or 'silence'"),  # type: ignore[arg-type]
         (lambda: Restart("a", state="some"), r"state is 'some'\. Give 'kept' or 'none'"),  # type: ignore[arg-type]
@@ -239,5 +239,5 @@ def test_a_fault_that_cannot_be(make: Callable[[], object], problem: str) -> Non
 
 
 def test_a_fault_before_the_beginning() -> None:
-    with pytest.raises(ConfigError, match="begins before the world"):
+    with pytest.raises(ConfigError, match="begins before the simulation"):
         Schedule((Timed(-1.0, Heal()),))

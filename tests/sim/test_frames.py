@@ -181,7 +181,7 @@ def test_a_long_cut_ends_the_link_for_both_and_for_good(how: Any) -> None:
             assert [name for _, name, _ in node.lost] == [other]
             assert node.lost[0][0] - began_s < 3.0
         world.network.heal()
-        with pytest.raises(LinkRefused, match="has given up"):
+        with pytest.raises(LinkRefused, match=r"considers node .* lost"):
             await world.act("a", a.manager.dial, address_of("b"), "b")
 
     in_world(test)

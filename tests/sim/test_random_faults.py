@@ -88,7 +88,7 @@ def test_nodes_come_and_go() -> None:
             lambda: draw(1, ["a"], 9.0, RandomFaults(kinds={"crush": 1.0})),
             r"no kind of fault 'crush'\. Did you mean 'crash'",
         ),
-        (lambda: draw(1, ["a"], -9.0), r"they are to be drawn for -9\.0 s"),
+        (lambda: draw(1, ["a"], -9.0), r"the duration is -9\.0 s"),
         (lambda: Churn(up_s=0.0, down_s=1.0), r"up_s=0\.0.*Give seconds above 0"),
     ],
 )

@@ -129,8 +129,8 @@ for _ in range(20):
     [
         (CallFrame(1, "r" * 1001, "f", "c"), r"Call.*length <= 1000.*`\$\[2\]`"),
         (CallFrame(1, "r", "f", "c", None, ["x"] * 1001), "Call.*length <= 1000"),
-        (CallFrame(1, "r", "f", "c", float("-inf")), "remaining_s=-inf is no finite number"),
-        (CallFrame(1, "r", "f", "c", float("nan")), "remaining_s=nan is no finite number"),
+        (CallFrame(1, "r", "f", "c", float("-inf")), "remaining_s=-inf is not a finite number"),
+        (CallFrame(1, "r", "f", "c", float("nan")), "remaining_s=nan is not a finite number"),
         (GoodbyeFrame("x" * 1001), "GoodbyeFrame"),
         (HeartbeatFrame(float("nan")), "HeartbeatFrame"),
         (FailedFrame(1, WireError("a:b", "x" * 10_001)), "Failed.*length <= 10000"),

@@ -110,7 +110,7 @@ def test_a_refusal_ends_any_step() -> None:
 
 def test_steps_out_of_order_are_refused() -> None:
     a, b = sides()
-    with pytest.raises(Malformed, match="'hello' came, where 'welcome' was expected"):
+    with pytest.raises(Malformed, match="Received 'hello', expected 'welcome'"):
         a.welcomed(travel(b._say(Hello(protocol_min=1, protocol_max=1, peer=B, nonce=bytes(16)))))
 
 

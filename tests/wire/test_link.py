@@ -130,7 +130,7 @@ async def test_a_silent_peer_is_lost_on_both_sides(linked: Any, quick: LinkLimit
         proxy.silence()
         await net.until(lambda: a.lost and b.lost)
         assert not a.manager.links and not b.manager.links
-    assert a.lost[0][0] == "b" and a.lost[0][1].startswith("nothing was heard of it for 0.")
+    assert a.lost[0][0] == "b" and a.lost[0][1].startswith("nothing was heard from it for 0.")
 
 
 async def test_a_peer_that_cannot_be_reached_again_is_lost_on_both_sides(linked: Any, quick: LinkLimits) -> None:
@@ -139,7 +139,7 @@ async def test_a_peer_that_cannot_be_reached_again_is_lost_on_both_sides(linked:
         proxy.open = False
         proxy.cut()
         await net.until(lambda: a.lost and b.lost)
-    assert all("nothing was heard of it for 0." in lost[0][1] for lost in (a.lost, b.lost))
+    assert all("nothing was heard from it for 0." in lost[0][1] for lost in (a.lost, b.lost))
 
 
 async def test_a_connection_may_stay_away_without_loss(linked: Any) -> None:
@@ -202,7 +202,7 @@ async def test_who_was_only_cut_off_is_fenced(linked: Any, quick: LinkLimits) ->
         proxy.cut()
         await net.until(lambda: a.lost and b.lost)
         c = await net.node("c", limits=quick)
-        with pytest.raises(Exception, match=r"has given up node 'a' .* start it again") as raised:
+        with pytest.raises(Exception, match=r"considers node 'a' lost .* start it again") as raised:
             await net_dial_as(a, b)
         assert getattr(raised.value, "code", "") == "fenced"
         assert (await c.manager.dial(b.address)).connected
@@ -304,7 +304,7 @@ async def test_more_frames_than_nobody_takes_end_the_link(linked: Any) -> None:
         for i in range(5_000):
             a.link("b").send(put(i))
         await net.until(lambda: a.lost and b.lost)
-    assert "nobody took the first 4,096 frames" in b.lost[0][1]
+    assert "the first 4,096 frames were not handled" in b.lost[0][1]
 
 
 async def test_a_goodbye_is_a_chunk_like_others(linked: Any) -> None:

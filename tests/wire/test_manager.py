@@ -336,7 +336,7 @@ async def test_other_versions_of_the_protocol_are_refused(
 async def test_the_wrong_node_is_refused(linked: Any, caplog: pytest.LogCaptureFixture) -> None:
     async with linked() as net:
         a, b = await net.node("a"), await net.node("b")
-        with pytest.raises(LinkRefused, match="node 'b' answers there, and not 'c'") as raised:
+        with pytest.raises(LinkRefused, match="the node at this address is 'b', not 'c'") as raised:
             await a.manager.dial(b.address, name="c")
         assert raised.value.code == "name"
         await net.until(lambda: warnings_of(caplog))
@@ -439,7 +439,7 @@ async def test_a_node_holds_its_place_against_another_of_its_name_while_it_is_th
         proxy = await net.proxy(hub)
         first, second = [await net.node("edge", listen=False) for _ in range(2)]
         await first.manager.dial(proxy.address)
-        with pytest.raises(Unreachable, match="linked with another life of node 'edge', and keeps to that"):
+        with pytest.raises(Unreachable, match="linked with another incarnation of node 'edge'"):
             await second.manager.dial(hub.address, attempts=1)
         proxy.open = False
         proxy.cut()

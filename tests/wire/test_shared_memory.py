@@ -595,7 +595,7 @@ async def test_a_peer_that_lies_about_places_is_disconnected(linked: Any, shared
     [
         (Release([99]), "Lease 99"),
         (Retire(5), "Segment 5"),
-        (Announce(5, 1 << 20), "announced twice, or did not come"),
+        (Announce(5, 1 << 20), "announced twice, or was not received"),
         (Greeting(1, b"", 1, 1), "greeting"),
     ],
 )

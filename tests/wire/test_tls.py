@@ -181,7 +181,7 @@ async def test_a_certificate_of_another_name_is_refused(
     async with linked() as net:
         honest, impostor = await net.node("a", tls=files["a"]), await net.node("b", tls=files["c"])
         me, other = (honest, impostor) if connector == "honest" else (impostor, honest)
-        with pytest.raises(LinkRefused, match="certificate names node 'c', and it says that it is 'b'"):
+        with pytest.raises(LinkRefused, match="certificate names node 'c', but it claims to be 'b'"):
             await me.manager.dial(other.address)
         await net.until(lambda: warnings_of(caplog))
         assert "certificate names node 'c'" in warnings_of(caplog)[0]
@@ -196,7 +196,7 @@ async def test_who_hangs_up_without_a_word_has_the_reason_in_its_log(linked: Any
         b = await net.node("b", tls=files["b"], listen=False)
         server = await asyncio.start_server(hang_up, "127.0.0.1", 0, ssl=tls_context(files["a"], listens=True))
         host, port = server.sockets[0].getsockname()
-        with pytest.raises(LinkRefused, match=r"before its first word.*Its log has the reason") as raised:
+        with pytest.raises(LinkRefused, match=r"before the handshake.*Its log has the reason") as raised:
             await b.manager.dial(f"{host}:{port}")
         assert raised.value.code == "tls"
         server.close()

@@ -21,19 +21,19 @@ from rolecall.core.role import Role
 
 
 def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = None, /, **options: Any) -> App:
-    """Return an application in which some roles are of another class, or have other options.
+    """Return a copy of an application in which some roles have another class or other options.
 
-    Relationships and extensions stay, and so do the options and elements that the class takes. A parameter that
-    nothing refers to any more is removed, so that overriding it is an error and not without effect.
+    Relationships and extensions are kept, and so are the options and elements that the class accepts. A parameter that
+    is no longer referenced is removed, so that overriding it raises an error instead of having no effect.
 
     Args:
         roles: a role, `server/aggregator`, or a pattern of roles, `client*/trainer`.
-        role: their class, or its name `module:ClassName`; or a `RoleSpec`, whose options, elements and extensions come
-            on top of what is there. None leaves the class as it is.
+        role: the new class, or its name `module:ClassName`; or a `RoleSpec`, whose options, elements and extensions are
+            merged into the existing ones. None keeps the class.
         options: options of the class, and elements, each an `ElementSpec`, a class or an object.
 
     Raises:
-        ConfigError: there is no such role, or it does not fit its class, which may have no such option.
+        ConfigError: there is no such role, or its configuration does not match its class, as with an unknown option.
     """
     app = with_presets(app)
 

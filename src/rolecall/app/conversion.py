@@ -99,7 +99,7 @@ def read(text: str, source: str) -> Document:
         return Document(tree, {})
     if len(text) > YAML_LIMIT and not _EXPANDED.search(text):  # run directories of any size must open
         problem = f"it has {len(text):,} characters, and reading more than {YAML_LIMIT:,} as YAML takes minutes"
-        raise ConfigError(source, problem, hint="Keep data in files of its own, or write the application as JSON")
+        raise ConfigError(source, problem, hint="Keep data in separate files, or write the application as JSON")
     yaml = _Yaml()
     try:
         node = yaml.compose(text)
@@ -134,7 +134,7 @@ def _read_json(text: str, source: str) -> Any:
         found = dict(pairs)
         if len(found) < len(pairs):
             [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
-            raise ConfigError(source, f"the key {key!r} is twice in one mapping")
+            raise ConfigError(source, f"the key {key!r} appears twice in one mapping")
         return found
 
     try:
@@ -187,7 +187,7 @@ class _Locations:
                 inner = (*path, int(key.value) if whole else key.value)
                 if inner in self.found:
                     line = self.found[inner].line
-                    raise self._error(key, path, f"the key {key.value!r} is here twice, first in line {line}")
+                    raise self._error(key, path, f"the key {key.value!r} appears twice, first in line {line}")
                 self._part(key, item, inner)
 
     def _part(self, start: Node, node: Node, path: KeyPath) -> None:
@@ -206,7 +206,7 @@ def _unreadable(source: str, error: Exception, text: str) -> ConfigError:
         problem, mark = error.problem or problem, error.problem_mark or error.context_mark
     if "tag" in problem:
         problem = f"there is no tag {problem.rpartition(' ')[2].replace(_TAG, '!!')}"
-        hint = "Write plain YAML: nothing in it can make Python objects"
+        hint = "Write plain YAML: tags cannot create Python objects"
         if "include" in problem:
             hint = "Files are included by the key `include: [other.yaml]` at the top"
     elif "'\\t'" in problem:
@@ -217,11 +217,11 @@ def _unreadable(source: str, error: Exception, text: str) -> ConfigError:
     elif "'`'" in problem:
         hint = "Remove the lines with ``` around text that was copied from Markdown"
     elif "mapping values are not allowed" in problem:
-        hint = "Put text that has a colon in it into quotes, and check the indentation"
+        hint = "Quote text that contains a colon, and check the indentation"
     elif "another document" in problem:
         problem = "there is a second document after `---`"
     where = f"{source}:{mark.line + 1}" if mark else source
-    return ConfigError(where, f"this is not readable as YAML: {problem}", hint=hint)
+    return ConfigError(where, f"invalid YAML: {problem}", hint=hint)
 
 
 # -------------------------------------------------------------------------------------------------------------- structs
@@ -234,7 +234,7 @@ _STRUCTS = {
     spec.Preset: "a preset",
     spec.Topology: "a topology",
     spec.Alias: "an alias",
-    spec.Later: "roles that come later",
+    spec.Later: "roles that join later",
     spec.Call: "a call",
     spec.StopAfter: "a time",
     spec.LinkSpec: "a path between nodes",
@@ -244,7 +244,7 @@ _STRUCTS = {
 }
 _DEPRECATED = ("host", "shape")
 _MARKERS = frozenset(("$import", "$object", "$live"))  # each stands for an object
-_SCALARS = {str: "text", int: "a whole number", float: "a number", bool: "true or false"}
+_SCALARS = {str: "text", int: "an integer", float: "a number", bool: "true or false"}
 
 
 @cache
@@ -394,7 +394,7 @@ def _struct(value: Any, type_: type[Struct], path: KeyPath, source: SourceMap) -
     for key in found:
         if key not in fields:
             known = [name for name in fields if name not in _DEPRECATED] + (["include"] if type_ is App else [])
-            hint = f"{nearest(key, known)} There are: {', '.join(known)}"
+            hint = f"{nearest(key, known)} Available: {', '.join(known)}"
             raise source.error((*path, key), f"unknown key {key!r} in {what}", hint)
     for key, field in fields.items():
         if field.required and key not in found:

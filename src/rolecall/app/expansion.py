@@ -73,7 +73,7 @@ def _seed(app: App, given: int | None) -> int:
     if seed is None:
         return secrets.randbelow(2**31)
     if type(seed) is not int or not 0 <= seed < SEED_LIMIT:
-        raise app.source.error(("seed",), f"found {shown(seed)}, expected a whole number from 0 to 2**63 - 1")
+        raise app.source.error(("seed",), f"found {shown(seed)}, expected an integer from 0 to 2**63 - 1")
     return seed
 
 

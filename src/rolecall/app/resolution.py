@@ -198,7 +198,7 @@ def report(app: App, problems: list[Problem]) -> None:
     if len(errors) == 1:
         raise errors[0]
     if errors:
-        lines = [f"{len(errors)} things are wrong:", *(f"  {error}" for error in errors[:REPORTED])]
+        lines = [f"{len(errors)} problems were found:", *(f"  {error}" for error in errors[:REPORTED])]
         if len(errors) > REPORTED:
             lines.append(f"  ... and {len(errors) - REPORTED} more")
         raise ConfigError(app.source.name, "\n".join(lines))
@@ -243,7 +243,7 @@ class RoleChecks:
         """Return the declarations of a role's class with its extensions."""
         base = self._find(spec.class_, (*path, "class"))
         if not (isinstance(base, type) and issubclass(base, Role)):
-            raise Problem((*path, "class"), f"{spec.class_} is no role class", "Derive it from rc.Role")
+            raise Problem((*path, "class"), f"{spec.class_} is not a role class", "Derive it from rc.Role")
         names = enumerate(spec.extensions)
         extensions = [self._find(name, (*path, "extensions", i)) for i, name in names]
         try:
@@ -252,8 +252,8 @@ class RoleChecks:
             raise Problem((*path, "extensions"), str(error)) from None
         if inspect.isabstract(whole):
             missing = ", ".join(sorted(whole.__abstractmethods__))
-            text = f"{base.__qualname__} is abstract: it does not say what {missing} does"
-            raise Problem((*path, "class"), text, "Name a class that derives from it")
+            text = f"{base.__qualname__} is abstract: it does not implement {missing}"
+            raise Problem((*path, "class"), text, "Use a subclass that does")
         try:
             return declarations(whole)
         except CallerError as error:
@@ -279,7 +279,7 @@ class RoleChecks:
             for text, hint, option in self._misfits(function, spec.options, filled=("seed",), more_to_come=fresh):
                 yield Problem((*path, "options", option) if option else path, text, hint, role)
         if made is not None and not _may_be(made, declared):
-            yield Problem(path, f"a {type_name(made)} is no {declared.type}, as the role declares", role=role)
+            yield Problem(path, f"a {type_name(made)} is not a {declared.type}, which the role declares", role=role)
 
     def _misfits(
         self, function: Any, options: Mapping[str, Any], *, filled: tuple[str, ...] = (), more_to_come: bool = False

@@ -38,8 +38,8 @@ class NodeSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     - `device`, `network`: profiles that the engine `sim` models; `network` also serves `App.emulate_network`.
       A device may have a speed, as in `phone*0.5`.
     - `address`: `host:port` at which the engine `nodes` finds the node.
-    - `engine`: what runs the node, if not the engine of the run: `processes`, `containers`, `swarm`, `nodes` or
-      `local`. The engine `sim` simulates it all the same.
+    - `engine`: the engine of this node, if not that of the run: `processes`, `containers`, `swarm`, `nodes` or
+      `local`. The engine `sim` simulates it regardless.
     - `join`: with "later" the application starts without the node, which gets its roles when it joins.
     """
 
@@ -62,7 +62,7 @@ class ElementSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     - `factory`: a callable, its name `module:callable`, or a registered name; called with `options`.
     - `value`: the object itself, in which `$` has no meaning. A file can hold only plain data.
     - `initialize`: a callable, or its name; called with the new object.
-    - `share`: "role" (or None) for an object of its own, "node" for one object for all roles of the node with equal
+    - `share`: "role" (or None) for one object per role, "node" for one object for all roles of the node with equal
       specs.
     - `save`, `restore`: files that the element is written to when the role ends, and read from when it starts.
     """
@@ -96,7 +96,7 @@ def element_of(given: Any) -> Any:
 class RoleSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A role: its class, the options of its constructor, its elements and extensions.
 
-    An element is an `ElementSpec`, a class to be constructed, or any other object as it is. `on_failure` overrides
+    An element is an `ElementSpec`, a class to be constructed, or any other object, used as is. `on_failure` overrides
     `App.on_failure` and the role's class.
     """
 
@@ -164,7 +164,7 @@ class Call(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
 
 
 class StopAfter(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The run ends after so many seconds."""
+    """End the run after this many seconds."""
 
     seconds: float
 
@@ -172,8 +172,8 @@ class StopAfter(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
 class LinkSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The path between two nodes, or the nodes of two patterns, in the network model.
 
-    It adds to the access lines of the nodes (`NodeSpec.network`). `network` names a profile; the numbers override it:
-    seconds one way, bits a second, and the share of packets that is lost.
+    It adds to the nodes' own access links (`NodeSpec.network`). `network` names a profile; the numbers override it:
+    one-way latency in seconds, bandwidth in bits per second, and the fraction of packets lost.
     """
 
     between: Sequence[str]
@@ -204,7 +204,7 @@ class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     - `backoff_s`, `max_backoff_s`: the pause before the first restart of a role. It doubles with each further one.
     - `snapshot_every`: the number of rounds from one snapshot of a role to the next.
     - `rejoin_s`: how long an attempt waits for a node that the run cannot start itself.
-    - `hung_after_s`: a routine that passes no safe point for so long has failed.
+    - `hung_after_s`: a routine that passes no safe point for this long has failed.
     """
 
     max_restarts: int = 5
@@ -223,9 +223,9 @@ class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
       of this Python's version, with the `extras` of rolecall and further `packages`, and kept; `wheels` is a directory
       for builds without internet.
     - `env`: environment variables of the containers.
-    - `mounts`: what containers see of the machine: `/data`, `/data:/there` or `/data:/there:rw`.
+    - `mounts`: host directories to mount: `/data`, `/data:/there` or `/data:/there:rw`.
     - `memory_mb`, `cpus`, `gpus`: the limits of each container, and the number of its GPUs.
-    - `constraints`: what the machines of a swarm must have: `node.labels.gpu==true`.
+    - `constraints`: placement constraints in a swarm: `node.labels.gpu==true`.
     - `user`: the user and group that the nodes run as.
     - `engine`: the address of the Docker Engine; by default that of the `docker` command.
     """
@@ -269,7 +269,7 @@ Presets: TypeAlias = Annotated[Mapping[Any, Preset], "a mapping from classes to 
 class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True, dict=True):
     """An application.
 
-    - `parameters`: a tree of values that texts refer to as `${a.b}`, and that `overrides` replace.
+    - `parameters`: a tree of values that strings refer to as `${a.b}`, and that `overrides` replace.
     - `nodes`: by name or range, `client[1-10]`.
     - `roles`: by node name, range or pattern, then by the name of the role.
     - `relationships`: by node or role, or a pattern of them, then by the name of the relationship.
@@ -279,13 +279,13 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     - `model`: the role whose parameters are the model of the run, such as `server/coordinator`. It is needed only if
       several kinds of roles hold parameters and the application starts none of them.
     - `until`: the end of the run: "all-returned" (start calls and main routines), "stopped" (on request), `StopAfter`.
-    - `heartbeat_timeout_s`: a node is lost after so many seconds of silence, connected or not; 90 by default. The end
+    - `heartbeat_timeout_s`: a node is lost after this many seconds of silence, connected or not; 90 by default. The end
       of a process, and its restart, are noticed at once.
     - `on_failure`: the policy for a role that fails or is lost: "fail", "resign" (or "continue"), "rerun" or
       "reassign"; `None` leaves that to each role's class (`Role.on_failure`).
     - `recovery`: the limit, the back-off and other settings of these policies.
-    - `containers`: those of the engine `containers`.
-    - `paths`: links in the network model; the first that matches two nodes counts.
+    - `containers`: the settings of the engine `containers`.
+    - `paths`: links in the network model; the first that matches two nodes applies.
     - `emulate_network`: slow real links down to the network model.
     - `import_from`: directories in which modules of roles are looked up, besides the file's own.
     - `is_expanded`: set by `expand`: all values are final, and `$` has no meaning in them.

@@ -324,8 +324,8 @@ class _Checks:
         self.members(call.role, path)
         home = call.role.partition("/")[0]
         if self.app.nodes[home].join == "later":
-            problem = f"the node {home!r} joins later, so its roles are not there when the application starts"
-            raise self.source.error(path, problem, "Let it be there from the start, or give the role a main routine")
+            problem = f"the node {home!r} joins later, so its roles do not exist when the application starts"
+            raise self.source.error(path, problem, "Remove its `join: later`, or give the role a main routine")
 
     def check_model(self, role: str) -> None:
         """Raise unless the key `model` names one role."""
@@ -346,7 +346,7 @@ class _Checks:
             self.check_form(pattern, path)
             is_native = pattern.endswith(f"/{NATIVE}")
             known = dict.fromkeys(f"{node}/{NATIVE}" for node in self.app.nodes) if is_native else self.roles
-            advice = f". If it comes later, write {{later: {pattern}}}" if path[0] == "relationships" else ""
+            advice = f". If it joins later, write {{later: {pattern}}}" if path[0] == "relationships" else ""
             self.selected[pattern] = matching(pattern, known, "role", self.source, path, advice)
         return self.selected[pattern]
 
@@ -371,7 +371,7 @@ class _Checks:
             while isinstance(target := configured.get(seen[-1], ("", ""))[1], Alias):
                 if target.alias in seen:
                     circle = " -> ".join((*seen, target.alias))
-                    raise self.source.error(path, f"the aliases of {role} lead in a circle: {circle}")
+                    raise self.source.error(path, f"the aliases of {role} form a cycle: {circle}")
                 seen.append(target.alias)
             beside = f"{role.partition('/')[0]}/{seen[-1]}"
             if seen[-1] not in configured and beside not in self.roles:

@@ -24,10 +24,10 @@ from rolecall.runtime.messaging.directory import NATIVE
 
 
 def validate(app: App) -> None:
-    """Import what an application names, and raise `ConfigError` unless it fits together.
+    """Import the classes that an application names, and raise `ConfigError` if its configuration is invalid.
 
-    Found are unknown classes, options that no constructor takes, missing or unknown elements, unknown relationships,
-    and calls to what is no channel: all at once, each with its place in the file.
+    It finds unknown classes and options, missing or unknown elements, unknown relationships, and calls to channels that
+    do not exist. All are reported at once, each with its place in the file.
     """
     expanded = app if app.is_expanded else expand(app)
     checks, samples = RoleChecks(expanded), sample_roles(expanded)
@@ -71,8 +71,8 @@ class _Relations:
                     example = f"{role.partition('/')[0]}: {{{wanted.name}: node/role}}"
                     yield Problem(
                         ("roles", *role.split("/")),
-                        f"{type_name(declared.role_class)} works with {wanted.name!r}, which is not configured",
-                        f"Write `relationships: {{{example}}}`; with `{wanted.name}: []` there is nobody",
+                        f"{type_name(declared.role_class)} needs the relationship {wanted.name!r}, which is not set",
+                        f"Write `relationships: {{{example}}}`; `{wanted.name}: []` leaves it empty",
                         role,
                     )
         yield from self.undeclared()
@@ -94,10 +94,10 @@ class _Relations:
         members = self.members_of(target)
         if not wanted.many and members.count != 1 and not isinstance(target, (Later, Topology)) and target != []:
             names = ", ".join(members.first)
-            yield Problem(path, f"{wanted.name!r} is one role, and here are {members.count} ({names})", role=role)
+            yield Problem(path, f"{wanted.name!r} must be one role, but has {members.count} ({names})", role=role)
         for other, member in members.classes.items():
             if not wanted.optional and not _is_a(other, wanted.role_class):
-                text = f"{type_name(other)} ({member}) is no {type_name(wanted.role_class)}, as {role} declares"
+                text = f"{type_name(other)} ({member}) is not a {type_name(wanted.role_class)}, which {role} declares"
                 yield Problem(path, text)
                 return
 
@@ -132,7 +132,7 @@ class _Relations:
             known = [name for name, channel in declared.channels.items() if channel.kind != "stream"]
             if call.channel not in known:
                 hint = nearest(call.channel, known) + few("services and tasks", known)
-                text = f"{call.channel!r} is no service or task of {type_name(declared.role_class)} ({call.role})"
+                text = f"{call.channel!r} is not a service or task of {type_name(declared.role_class)} ({call.role})"
                 yield Problem(("start", index), text, hint)
                 continue
             try:

@@ -19,12 +19,11 @@ from rolecall.observe.failures import ExitCode, failure_of
 FormatOption: TypeAlias = Annotated[
     Format,
     typer.Option(
-        "--format", help='"text" for people; "jsonl" for programs: one JSON object a line, the last "terminal".'
+        "--format", help='"text" for people; "jsonl" for programs: one JSON object per line, ending with "terminal".'
     ),
 ]
 Seed: TypeAlias = Annotated[
-    int | None,
-    typer.Option("--seed", metavar="N", min=0, help="Seed of everything random. The same seed gives the same result."),
+    int | None, typer.Option("--seed", metavar="N", min=0, help="Random seed. The same seed gives the same result.")
 ]
 RunsDir: TypeAlias = Annotated[
     Path, typer.Option("--runs-dir", metavar="DIR", help="Directory of run directories, DIR/<time>-<name>/.")
@@ -39,7 +38,7 @@ HeartbeatTimeout: TypeAlias = Annotated[
         "--heartbeat-timeout-s",
         metavar="SECONDS",
         min=1.0,
-        help="A node is lost after this silence; by default as the application says, or 90. The end of its process "
+        help="Seconds of silence after which a node is lost; by default the application's, or 90. A process exit "
         "is noticed at once.",
     ),
 ]
@@ -56,7 +55,7 @@ Certs: TypeAlias = Annotated[
         "--certs",
         metavar="DIR",
         envvar="ROLECALL_CERTS",
-        help="Certificates for mutual TLS, as rolecall certs makes them.",
+        help="Certificates for mutual TLS, created by rolecall certs.",
     ),
 ]
 SecretFile: TypeAlias = Annotated[
@@ -65,7 +64,7 @@ SecretFile: TypeAlias = Annotated[
         "--secret-file",
         metavar="FILE",
         envvar="ROLECALL_SECRET_FILE",
-        help="A secret of at least 16 bytes that all nodes know; on one machine it does without certificates.",
+        help="A secret of at least 16 bytes shared by all nodes; on one machine it replaces certificates.",
     ),
 ]
 Listen: TypeAlias = Annotated[
@@ -99,9 +98,9 @@ def json_object(text: str, others: Sequence[str] | None) -> dict[str, Any]:
     try:
         found = json.loads(text)
     except ValueError as error:
-        raise ConfigError("--json", f"this is no JSON: {error}") from None
+        raise ConfigError("--json", f"invalid JSON: {error}") from None
     if not isinstance(found, dict):
-        raise ConfigError("--json", "this is no object", hint="Write --json '{\"name\": value}'")
+        raise ConfigError("--json", "this is not a JSON object", hint="Write --json '{\"name\": value}'")
     return found
 
 

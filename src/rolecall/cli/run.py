@@ -31,8 +31,8 @@ Engine: TypeAlias = Annotated[
         "--engine",
         metavar="NAME",
         help="Where the nodes run. local: in this process; sim: in virtual time; "
-        "processes: in worker processes; containers, swarm: in those of Docker; "
-        "nodes: each where rolecall node runs.",
+        "processes: in worker processes; containers, swarm: in Docker containers; "
+        "nodes: on nodes started with rolecall node.",
     ),
 ]
 Workers: TypeAlias = Annotated[
@@ -151,13 +151,13 @@ def run(
     starter: _Starter = None,
     debug: shared.Debug = False,
 ) -> None:
-    """Run an application, and show its progress and its curve.
+    """Run an application, and show its progress and learning curve.
 
     A new directory under --runs-dir gets the expanded application, its
     metrics, its log, the final and the best model, the curve, and checkpoints
     for --resume.
 
-    Ctrl-C stops the run in good order; a second one aborts it. Until it ends,
+    Ctrl-C stops the run gracefully; a second one aborts it. Until it ends,
     rolecall ps lists it, and status, logs, call, assign and stop work on it.
 
     Example:  rolecall run examples/fedavg/app.yaml --set rounds=5 --seed 7
@@ -270,8 +270,8 @@ def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, 
     if merged.application is None or not Path(merged.application).exists():
         raise ConfigError(
             f"--set {options.overrides[0]}",
-            "the application of a run has its parameters already",
-            hint="Name the file that it came from too, as in: rolecall run app.yaml --resume RUN --set rounds=50",
+            "the parameters of a run's saved application are already expanded",
+            hint="Also give the original application file, as in: rolecall run app.yaml --resume RUN --set rounds=50",
         )
     return Path(merged.application), merged
 
@@ -308,7 +308,7 @@ def demo(
     ] = None,
     nodes: Annotated[
         int | None,
-        typer.Option("--nodes", metavar="N", min=2, help="Number of nodes that learn; each demo has its own default."),
+        typer.Option("--nodes", metavar="N", min=2, help="Number of training nodes; each demo has its own default."),
     ] = None,
     overrides: Annotated[
         list[str] | None,
@@ -321,7 +321,7 @@ def demo(
     dashboard: DashboardOption = False,
     debug: shared.Debug = False,
 ) -> None:
-    """Watch an architecture learn real data, offline, within seconds.
+    """Train an architecture on real data, offline, within seconds.
 
     Its results are in a new directory under --runs-dir; rolecall run repeats
     it from the app.yaml there.
@@ -354,13 +354,13 @@ _EVENTS = re.compile(r"digest of events ([0-9a-f]+)")
 
 
 def replay(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="The directory of a run, as rolecall run leaves it.")],
+    run: Annotated[Path, typer.Argument(metavar="RUN", help="A run directory written by rolecall run.")],
     format: shared.FormatOption = Format.TEXT,
     runs_dir: shared.RunsDir = Path("runs"),
     data_dir: shared.DataDir = None,
     debug: shared.Debug = False,
 ) -> None:
-    """Run an application again as it ran, in virtual time, and compare.
+    """Repeat a finished run in virtual time, and compare the results.
 
     A run of the engine sim must repeat its events, metrics and parameters; one
     of another engine its metrics and parameters, unless it depended on the
@@ -415,7 +415,7 @@ class _RunFiles:
             self._events = _EVENTS.findall((path / "log.txt").read_text(encoding="utf-8"))
         except (OSError, msgspec.DecodeError) as error:
             raise ConfigError(
-                str(path), f"this is no directory of a run that has ended ({error})",
+                str(path), f"this is not the directory of a finished run ({error})",
                 hint="Name one of those under runs/, such as runs/20260101-120000-fedavg",
             ) from None  # fmt: skip
 

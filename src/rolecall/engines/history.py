@@ -21,7 +21,7 @@ _COSTS = ("time_s", "samples", "bytes")
 
 
 class History(msgspec.Struct, kw_only=True):
-    """What a run leaves: the expanded application, what roles logged, what calls returned, what roles hold.
+    """The results of a run: its expanded application, metrics, return values, and the states of its roles.
 
     Attributes:
         app: the application as it ran; running it again gives the same result.
@@ -58,17 +58,17 @@ class History(msgspec.Struct, kw_only=True):
 
     @property
     def models(self) -> dict[str, Tensors]:
-        """The whole model of each role that has one of its own, by the name of the role, such as `client1/trainer`.
+        """The complete model of each role that has its own, by the name of the role, such as `client1/trainer`.
 
-        Clients of a server have one where layers stay with them: the final model with their personal layers.
+        Clients of a server have one if they keep personal layers: the final model combined with these layers.
         """
         found = {role: own_model(state, self.final) for role, state in self.states.items()}
         return {role: model for role, model in found.items() if model is not None}
 
     def last(self, name: str, role: str | None = None) -> float | int | str | None:
-        """Return the last value logged under a name, or None; of numbers of several roles, the mean of their last.
+        """Return the last value of a metric, or None; for numbers from several roles, the mean of their last values.
 
-        Whose value it is, is as for `curve`. The mean excludes roles that dropped out before the last round.
+        The roles are chosen as in `curve`. The mean excludes roles that dropped out before the last round.
         """
         logged = self._logged(role, name)
         if dropped := self._find_dropped(logged):
@@ -94,25 +94,25 @@ class History(msgspec.Struct, kw_only=True):
         return {role for role, round in rounds.items() if round < newest and RoleId(role).home in missing}
 
     def curve(self, name: str, over: str = "round", role: str | None = None) -> list[tuple[float, float]]:
-        """Return the points of a metric over another that was logged with it; of several roles, the means by point.
+        """Return the points of a metric against another that was logged with it; for several roles, the mean per point.
 
         Args:
             name: the metric.
             over: the x axis: a metric such as `round`; or, unless they were logged with it, `time_s`, `samples` or
-                `bytes` as in `records`. Of several roles, a round is then placed where the last of them logged it.
-            role: whose metric it is, as a pattern: `client3/trainer`, or `client*/trainer` for the mean of all. By
-                default that of the roles of one name (`coordinator`) that are fewest, where several log it.
+                `bytes` as in `records`. With several roles, a round is then placed where the last of them logged it.
+            role: the roles to use, as a pattern: `client3/trainer`, or `client*/trainer` for the mean of all. If roles
+                of several names log the metric, the default is the name with the fewest roles, such as `coordinator`.
 
         Raises:
-            CallerError: one of the two was never logged, or is text; the message names the metrics with numbers.
+            CallerError: one of the two was never logged, or is text; the message lists the numeric metrics.
         """
         if over in _COSTS and not self._logged("*/*", name, over):
             return self._curve_over_cost(name, over, role)
         numbers = {key for m in self.metrics for key, value in m.values.items() if not isinstance(value, str)}
-        listed = f"Metrics with numbers are {', '.join(sorted(numbers)) or 'none'}."
+        listed = f"The numeric metrics are {', '.join(sorted(numbers)) or 'none'}."
         found = self._logged(role, name, over)
         if role is not None and not found and (others := sorted({m.role for m in self._logged("*/*", name, over)})):
-            raise CallerError(f"history.curve: {role!r} is none of the roles that logged {name!r}: {_some(others)}.")
+            raise CallerError(f"history.curve: {role!r} is not among the roles that logged {name!r}: {_some(others)}.")
         both = [m.values for m in found]
         for key in (name, over):
             if not any(key in m.values for m in self.metrics):
@@ -156,7 +156,7 @@ class History(msgspec.Struct, kw_only=True):
 
     def _curve_over_cost(self, name: str, over: str, role: str | None) -> list[tuple[float, float]]:
         if over == "samples" and not self._logged("*/*", "trained"):
-            raise CallerError("history.curve: no role logged the metric 'trained', whose sum the samples are.")
+            raise CallerError("history.curve: no role logged the metric 'trained', from which samples are counted.")
         if over == "bytes" and self.sent_bytes is None:
             raise CallerError('history.curve: bytes are counted only with engine="sim", in a run that is not resumed.')
         found = self._logged(role, name)

@@ -85,45 +85,45 @@ async def run(
 
     Args:
         app: the application, the path of its file, or what `prepare` made of either.
-        engine: what runs it: `local`, all nodes in this process; `sim`, all in virtual time, over a modelled network;
-            `processes`, in worker processes on this machine; `containers`, in those of a Docker Engine; `swarm`, in
-            those of a swarm; `nodes`, each where somebody has started it. A node of the application may name another
-            than `sim` for itself.
-        seed: replaces the application's, and that of a run that goes on.
+        engine: where it runs: `local`, all nodes in this process; `sim`, all in virtual time, over a modelled network;
+            `processes`, in worker processes on this machine; `containers`, in Docker containers; `swarm`, in
+            a Docker swarm; `nodes`, on nodes started with `rolecall node`. A node of the application may name any
+            engine but `sim` for itself.
+        seed: replaces the seed of the application, or of the resumed run.
         overrides: parameters to override, such as `"rounds=3"`. A resumed run keeps the earlier ones.
-        observers: called with every record (metrics, changes of status, dead letters, log lines) as it comes. What one
-            raises is logged and costs nobody else a record; after ten errors it is told no more.
+        observers: called with every record (metrics, changes of status, dead letters, log lines) as it arrives. An
+            observer's error is logged and does not affect the others; after ten errors it is no longer called.
         verify_messages: encode and decode every message, as between nodes, and check that nothing changes after it was
             sent.
-        heartbeat_timeout_s: a node is lost when nothing has been heard of it for so long; replaces the application's,
-            which is 90 s by default. The end of a process counts at once.
+        heartbeat_timeout_s: a node is lost after this many seconds of silence; replaces the application's,
+            which is 90 s by default. The exit of a process is detected at once.
         on_failure: replaces the application's policy for roles that fail or are lost: "rerun", "reassign", "resign" or
             "fail"; see `with_policy`.
         stop: set it to end the run at its next safe points.
         states: patterns of the roles whose states the history has, such as `"client*/trainer"`; by default all. Those
-            of roles that were started always come; with `()`, no other state leaves its node.
-        on_control: called once, when the nodes are there, with what reaches the native role of each.
+            of roles with a start call are always included; with `()`, no other state leaves its node.
+        on_control: called once, when the nodes have started, with a `ControlHandle` to manage them.
         workers: how many processes or containers are started, which share the nodes: by default one for each core;
-            "each" gives every node one of its own, so that the end of one ends no other.
+            "each" gives every node its own, so that a crash affects only one node.
         checkpoints: a directory for the last and the best checkpoint and model; see `engines.recovery.checkpoints`.
-            They are written while the run goes on, and once more at its end. Those of an earlier run are moved to a
-            directory in it, `earlier`, unless this one goes on from them; only the last of these is kept.
-        checkpoint_every: the number of rounds from one checkpoint to the next; by default there is about one a minute.
-        resume: a checkpoint to go on from: "last", "best" or "failed" of the directory `checkpoints`, another such
-            directory, or a file in it. Where there is none yet, "last" begins anew. The history includes the
+            They are written during the run, and once more at its end. Those of an earlier run are moved to a
+            directory in it, `earlier`, unless this one resumes from them; only the last of these is kept.
+        checkpoint_every: the number of rounds from one checkpoint to the next; by default about one per minute.
+        resume: a checkpoint to resume from: "last", "best" or "failed" of the directory `checkpoints`, another such
+            directory, or a file in it. If there is none yet, "last" starts from scratch. The history includes the
             metrics up to the checkpoint; observers get only new ones.
-        tensorboard: a directory for TensorBoard, below which the metrics of the run get one of their own.
+        tensorboard: a directory for TensorBoard, in which each run gets a subdirectory.
         mlflow: the address of an MLflow server, or of a database: "sqlite:///mlflow.db".
         wandb: a project of Weights & Biases.
         offload: move roles off overloaded nodes automatically: a policy or `Offloading` from
-            `rolecall.engines.placement`, or a text such as "thresholds" or "shortest-round,dry_run=true".
+            `rolecall.engines.placement`, or a string such as "thresholds" or "shortest-round,dry_run=true".
         monitor: record the load of each node every few seconds: a file to which JSON lines are appended, or a function
             that is called with each `NodeLoad`.
         trace: a directory for `trace.jsonl`, the timeline and traffic of the nodes, which `rolecall trace` exports.
 
     Raises:
-        ConfigError: the application does not fit together.
-        ApplicationFailed: a role failed; its error is the cause. `history` is what the run has left.
+        ConfigError: the application is invalid.
+        ApplicationFailed: a role failed; its error is the cause. `history` holds the results so far.
     """
     require_no_import()
     require_engine(engine)
@@ -247,7 +247,7 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
 def _check_workers(workers: int | str, engine: str) -> None:
     """Raise `ConfigError` for a number of workers that cannot be, or an engine that has none."""
     if engine not in _WITH_WORKERS:
-        raise ConfigError("workers", f"the engine {engine!r} starts none", hint="Use engine='processes'")
+        raise ConfigError("workers", f"the engine {engine!r} does not start workers", hint="Use engine='processes'")
     if workers != "each" and (not isinstance(workers, int) or isinstance(workers, bool) or workers < 1):
         raise ConfigError("workers", f"it is {workers!r}", hint='Give 1 or more, or "each" for a process for each node')
 
@@ -272,17 +272,17 @@ class _Guarded:
             self._observer(record)
         except Exception:
             self._errors += 1
-            last = "; it is told no more" if self._errors == _OBSERVER_ERRORS else ""
+            last = "; it is no longer called" if self._errors == _OBSERVER_ERRORS else ""
             logger.exception("the observer %r failed at %r%s", self._observer, record, last)
 
 
 def run_sync(app: App | Deployment | str | Path, *, stop: anyio.Event | None = None, **options: Any) -> History:
-    """Run an application and wait for its end, from code that is not async (a script, a notebook); see `run`.
+    """Run an application and wait for its end, from synchronous code such as a script or a notebook; see `run`.
 
-    Ctrl-C, or a notebook's "interrupt", stops the run in good order: the history has the status "stopped", and all that
-    the run has left. A second one aborts it, and raises KeyboardInterrupt.
+    Ctrl-C, or a notebook's "interrupt", stops the run gracefully: the history has the status "stopped" and the results
+    so far. A second one aborts the run and raises KeyboardInterrupt.
 
-    Inside a running event loop, as in a notebook, the run gets a thread and a loop of its own.
+    Inside a running event loop, as in a notebook, the run gets its own thread and loop.
     """
     is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     signals = [signal.SIGINT] if is_default else []  # a program that handles Ctrl-C by itself goes on doing so

@@ -115,13 +115,13 @@ class PlainProgress:
         for role, absence in list(summary.left_out.items())[:_ROLES_SHOWN]:
             self.log(f"warning: {absence.told(role, summary.rounds)}")
         if len(summary.left_out) > _ROLES_SHOWN:
-            self.log(f"... and {_count(len(summary.left_out) - _ROLES_SHOWN, 'role')} more; summary.json has every one")
+            self.log(f"... and {_count(len(summary.left_out) - _ROLES_SHOWN, 'role')} more; summary.json lists all")
         if summary.lost_nodes:
             self.log(f"warning: lost nodes: {_join_some(sorted(summary.lost_nodes, key=natural_key), ', ')}")
         if summary.failures:
             self.log(f"warning: failures: {_join_some(_describe_failures(summary.failures), '; ')}")
         if self._dead_letters > _DEAD_LETTERS_SHOWN:
-            self.log(f"warning: {self._dead_letters} dead letters in all; log.txt has every one")
+            self.log(f"warning: {self._dead_letters} dead letters in all; log.txt lists all")
         self.log(_result(summary))
         if summary.digest is not None:
             self.log(f"digest of the final parameters: {summary.digest}")
@@ -139,7 +139,7 @@ class PlainProgress:
         if failure.run_dir is not None and failure.traceback:
             self.log(f"the traceback is in {failure.run_dir}/log.txt")
         if failure.run_dir is not None and self._simulated:
-            self.log(f"{self._simulated}\nto have it again: rolecall replay {failure.run_dir}")
+            self.log(f"{self._simulated}\nto reproduce it: rolecall replay {failure.run_dir}")
 
     def curve(self, height: int) -> None:
         """Write the curve so far, if it has two points or more."""
@@ -188,7 +188,7 @@ class PlainProgress:
             values = (f"{name} {_short(value) if isinstance(value, float) else value}" for name, value in latest)
             self.log(f"{role}  {'  '.join(values)}")
         if len(roles) > _ROLES_SHOWN:
-            self.log(f"... and {_count(len(roles) - _ROLES_SHOWN, 'role')} more; metrics.jsonl has every one")
+            self.log(f"... and {_count(len(roles) - _ROLES_SHOWN, 'role')} more; metrics.jsonl lists all")
 
     def _dead_letter(self, letter: DeadLetter) -> None:
         self._dead_letters += 1
@@ -304,7 +304,7 @@ def _describe_failures(failures: Sequence[RoleFailure]) -> list[str]:
 
 
 def _join_some(items: Sequence[str], separator: str) -> str:
-    more = f" and {len(items) - _ROLES_SHOWN} more; summary.json has every one" if len(items) > _ROLES_SHOWN else ""
+    more = f" and {len(items) - _ROLES_SHOWN} more; summary.json lists all" if len(items) > _ROLES_SHOWN else ""
     return separator.join(items[:_ROLES_SHOWN]) + more
 
 

@@ -356,7 +356,9 @@ class World:
         """Multiply the time that new computations of a node take; 1 is normal."""
         device = self.node(name).spec.device
         if device is None:
-            raise ConfigError(f"node {name!r}", "it has no device, and computes in no time", hint="Give it a device")
+            raise ConfigError(
+                f"node {name!r}", "it has no device, so its computations take no time", hint="Give it a device"
+            )
         self.note(name, "slow", factor=factor)
         device.slow = factor
 

@@ -140,7 +140,7 @@ class Simulation:
         for timed in schedule.faults:
             if not self._matters(timed.fault):
                 raise ConfigError(
-                    f"fault `{timed}`", "the node has no device, and computes in no time",
+                    f"fault `{timed}`", "the node has no device, so its computations take no time",
                     hint="Give it one, as in: rc.NodeSpec(device=\"edge\")",
                 )  # fmt: skip
 
@@ -215,7 +215,7 @@ class Simulation:
     # ------------------------------------------------------------------------------------------ faults
 
     def at(self, at_s: float) -> At:
-        """Schedule faults so many seconds after the beginning: `sim.at(3.0).cut("a", "b", for_s=1.0)`."""
+        """Schedule faults at a time since the start: `sim.at(3.0).cut("a", "b", for_s=1.0)`."""
         return At(at_s, self._add)
 
     def now(self, fault: Fault) -> None:
@@ -308,7 +308,7 @@ class Simulation:
 
     @property
     def digest(self) -> str:
-        """A hash of all events and packets so far: the same seed gives the same, in every process."""
+        """A hash of all events and packets so far: the same seed gives the same hash, in every process."""
         return self._log.digest
 
 
@@ -318,14 +318,14 @@ def simulation(app: App | str | Path, **options: Any) -> Simulation:
     Args:
         app: the application, or the path of its file.
         options:
-            seed: replaces the application's; else that of the loop does.
+            seed: replaces the application's seed; by default the seed of the loop.
             overrides: parameters to override, such as `"rounds=3"`.
             transport: `frames`, where links pass chunks to each other, or `bytes`, through grpclib and HTTP/2.
-            faults: a `Schedule`; or a `RandomFaults` or the name of a profile, to draw faults from the seed for
-                the first `faults_s` seconds, which `spare` some nodes. `at` adds more.
+            faults: a `Schedule`; or a `RandomFaults` or the name of a profile, to sample faults by the seed for
+                the first `faults_s` seconds, except on the nodes in `spare`. `at` adds more.
             network: replaces the network model of the application.
             verify_messages: look for values that change after they were sent, as `rc.run` does.
-            heartbeat_timeout_s: replaces the application's; a node that is silent for so long is lost.
+            heartbeat_timeout_s: replaces the application's; a node that is silent for this long is lost.
             on_failure: replaces the application's policy for failures; see `with_policy`.
             trace: keep the packets.
             observers: called with every record.
@@ -344,7 +344,7 @@ Check: TypeAlias = Callable[[], object]
 
 
 class InvariantViolated(RolecallError):
-    """Raised when a condition is violated, at a time of the world."""
+    """Raised when a condition is violated, with the virtual time of the violation."""
 
     def __init__(self, time_s: float, what: str, why: str = "") -> None:
         super().__init__(f"at {time_s:.6g} s: {what}{': ' if why else ''}{why}")
@@ -419,7 +419,9 @@ class Checks:
     def _due(self, promise: Eventually, within_s: float) -> None:
         if not promise.kept.is_set() and not self._holds(promise.check):
             self._on_violation(
-                InvariantViolated(self._loop.now_s(), f"{promise.name} has not come true", f"it had {within_s:g} s")
+                InvariantViolated(
+                    self._loop.now_s(), f"{promise.name} did not become true", f"the limit was {within_s:g} s"
+                )
             )
 
 

@@ -263,7 +263,7 @@ class Checkpointer:
                 await self._all_wait()
             self._round += done
             if scope.cancelled_caught:
-                self._warn("not all roles came to its end in time")
+                self._warn("not all roles finished the round in time")
             else:
                 await self._write(await self._taken())
 
@@ -284,7 +284,7 @@ class Checkpointer:
                 taken = taken._replace(checkpoint=checkpoint, metrics=metrics)
                 await anyio.to_thread.run_sync(self._write_failed, taken, limiter=self._writing)
         except RolecallError as error:
-            logger.warning("checkpoints: there is none of the round that has failed: %s", error)
+            logger.warning("checkpoints: none was saved for the failed round: %s", error)
 
     async def _all_wait(self) -> None:
         while True:
@@ -365,7 +365,7 @@ class Checkpointer:
         return saved.of_type(snapshot_type(self._run.roles[role].role_class), f"{role}: state").state
 
     def _warn(self, why: str) -> None:
-        logger.warning("checkpoints: there is none after round %d: %s", self._round, why)
+        logger.warning("checkpoints: none was saved after round %d: %s", self._round, why)
 
     async def _write(self, taken: _Taken | None) -> None:
         if taken is None:

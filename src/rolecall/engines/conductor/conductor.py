@@ -220,7 +220,7 @@ class Conductor:
         _, failures = await self._call(Agent.finish, deadline_s=FINISH_S)
         for node in failures:
             if node not in self._lost:
-                self._run.log("warning", node, "has not stopped its roles in time, and is ended")
+                self._run.log("warning", node, "has not stopped its roles in time, and is terminated")
 
     async def _verify(self) -> None:
         """Raise the first change to a value after it was handed over."""

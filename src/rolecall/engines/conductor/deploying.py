@@ -70,10 +70,10 @@ class Deployer:
                 self._places.mains.update(dict.fromkeys(self._places.deployed(node, hosted), node))
                 if anyio.current_time() - logged_s >= PROGRESS_S and len(self._roles) < total:
                     logged_s = anyio.current_time()
-                    self._log(f"{len(self._roles)} of {total} nodes have their roles, {node} the last")
+                    self._log(f"{len(self._roles)} of {total} nodes have their roles, most recently {node}")
         except AgentFailed as failed:
-            others = f"; what {len(self._roles)} other nodes had is undone" if self._roles else ""
-            self._log(f"{failed.node} could not take its roles{others}")
+            others = f"; the deployment to {len(self._roles)} other nodes is undone" if self._roles else ""
+            self._log(f"{failed.node} could not set up its roles{others}")
             raise not_deployed(failed.node, failed.error) from failed.error
         if (took_s := anyio.current_time() - began_s) >= PROGRESS_S / 10:  # nobody has waited otherwise
             self._log(f"{total} nodes have their {sum(map(len, self._roles.values()))} roles, after {took_s:.2f} s")

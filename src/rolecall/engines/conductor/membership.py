@@ -62,7 +62,7 @@ class Membership:
                 with anyio.move_on_after(PATIENCE_S):
                     await self._news.wait()
                     continue
-                text = f"waits for {len(missing)} of {len(nodes)} nodes to join, such as {missing[0]}"
+                text = f"waiting for {len(missing)} of {len(nodes)} nodes to join, such as {missing[0]}"
                 self._run.log("info", DEPLOYMENT, text)
                 await self._news.wait()
             if scope.cancelled_caught:

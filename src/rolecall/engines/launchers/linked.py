@@ -86,7 +86,7 @@ class LinkedNodes(ConductorApi):
             self._links.network.bind(agent, peer)
             self.conductor.joined(peer)
         else:
-            self._links.disconnect(peer, "it is no node of this application")
+            self._links.disconnect(peer, "it is not a node of this application")
 
     def lost(self, peer: str, why: str) -> None:
         """Judge the loss of a link."""
@@ -214,7 +214,7 @@ class LinkedNodes(ConductorApi):
         asker = self._nodes[caller()]
         address = self._links.contacts.get(asker)
         if address is None:
-            raise LifecycleError(f"node {asker!r} listens nowhere, so {node!r} cannot dial it.")
+            raise LifecycleError(f"node {asker!r} has no listening address, so {node!r} cannot connect to it.")
         await self.agent(node).dial(asker, address)
 
     @service(allow="agents", concurrent=True)
@@ -227,7 +227,7 @@ class LinkedNodes(ConductorApi):
     def silent(self, link: Link, silent_s: float, is_over: bool) -> None:
         """Log why a node is silent, and how long it is waited for; or that it is heard again."""
         if is_over:
-            self._run.log("warning", link.peer.name, f"it is heard again after {silent_s:.0f} s")
+            self._run.log("warning", link.peer.name, f"it responds again after {silent_s:.0f} s")
         else:
             host = cast("RoleInstance", self._host)
             host.spawn(partial(self._explain, link, silent_s), f"{self.id}: why {link.peer.name} is silent")
@@ -236,7 +236,7 @@ class LinkedNodes(ConductorApi):
         why = link.why_silent
         if link.pid is not None and not is_stopped(link.pid):
             why = await anyio.to_thread.run_sync(blocked_at, link.pid) or why
-        text = f"nothing was heard of it for {silent_s:.0f} s: {why}. After {self.timeout_s:g} s it is lost"
+        text = f"nothing was heard from it for {silent_s:.0f} s: {why}. After {self.timeout_s:g} s it is lost"
         self._run.log("warning", link.peer.name, f"{text} (heartbeat_timeout_s)")
 
 

@@ -61,12 +61,12 @@ class MixedEngine(WorkerEngine):
         if access.certs is not None:
             for name in ("ca.pem", "ca.key"):
                 if not (access.certs / name).exists():
-                    problem = "the nodes that are started here get certificates of the authority of the others"
+                    problem = "the nodes that this run starts need certificates from the same authority as the others"
                     raise ConfigError(str(access.certs / name), f"it is missing, and {problem}")
                 shutil.copy(access.certs / name, self._certs)
             return access.secret(), issue(self._certs, self._run.conductor.home)
         if self._hosts:
-            problem = "containers and nodes that somebody started know each other by certificates"
+            problem = "containers and nodes of `rolecall node` need certificates to authenticate each other"
             raise ConfigError(f"app {self._app.name!r}", problem, hint="Name their directory: --certs DIR")
         return access.secret(), None
 

@@ -100,7 +100,7 @@ class NodesEngine(LinkedEngine):
         """Dial the nodes that listen, and wait for the others."""
         if (listen := self._standing.access.listen) is not None:
             address = await self._links.manager.listen(*parse_address(listen))
-            self._run.log("info", CONDUCTOR, f"waits for nodes to join at {address}")
+            self._run.log("info", CONDUCTOR, f"waiting for nodes to join at {address}")
         await self._standing.dial(self._links)
         await self._conductor.all_joined(first_nodes(self._app))
         self._node.spawn(partial(self._standing.seek, self._links), "nodes that come later")
@@ -112,7 +112,7 @@ def _addresses(app: App, names: Collection[str], access: Credentials) -> dict[st
     """Return where some nodes of an application listen, those that join left out."""
     if CONDUCTOR.home in app.nodes:
         where = app.source.where(("nodes", CONDUCTOR.home))
-        raise ConfigError(where, "this is the name of the node that conducts", hint="Choose another")
+        raise ConfigError(where, "this name is reserved for the conductor", hint="Choose another name")
     found: dict[str, str] = {}
     for name in names:
         node = app.nodes[name]
@@ -123,6 +123,6 @@ def _addresses(app: App, names: Collection[str], access: Credentials) -> dict[st
                 raise app.source.error(("nodes", name, "address"), str(error)) from None
             found[name] = node.address
         elif access.listen is None:
-            hint = f"Write `address: host:port`, or say with --listen ({LISTEN}) where the node can join"
+            hint = f"Write `address: host:port`, or pass --listen ({LISTEN}) so that the node can join"
             raise app.source.error(("nodes", name), "it has no address, which the engine `nodes` needs", hint)
     return found

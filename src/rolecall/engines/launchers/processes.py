@@ -53,7 +53,7 @@ class ProcessLauncher:
             os.close(err)
 
     def _exited(self, worker: WorkerHost, code: int) -> None:
-        worker.end = f"was ended by {_signal_name(-code)}" if code < 0 else f"ended with exit code {code}"
+        worker.end = f"was killed by {_signal_name(-code)}" if code < 0 else f"ended with exit code {code}"
         worker.over.set()
 
     async def kill(self, worker: WorkerHost) -> None:

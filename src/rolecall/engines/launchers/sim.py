@@ -228,7 +228,7 @@ class WorldEngine(LocalEngine):
 
         def end() -> None:
             if node.alive:
-                self._conductor.lose(node.name, f"nothing was heard of it for {timeout_s:g} s")
+                self._conductor.lose(node.name, f"nothing was heard from it for {timeout_s:g} s")
                 self.world.crash(node.name)
 
         if pause.for_s is None or pause.for_s > timeout_s:

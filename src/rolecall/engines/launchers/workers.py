@@ -166,7 +166,7 @@ class WorkerEngine(LinkedEngine):
         except ConfigError as error:
             if given is not None or host == LOOPBACK:
                 raise
-            hint = "If the workers are on another machine, say with --listen HOST:PORT where they reach this one"
+            hint = "If the workers are on another machine, pass an address that they can reach with --listen HOST:PORT"
             raise ConfigError(*str(error).rstrip(".").split(": ", 1), hint=hint) from None
 
     async def _start_workers(self) -> None:
@@ -358,9 +358,9 @@ class WorkerEngine(LinkedEngine):
         with anyio.move_on_after(LAST_WORDS_S):
             await worker.output.ended()
         why, last = f"its {worker.launcher.kind} {worker.id} {worker.end}", worker.output.last_words
-        why = f"{why}; its last words: {' | '.join(last)}" if last else why
+        why = f"{why}; its last output: {' | '.join(last)}" if last else why
         if "SIGSEGV" in worker.end:
-            why += ". Writing to received tensors, as through torch.from_numpy, ends so: `params.torch()` copies"
+            why += ". Writing to received tensors, as through torch.from_numpy, causes this: `params.torch()` copies"
         for node in worker.nodes:
             if self._workers[node] is worker:
                 self._conductor.lose(node, why)

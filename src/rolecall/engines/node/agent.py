@@ -130,7 +130,7 @@ class Agent(RestartingAgent, MonitoredNode):
             self._start_reporting()
             self._audit("deploy", application=request.application.get("name"))
             if self._app is not None:
-                raise LifecycleError(f"node {self._node.name!r} has the application {self._app.name!r} already.")
+                raise LifecycleError(f"node {self._node.name!r} already runs the application {self._app.name!r}.")
             try:
                 self._host_roles(await self._resolved(request), request)
             except BaseException:
@@ -420,7 +420,7 @@ class Agent(RestartingAgent, MonitoredNode):
 
     async def _report(self, records: list[Reported]) -> None:
         if dropped := self._records.take_dropped():
-            self._node.log("warning", self.id, f"{dropped:,} records came too fast to be reported")
+            self._node.log("warning", self.id, f"{dropped:,} records arrived too fast to be reported")
         encoded: list[bytes] = []
         for record in records:
             try:

@@ -145,7 +145,7 @@ class RolePlaces:
             problem = f"there is no such node.{nearest(to, known)}"
             hint = f"The nodes are: {', '.join(known)}"
             if to in ("containers", "swarm"):
-                hint = f"Let the application have one: `spare: {{engine: {to}, join: later}}`"
+                hint = f"Declare a spare node: `spare: {{engine: {to}, join: later}}`"
             raise ConfigError(f"node {to!r}", problem, hint=hint)
 
     async def _move(self, role: RoleId, to: str, source: str) -> MovedRole:

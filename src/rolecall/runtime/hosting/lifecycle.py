@@ -391,8 +391,8 @@ class RoleLifecycle(ABC):
         with anyio.move_on_after(CANCEL_WAIT_S):
             await self._ended.wait()
         if not await soon(self._ended.is_set):
-            busy = ", ".join(dict.fromkeys(call.label for call in self.running)) or "a task of its own"
-            self.node.log("warning", self.id, f"does not stop before {busy} does, which was cancelled")
+            busy = ", ".join(dict.fromkeys(call.label for call in self.running)) or "a background task"
+            self.node.log("warning", self.id, f"shutdown is waiting for {busy}, which was cancelled")
             with anyio.move_on_after(ABANDON_S):
                 await self._ended.wait()
             self.abandon_threads()

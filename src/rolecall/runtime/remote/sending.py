@@ -108,7 +108,7 @@ class PeerLinks:
             except LinkOverflow as error:
                 if type(frame) in _CAN_WAIT:
                     raise
-                asyncio.get_running_loop().call_soon(link.mark_lost, f"it takes nothing any more: {error}")
+                asyncio.get_running_loop().call_soon(link.mark_lost, f"it no longer accepts data: {error}")
         if type(frame) in _MESSAGES:
             self.sent_messages += 1
             for segment in segments:

@@ -236,7 +236,7 @@ class PeerRequestServer:
         if (kind := frame.kind) != "call":
             self._prepare(invocation, number, kind, frame.window)
         if self._requests.setdefault(number, invocation) is not invocation:
-            raise Malformed(f"Call {number} is under way already.")
+            raise Malformed(f"Call {number} is already in progress.")
         try:
             mailbox.submit(invocation, reserved=reserved)
         except BaseException:

@@ -24,11 +24,11 @@ StateKind: TypeAlias = Literal["kept", "none"]
 """Whether the roles of a restarted node keep their state."""
 
 _VALUES: Final[tuple[tuple[str, Callable[[Any], bool], str], ...]] = (
-    ("for_s", lambda value: 0 <= value < math.inf, "seconds, from 0 on, or leave it out"),
+    ("for_s", lambda value: 0 <= value < math.inf, "0 or more seconds, or omit it"),
     ("factor", lambda value: 0 < value < math.inf, "a number above 0: 2 is half as fast"),
     ("rate", lambda value: 0 < value < math.inf, "a number above 0: 2 is twice as fast"),
     ("offset_s", math.isfinite, "seconds"),
-    ("free_bytes", lambda value: value >= 0, "a number of bytes, from 0 on"),
+    ("free_bytes", lambda value: value >= 0, "0 or more bytes"),
     ("how", lambda value: value in get_args(CutKind), " or ".join(map(repr, get_args(CutKind)))),
     ("state", lambda value: value in get_args(StateKind), " or ".join(map(repr, get_args(StateKind)))),
 )
@@ -61,7 +61,7 @@ class _Fault(
 
 
 class Crash(_Fault, frozen=True):
-    """A node ends as by a power failure; after `for_s` it restarts."""
+    """A node crashes, as in a power failure; after `for_s` it restarts."""
 
     node: str
     for_s: float | None = None

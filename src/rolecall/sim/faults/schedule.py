@@ -15,7 +15,7 @@ from rolecall.sim.transport.delivery import CutKind
 
 
 class Timed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A fault that begins `at_s` seconds after the world did."""
+    """A fault that begins `at_s` seconds after the start of the simulation."""
 
     at_s: float
     fault: f.Fault
@@ -32,12 +32,14 @@ class Schedule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         for timed in self.faults:
             if not timed.at_s >= 0:
-                raise ConfigError(f"fault `{timed}`", "it begins before the world", hint="Give a time from 0 on")
+                raise ConfigError(
+                    f"fault `{timed}`", "it begins before the simulation", hint="Give a time of 0 or more"
+                )
         in_order = sorted(self.faults, key=lambda timed: timed.at_s)
         msgspec.structs.force_setattr(self, "faults", tuple(in_order))
 
     def __str__(self) -> str:
-        return "\n".join(map(str, self.faults)) or "nothing goes wrong"
+        return "\n".join(map(str, self.faults)) or "no faults"
 
     def with_(self, *faults: Timed) -> Schedule:
         """Return a schedule with more faults."""
@@ -61,7 +63,7 @@ class Schedule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         try:
             return cls(msgspec.json.decode(text, type=tuple[Timed, ...]))
         except msgspec.DecodeError as error:
-            raise ConfigError(where, f"this is no schedule of faults: {error}") from None
+            raise ConfigError(where, f"this is not a fault schedule: {error}") from None
 
 
 class At:
@@ -114,7 +116,7 @@ class At:
         return self.fault(f.Heal(a, b))
 
     def disk_full(self, node: str, *, for_s: float | None = None, free_bytes: int = 0) -> At:
-        """Let the writes of a node fail."""
+        """Make the disk writes of a node fail."""
         return self.fault(f.DiskFull(node, for_s, free_bytes))
 
 
@@ -128,12 +130,12 @@ _KINDS: Final = (*_BETWEEN, "crash", "reset", "pause", "slow", "skew", "disk_ful
 
 
 class RandomFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Parameters for drawing faults.
+    """Parameters for sampling random faults.
 
     `kinds` are the kinds of fault with their weights, `faults` is the largest number of faults, and `longest_s` the
     longest duration of one. At most `down_share` of the nodes, but always one, are down, isolated or suspended at the
-    same time. The last `quiet_share` of the time has no faults. `kept_state` is the share of crashed nodes that restart
-    with their state.
+    same time. The last `quiet_share` of the time has no faults. `kept_state` is the fraction of crashed nodes that
+    restart with their state.
     """
 
     kinds: dict[str, float]
@@ -175,7 +177,7 @@ def draw(
 ) -> Schedule:
     """Return random faults for `duration_s` seconds; nodes to `spare` never crash, and are never suspended or isolated.
 
-    Each seed leaves out about half of the kinds of fault ("swarm testing": Groce, Zhang, Eide, Chen and Regehr, ISSTA
+    Each seed omits about half of the kinds of fault ("swarm testing": Groce, Zhang, Eide, Chen and Regehr, ISSTA
     2012): runs with all kinds at once would all be alike, and some kinds would hide the effect of others.
 
     Raises:
@@ -188,7 +190,7 @@ def draw(
     _require("spare", spared, "node", nodes)
     _require("RandomFaults.kinds", faults.kinds, "kind of fault", _KINDS)
     if not duration_s > 0:
-        raise ConfigError("faults", f"they are to be drawn for {duration_s} s", hint="Give seconds above 0")
+        raise ConfigError("faults", f"the duration is {duration_s} s", hint="Give seconds above 0")
     return Schedule(tuple(_Draw(seed, nodes, duration_s, faults, set(spared)).faults()))
 
 
@@ -196,7 +198,7 @@ def _require(where: str, names: Iterable[str], what: str, known: Collection[str]
     for name in names:
         if name not in known:
             problem = f"there is no {what} {name!r}.{nearest(name, known)}"
-            raise ConfigError(where, problem, hint=f"Choose of {', '.join(known)}")
+            raise ConfigError(where, problem, hint=f"Choose one of {', '.join(known)}")
 
 
 class _Draw:
@@ -278,15 +280,15 @@ class Churn(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     up_s: float
     down_s: float
     state: float = 0.5
-    """Share of restarted devices that keep their state."""
+    """Fraction of restarted devices that keep their state."""
 
     def __post_init__(self) -> None:
         if not (self.up_s > 0 and self.down_s > 0 and 0 <= self.state <= 1):
-            raise ConfigError("Churn", f"found {self}", hint="Give seconds above 0, and a share as `state`")
+            raise ConfigError("Churn", f"found {self}", hint="Give seconds above 0, and a fraction as `state`")
 
 
 def churn(seed: int, nodes: Iterable[str], duration_s: float, rates: Churn) -> Schedule:
-    """Return crashes and restarts of nodes, drawn for each apart; all are up at the beginning."""
+    """Return crashes and restarts of nodes, sampled independently for each; all are up at the beginning."""
     faults: list[Timed] = []
     for node in nodes:
         rng = random.Random(f"churn {seed} {node}")

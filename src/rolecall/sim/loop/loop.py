@@ -187,7 +187,7 @@ class VirtualLoop(NumberingLoop):
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
         """Return the address of a simulated node."""
-        return self._require_network("a name looked up").addresses(host, port)
+        return self._require_network("a DNS lookup").addresses(host, port)
 
     async def getnameinfo(self, sockaddr: Any, flags: int = 0) -> Any:
         """Return host and port as they are."""
@@ -213,7 +213,7 @@ def _refuse_sockets(options: dict[str, Any]) -> None:
     if options.get("sock") is not None:
         refuse("a socket")
     if options.get("ssl"):
-        refuse("TLS", "Simulated links are plain")
+        refuse("TLS", "Simulated links are not encrypted")
 
 
 _REFUSED: Final = {
@@ -261,16 +261,16 @@ def simulate(
     threads: Threads = "refuse",
     instant_steps: int = INSTANT_STEPS,
 ) -> T:
-    """Run `main()` on an event loop of its own in virtual time, and return its result, as `asyncio.run` does.
+    """Run `main()` on a new event loop in virtual time, and return its result, as `asyncio.run` does.
 
-    Time moves only when nothing is ready, and then at once: an hour's sleep takes no time. The same seed gives the
+    Time advances only when no task is ready, and then jumps: an hour's sleep takes no time. The same seed gives the
     same run, unless the run reads the real time, `id()`, or the order of a set of strings. The generators of `random`,
     `numpy.random` and torch are seeded for this run alone, whatever else runs in this process.
 
     Args:
         main: called without arguments.
         seed: chooses the order in which tasks that are ready at once take their steps.
-        order: `fifo`, as on a real loop; `shuffled`, drawn evenly; or `adversarial`, where some tasks are always late.
+        order: `fifo`, as on a real loop; `shuffled`, uniformly; or `adversarial`, where some tasks are always late.
         threads: `refuse` work for worker threads, or run it `inline`.
         instant_steps: the limit of steps at one instant.
 

@@ -28,7 +28,7 @@ try:
     _real_await_back = backend.AsyncIOBackend.run_async_from_thread
 except (ImportError, AttributeError) as error:
     raise ConfigError(
-        f"anyio {version('anyio')}", f"simulations do not know this release ({error})",
+        f"anyio {version('anyio')}", f"simulations do not support this release ({error})",
         hint="Install anyio 4.16, or a later release of rolecall. The other engines run with it",
     ) from error  # fmt: skip
 
@@ -126,7 +126,7 @@ Threads: TypeAlias = Literal["refuse", "inline"]
 THREADS: Final = get_args(Threads)
 
 _OUTSIDE: Final = ("/asyncio/", "/anyio/", "/rolecall/sim/", "/concurrent/", "/threading.py", "<frozen")
-_REAL: Final = "Run it on a real engine, or hide it behind an element that a simulation fills otherwise"
+_REAL: Final = "Run it on a real engine, or move it into an element that the simulation replaces"
 
 
 def refuse(what: str, hint: str = _REAL) -> NoReturn:
@@ -203,7 +203,7 @@ class Endless(RolecallError):
 
     def __init__(self, time_s: float, steps: int, busiest: Sequence[str]) -> None:
         super().__init__(
-            f"{steps:,} steps were taken at {time_s:.6g} s and time has not moved: something goes round in circles "
+            f"{steps:,} steps were taken at {time_s:.6g} s and time has not moved: a task is looping "
             f"without waiting. Busiest at the end: {', '.join(busiest) or 'callbacks of no task'}."
         )
         self.time_s = time_s
@@ -213,7 +213,7 @@ class NotSimulated(CallerError):
     """Raised for threads, subprocesses, sockets and signals, which do not exist in virtual time."""
 
     def __init__(self, what: str, task: str, hint: str) -> None:
-        super().__init__(f"{task} asks for {what}, which there is not in a simulation. {hint}.")
+        super().__init__(f"{task} asks for {what}, which is not available in a simulation. {hint}.")
 
 
 # ------------------------------------------------------------------------------------------------------- waiting tasks

@@ -56,10 +56,10 @@ DEFAULT_COST: Final = 32.0
 
 
 class Throttle(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Full speed while there is credit, a share of it without: a hot phone, or a burstable virtual machine.
+    """CPU throttling by credits, as in a hot phone or a burstable virtual machine.
 
-    A core that works spends a second of credit each second and earns `baseline` of one, working or not, up to
-    `burst_s`, which it begins with.
+    A core runs at full speed while it has credit, and at the fraction `baseline` of it otherwise. It spends one second
+    of credit per second of work, and always earns `baseline` per second, up to `burst_s`, which is its initial credit.
     """
 
     burst_s: float
@@ -68,11 +68,11 @@ class Throttle(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def __post_init__(self) -> None:
         if not (self.burst_s >= 0 and 0 < self.baseline < 1):
             given = f"burst_s={self.burst_s:g}, baseline={self.baseline:g}"
-            raise ConfigError("Throttle", given, hint="Give burst_s from 0 on, and a baseline between 0 and 1")
+            raise ConfigError("Throttle", given, hint="Give burst_s of 0 or more, and a baseline between 0 and 1")
 
 
 class DeviceProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The hardware of a device; `flops_per_s` are the sustained operations a second of each core."""
+    """The hardware of a device; `flops_per_s` are the sustained operations per second of each core."""
 
     flops_per_s: float
     cores: int = 1
@@ -81,7 +81,7 @@ class DeviceProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     def __post_init__(self) -> None:
         if not (self.flops_per_s > 0 and self.cores >= 1 and (self.memory_bytes is None or self.memory_bytes > 0)):
-            raise ConfigError("DeviceProfile", f"{self!r} is no device", hint="Give numbers above 0")
+            raise ConfigError("DeviceProfile", f"{self!r} is not a valid device", hint="Give numbers above 0")
 
     def work_s(self, cost: float | None) -> float:
         """Return the time of a computation on one core at full speed."""

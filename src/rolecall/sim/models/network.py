@@ -82,12 +82,12 @@ def check_trace(trace: Trace, period_s: float | None) -> None:
     """Raise `ConfigError` for an invalid trace."""
     times_s = [at_s for at_s, _ in trace]
     if times_s != sorted(set(times_s)) or any(at_s < 0 for at_s in times_s):
-        raise ConfigError("trace", f"its times are {times_s}", hint="Give times from 0 on, each later than the last")
+        raise ConfigError("trace", f"its times are {times_s}", hint="Give increasing times of 0 or more")
     if any(share < 0 for _, share in trace):
-        raise ConfigError("trace", "a share is negative", hint="Give shares of the bandwidth, such as 0.5")
+        raise ConfigError("trace", "a fraction is negative", hint="Give fractions of the bandwidth, such as 0.5")
     stays = [share for _, share in trace] if period_s is not None else [share for _, share in trace[-1:]]
     if trace and not any(stays):
-        raise ConfigError("trace", "it ends without any bandwidth", hint="End it with a share above 0")
+        raise ConfigError("trace", "it ends without any bandwidth", hint="End it with a fraction above 0")
     if period_s is not None and (period_s <= 0 or (times_s and times_s[-1] >= period_s)):
         raise ConfigError("period_s", f"{period_s:g} s does not reach past the last time of the trace")
 
@@ -279,12 +279,12 @@ class _Medium(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         for name in self.__struct_fields__:
             value, where = getattr(self, name), f"{type(self).__name__}.{name}"
             if name.endswith("_bps") and value is not None and not value > 0:
-                hint = "Give bits a second; leave it out for no limit"
+                hint = "Give bits per second; omit it for no limit"
                 raise ConfigError(where, f"it is {value}", hint=hint)
             if name in ("latency_s", "jitter_s", "loss") and not value >= 0:
                 raise ConfigError(where, f"it is {value}", hint="Give 0 or more")
             if name == "loss" and value >= 1:
-                raise ConfigError(where, f"it is {value}", hint="Give a share below 1; `cut` loses everything")
+                raise ConfigError(where, f"it is {value}", hint="Give a fraction below 1; `cut` loses everything")
 
 
 class LinkModel(_Medium, frozen=True, kw_only=True):
@@ -294,7 +294,7 @@ class LinkModel(_Medium, frozen=True, kw_only=True):
 
 
 class AccessLine(_Medium, frozen=True, kw_only=True):
-    """The line of one node, which all its messages share; without `up_bps` or `down_bps` it has no limit."""
+    """The network link of one node, used by all its messages; without `up_bps` or `down_bps` it has no limit."""
 
     up_bps: float | None = None
     down_bps: float | None = None

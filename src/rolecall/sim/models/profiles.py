@@ -117,7 +117,7 @@ def check_profile(kind: str, name: str, where: str) -> None:
         (device_for if kind == "device" else network_for)(name, "")
     except ConfigError:
         known = devices() if kind == "device" else networks()
-        hint = f"{nearest(name, known)} There are: {', '.join(known)}"
+        hint = f"{nearest(name, known)} Available: {', '.join(known)}"
         if kind == "device" and "*" in name:
             hint += ". A speed is a number above 0, as in edge*0.5"
         raise ConfigError(where, f"there is no {kind} profile {name!r}", hint=hint) from None

@@ -248,7 +248,7 @@ class _Connecting:
             self.connection.back.carry(OVERHEAD_BYTES, self._resolve, None)
             self._transport.serve(manager, self.theirs)
         elif self.dst not in self._transport.silent:
-            refused = ConnectionRefusedError(errno.ECONNREFUSED, f"nobody listens on node {self.dst!r}")
+            refused = ConnectionRefusedError(errno.ECONNREFUSED, f"nothing listens on node {self.dst!r}")
             self.connection.back.carry(OVERHEAD_BYTES, self._resolve, refused)
 
     def _resolve(self, error: OSError | None) -> None:

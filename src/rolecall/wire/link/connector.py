@@ -75,7 +75,7 @@ class Connector:
             except LinkedAlready as found:
                 if (link := await self._expect(found.peer)) is not None:
                     return link
-                problem = f"node {found.peer.name!r} was about to make the link itself, and has not"
+                problem = f"node {found.peer.name!r} was about to open the link itself, but did not"
             except (LinkRefused, Malformed, ConnectionClosed, OSError) as error:
                 problem, last = self._problem(error, attempt), error
         is_refused, is_busy = isinstance(last, ConnectionRefusedError), isinstance(last, _Busy)
@@ -86,8 +86,8 @@ class Connector:
         if self.tls is None and not is_loopback(host):
             raise ConfigError(
                 address,
-                "it is not on this machine, and without TLS anyone in between could read along",
-                hint="Make certificates with `rolecall certs init` and `rolecall certs issue`",
+                "it is not on this machine, and without TLS anyone in between could read the traffic",
+                hint="Create certificates with `rolecall certs init` and `rolecall certs issue`",
             )
 
     def _problem(self, error: Exception, attempt: int) -> str:
@@ -181,7 +181,7 @@ class Connector:
                 except ConnectionRefusedError:
                     refusals += 1
                     if refusals >= _REFUSALS_MAX and self._is_near(link):
-                        link.end("lost", f"nobody listens at {link.dialled} any more")
+                        link.end("lost", f"nothing listens at {link.dialled} any more")
                 except (Malformed, ConnectionClosed, OSError) as error:
                     logger.debug("%s: no new connection: %s", link.peer.name, error)
                 attempt = attempt + 1 if link.connection_number == before else 0
@@ -201,10 +201,12 @@ class Connector:
 
 def _refused_by_tls(address: str, error: ConnectionClosed, refusal: str | None) -> LinkRefused:
     if refusal is not None:
-        return LinkRefused(address, "certificate", f"the node there does not accept this node's certificate: {refusal}")
+        return LinkRefused(
+            address, "certificate", f"the remote node does not accept this node's certificate: {refusal}"
+        )
     return LinkRefused(
         address,
         "tls",
-        "the node there ended the connection before its first word, as nodes do that do not accept this node's "
+        "the remote node closed the connection before the handshake, probably because it rejects this node's "
         f"certificate ({error}). Its log has the reason",
     )

@@ -263,7 +263,7 @@ def encode_frame(frame: Frame) -> bytes:
     """
     kind = type(frame)
     if isinstance(frame, CallFrame) and (left_s := frame.remaining_s) is not None and not -FAR_S <= left_s <= FAR_S:
-        raise Malformed(f"Call: remaining_s={left_s} is no finite number of seconds; None is for ever.")
+        raise Malformed(f"Call: remaining_s={left_s} is not a finite number of seconds; None means no limit.")
     encoded = _encode(frame)
     # No list and no text can be too long in less than this; most frames take about 60 bytes.
     if len(encoded) > ITEMS_MAX or kind not in _SURELY_FINE:
@@ -281,9 +281,9 @@ def decode_frame(encoded: bytes) -> Frame:
     try:
         frame = _decoder.decode(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Malformed(f"This is no frame: {error}.") from None
+        raise Malformed(f"Invalid frame: {error}.") from None
     if type(frame) in CONNECTION_FRAMES:
-        raise Malformed(f"{type(frame).__name__} is about a connection, and not for what is relayed.")
+        raise Malformed(f"{type(frame).__name__} belongs to a connection, and cannot be relayed.")
     check_free_form(frame)
     return frame
 

@@ -120,12 +120,12 @@ class _Side:
 
     def _hear(self, segments: Sequence[memoryview], expected: type[S]) -> S:
         if not segments:
-            raise Malformed(f"An empty chunk came, where {_tag(expected)} was expected.")
+            raise Malformed(f"Received an empty chunk, expected {_tag(expected)}.")
         step = _decoded(segments[0])
         if isinstance(step, HandshakeRefused):
             raise RefusedByPeer(self._address, printable(step.code), printable(step.reason))
         if not isinstance(step, expected):
-            raise Malformed(f"{_tag(type(step))!r} came, where {_tag(expected)!r} was expected.")
+            raise Malformed(f"Received {_tag(type(step))!r}, expected {_tag(expected)!r}.")
         self._said.append(bytes(segments[0]))
         return step
 
@@ -212,7 +212,7 @@ def _decoded(segment: memoryview) -> Step:
     try:
         return _decoder.decode(segment)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise Malformed(f"What came is no handshake: {error}.") from None
+        raise Malformed(f"Invalid handshake: {error}.") from None
 
 
 def _tag(step: type[_Step]) -> str:

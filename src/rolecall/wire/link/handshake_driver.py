@@ -93,12 +93,12 @@ class LinkTable:
         if peer.life == self._me.life:
             raise LinkRefused(address, "name", f"node {peer.name!r} has dialled itself")
         if peer.name == self._me.name:
-            raise LinkRefused(address, "name", f"two nodes have the name {peer.name!r}. Give one of them another")
+            raise LinkRefused(address, "name", f"two nodes have the name {peer.name!r}. Rename one of them")
         if (why := self._fenced.get(peer.life)) is not None:
             raise LinkRefused(
                 address,
                 "fenced",
-                f"node {self._me.name!r} has given up node {peer.name!r} ({why}). It can come back as a new "
+                f"node {self._me.name!r} considers node {peer.name!r} lost ({why}). It can rejoin as a new "
                 "incarnation only: start it again",
             )
         if peer.name not in self.links and len(self.links) >= self._links_max:
@@ -114,7 +114,7 @@ class LinkTable:
             return self._unknown(peer, confirm, address)
         if link.peer.life != peer.life:
             if not self._replaces and (link.connected or link.silent_s < _ABSENT_S):
-                reason = f"node {self._me.name!r} is linked with another life of node {peer.name!r}, and keeps to that"
+                reason = f"node {self._me.name!r} is still linked with another incarnation of node {peer.name!r}"
                 raise LinkRefused(address, "limit", reason)
             return AdmissionDecision(ended=link, reason="it has been restarted")
         if link.dialled is not None:
@@ -348,7 +348,7 @@ def _check_certificate(connection: Connection, peer: NodeIdentity, address: str)
     named = certified_name(certificate)
     if named != peer.name:
         found = f"names node {named!r}" if named else "names no node"
-        raise LinkRefused(address, "certificate", f"its certificate {found}, and it says that it is {peer.name!r}")
+        raise LinkRefused(address, "certificate", f"its certificate {found}, but it claims to be {peer.name!r}")
 
 
 def _check_expected(peer: NodeIdentity, intent: Intent) -> None:
@@ -357,4 +357,4 @@ def _check_expected(peer: NodeIdentity, intent: Intent) -> None:
         raise LinkRefused(intent.address, "restarted", f"node {peer.name!r} has been restarted")
     name = link.peer.name if link is not None else intent.name
     if name is not None and peer.name != name:
-        raise LinkRefused(intent.address, "name", f"node {peer.name!r} answers there, and not {name!r}")
+        raise LinkRefused(intent.address, "name", f"the node at this address is {peer.name!r}, not {name!r}")

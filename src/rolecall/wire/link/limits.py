@@ -12,25 +12,26 @@ from rolecall.wire.transport.shared_segments import SharedMemoryLimits
 
 
 class SessionLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """How much a session keeps, and in what portions it sends."""
+    """Limits on the buffers of a session, and the sizes in which it sends."""
 
     wire: WireLimits = DEFAULT_LIMITS
-    """What is accepted from the other side, and sent to it."""
+    """Limits on messages, both received and sent."""
     outbox_bytes: int = 1 << 30
-    """Bytes kept until the other side has them; one frame may go beyond. Results may fill it twice, errors and the like
-    three times, and urgent frames are always taken."""
+    """Unacknowledged bytes that are buffered; one frame may exceed it. Results may use twice this limit, errors and
+    similar frames three times, and urgent frames are always accepted.
+    """
     outbox_frames: int = 65_536
-    """Frames kept until the other side has them; the same holds for results, and for errors and urgent frames."""
+    """Unacknowledged frames that are buffered, with the same allowances for results, errors and urgent frames."""
     bulk_bytes: int = 256 << 10
     """A larger payload is sent in pieces."""
     piece_bytes: int = 256 << 10
     """Bytes of a piece."""
     bulk_credit_bytes: int = 512 << 10
-    """Bytes of pieces that may always be unacknowledged, and ..."""
+    """Bytes of pieces that may always be unacknowledged."""
     bulk_credit_max_bytes: int = 64 << 20
-    """... the most that may be, where bandwidth and round trip ask for it."""
+    """The maximum to which that credit grows with the bandwidth and the round-trip time."""
     ack_frames: int = 64
-    """Frames received after which an acknowledgement goes out, if it cannot go with something else."""
+    """Received frames after which an acknowledgement is sent on its own, if no other frame has carried it."""
     ack_bytes: int = 128 << 10
     """The same in bytes. Pieces are acknowledged at once."""
 
@@ -43,31 +44,32 @@ a new incarnation are noticed at once, so that only a machine that fails without
 
 
 class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds of a `LinkManager`."""
+    """Limits of a `LinkManager`."""
 
     session: SessionLimits = SessionLimits()
-    """Those of each link."""
+    """The limits of each link."""
     shared_memory: SharedMemoryLimits | None = SharedMemoryLimits()
-    """Those of the memory shared with nodes on the same machine; None to send everything instead."""
+    """The limits of memory shared with nodes on the same machine; None sends everything over sockets."""
     links: int = 1_024
-    """Links of this node."""
+    """The maximum number of links of this node."""
     connections: int = 2_048
-    """Connections others have made to it, those that are no links (yet) included."""
+    """The maximum number of incoming connections, including those that are not links yet."""
     handshake_s: float = 5.0
-    """From the beginning of a connection until the link is there."""
+    """The timeout from opening a connection until the link is established."""
     dial_attempts: int = 8
-    """How often a dial tries, and ..."""
+    """The number of attempts to connect."""
     dial_pause_s: float = 0.05
-    """... how long it waits after the first attempt; twice as long after each further one, 2 s at most."""
+    """The pause after the first attempt. It doubles after each further one, up to 2 s."""
     heartbeat_s: float = 0.4
-    """Interval of heartbeats while anything is on its way; an idle link sends one after 2 s of silence."""
+    """The interval of heartbeats while data is in flight; an idle link sends one after 2 s of silence."""
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
-    """A peer is lost when nothing has been heard of it for so long, with a connection or without one."""
+    """A peer is lost after this many seconds of silence, connected or not."""
     replaces: bool = True
-    """Whether a new incarnation of a peer takes the place of the former one at once. Otherwise it is refused while the
-    former one has a connection, and for 2 s afterwards, so that another node of the same name cannot push it aside."""
+    """Whether a new incarnation of a peer replaces the previous one at once. Otherwise it is refused while the previous
+    one is connected, and for 2 s afterwards, so that another node of the same name cannot displace it.
+    """
     close_s: float = 1.0
-    """How long closing waits for what is on its way."""
+    """How long closing waits for data in flight."""
 
     def with_heartbeat_timeout(self, heartbeat_timeout_s: float | None) -> LinkLimits:
         """Return the same limits with another timeout, if one is given."""

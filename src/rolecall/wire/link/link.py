@@ -127,14 +127,14 @@ class Link:
     def why_silent(self) -> str:
         """What the kernel knows of a silence, in words."""
         if self.pid is not None and is_stopped(self.pid):
-            return f"its process {self.pid} is stopped, as by Ctrl-Z; `kill -CONT {self.pid}` has it go on"
+            return f"its process {self.pid} is stopped, as by Ctrl-Z; `kill -CONT {self.pid}` resumes it"
         if self._connection is None:
             return "its connection has broken, and there is no new one yet"
         if self.pid is not None:
-            return f"its process {self.pid} runs, but its event loop does not: something blocks it, or keeps the GIL"
+            return f"its process {self.pid} runs, but its event loop does not: something blocks it, or holds the GIL"
         if self._connection.acknowledged:
             return "its machine answers, but the node does not: its process is stopped, or its event loop is blocked"
-        return "its machine does not answer either: it is down, or the network between is"
+        return "its machine does not answer either: the machine or the network is down"
 
     @property
     def on_frame(self) -> FrameHandler | None:
@@ -258,7 +258,7 @@ class Link:
             return
         if silent_s > timeout_s:
             self.mark_lost(
-                f"nothing was heard of it for {silent_s:.1f} s{'' if connection else ', nor was there a connection'}"
+                f"nothing was heard from it for {silent_s:.1f} s{'' if connection else ', nor was there a connection'}"
             )
             return
         if silent_s > max(2 * self._silence_s, min(_SILENCE_S, timeout_s / 4)):
@@ -382,7 +382,7 @@ class Link:
         try:
             self.send(frame)
         except LinkOverflow:
-            self.mark_lost("it takes nothing any more")
+            self.mark_lost("it no longer accepts data")
 
     def _hand_over(self, frame: f.Frame, payload: Sequence[memoryview]) -> None:
         if self._on_frame is None:
@@ -390,7 +390,7 @@ class Link:
                 self._early = []
             self._early.append((frame, payload))
             if len(self._early) > _EARLY_FRAMES:
-                self.mark_lost(f"nobody took the first {_EARLY_FRAMES:,} frames")
+                self.mark_lost(f"the first {_EARLY_FRAMES:,} frames were not handled")
             return
         try:
             self._on_frame(frame, payload)

@@ -137,7 +137,9 @@ class Reassembler:
         """Take over the next bytes; raise `Malformed` when they are more than were announced."""
         size = sum(map(len, piece))
         if not 0 < size <= self._left:
-            raise Malformed(f"A piece of {size:,} bytes came, where {self._left:,} are missing from a message.")
+            raise Malformed(
+                f"Received a piece of {size:,} bytes, but only {self._left:,} are missing from the message."
+            )
         self._left -= size
         for view in piece:
             rest = view
@@ -203,7 +205,7 @@ class Receiver:
     def _count_known(self, header: ChunkHeader, known: int) -> int:
         """Return how many of the entries have come before."""
         if known < 0:
-            raise Malformed(f"Entry {header.first:,} came, where {self.received:,} is the next.")
+            raise Malformed(f"Received entry {header.first:,}, expected {self.received:,}.")
         known = min(known, len(header.entries))
         self.duplicates += known
         return known
@@ -238,7 +240,7 @@ class Receiver:
         self, entry: EntryHeader, payload: Sequence[memoryview]
     ) -> tuple[Frame, Sequence[memoryview]] | None:
         if self._assembly is None:
-            raise Malformed("A piece came that belongs to no frame.")
+            raise Malformed("Received a piece that belongs to no frame.")
         if not entry.segments:
             self._assembly = None  # the sender has withdrawn it
             return None

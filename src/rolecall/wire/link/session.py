@@ -21,12 +21,12 @@ CHUNK_BYTES = 1 << 20
 
 
 class Session(Sender):
-    """One conversation between this incarnation of a node and one of `peer`, whose name is for messages only.
+    """A session between this incarnation of a node and one of `peer`, whose name is used only in error messages.
 
-    Large messages arrive in memory of `buffer_pool`, which several sessions may share; `clock` measures round trips.
+    Large messages are received into `buffer_pool`, which several sessions may share; `clock` measures round trips.
 
-    After `receive` or `connected` has raised `Malformed` or `LimitExceeded`, the other side does not keep to the
-    protocol, and the session is over: both raise that again.
+    Once `receive` or `connected` has raised `Malformed` or `LimitExceeded`, the peer has violated the protocol and the
+    session is over: both methods raise that error again.
     """
 
     __slots__ = ("_ack_due", "_broken", "_connected", "_receiver", "_unacked_bytes", "_unacked_entries", "connections",
@@ -58,11 +58,11 @@ class Session(Sender):
     # ------------------------------------------------------------------------------------------------- writing
 
     def next_chunk(self, max_bytes: int = CHUNK_BYTES) -> list[Segment] | None:
-        """Return the segments of the next `Chunk` to write, or None when there is nothing to write now.
+        """Return the segments of the next `Chunk` to write, or None if there is nothing to write now.
 
-        Call it again once that is written, and whenever something was sent or received. A chunk is about
-        `max_bytes` long at most, or one frame. An acknowledgement alone waits for others; send a `Heartbeat` now
-        and then, which takes it along.
+        Call it again once the chunk is written, and whenever something was sent or received. A chunk holds at most
+        about `max_bytes`, or one frame. An acknowledgement waits for another frame to carry it, so send a `Heartbeat`
+        periodically.
         """
         if not self._connected:
             return None
@@ -77,7 +77,7 @@ class Session(Sender):
 
     @property
     def has_work(self) -> bool:
-        """Whether `next_chunk` may have something to return; when this is false, it has not."""
+        """Whether `next_chunk` may return a chunk; if false, it returns None."""
         if not self._connected:
             return False
         if self._small or self._urgent or self._connection or self._again or self._ack_due:
@@ -90,14 +90,14 @@ class Session(Sender):
         """Take the segments of a `Chunk`; return the frames that are new and complete, in order.
 
         Payloads are views of the segments, or for large ones of a buffer of their own, always read-only.
-        Raises `Malformed` or `LimitExceeded` when the other side does not keep to the protocol, and
-        `SharedMemoryLost`, with nothing received, when a payload cannot be seen: the connection must end then.
+        Raises `Malformed` or `LimitExceeded` when the peer violates the protocol, and
+        `SharedMemoryLost`, with nothing received, when a payload is inaccessible; then close the connection.
         """
         if self._broken is not None:
             raise self._broken.with_traceback(None)
         try:
             if not segments:
-                raise Malformed("A chunk came without segments.")
+                raise Malformed("Received a chunk without segments.")
             header = decode_header(segments[0])
             self.acknowledge(header.received)
             received = self._receiver.receive(header, segments[1:])
@@ -114,7 +114,7 @@ class Session(Sender):
         return received
 
     def ack_soon(self) -> None:
-        """Let `next_chunk` return an acknowledgement even if nothing else goes, unless the other side knows."""
+        """Make `next_chunk` return a pending acknowledgement even if there is nothing else to send."""
         self._ack_due = self._ack_due or bool(self._unacked_entries)
 
     def ack_now(self) -> None:
@@ -123,12 +123,12 @@ class Session(Sender):
 
     @property
     def received(self) -> int:
-        """Number of entries that have come: tell the other side when a connection begins."""
+        """The number of entries received, which the peer needs when a connection begins."""
         return self._receiver.received
 
     @property
     def duplicates(self) -> int:
-        """Number of entries that have come once more."""
+        """The number of entries that were received more than once."""
         return self._receiver.duplicates
 
     @property
@@ -141,7 +141,7 @@ class Session(Sender):
     def connected(self, peer_received: int) -> None:
         """Begin a connection to a peer that says how many entries it has received; the rest is sent again.
 
-        Raises `Malformed` when it cannot have.
+        Raises `Malformed` if that number is impossible.
         """
         if self._broken is not None:
             raise self._broken.with_traceback(None)

@@ -139,7 +139,7 @@ class SharedLane:
         for lease in leases:
             payload = self._leases.pop(lease, None)
             if payload is None:
-                raise Malformed(f"Lease {lease:,} of shared memory was given back, which there is not.")
+                raise Malformed(f"Lease {lease:,} of shared memory was returned, but does not exist.")
             payload.drop()
 
     # ------------------------------------------------------------------------------------------------- reading
@@ -153,7 +153,7 @@ class SharedLane:
                 raise Malformed(
                     f"A frame refers to segment {shared.segment:,} of shared memory, which was not announced."
                 )
-            raise SharedMemoryLost(f"A payload cannot be seen, since the shared memory is lost: {self.lost}.")
+            raise SharedMemoryLost(f"A payload cannot be read, since the shared memory is lost: {self.lost}.")
 
     def take(self, shared: SharedHeader, limits: WireLimits) -> list[memoryview]:
         """Return a payload; it is leased as long as somebody has one of the views, or an array that is made of one."""
@@ -185,7 +185,7 @@ class SharedLane:
 
     def _map(self, announced: Announce, fd: int) -> None:
         if fd < 0 or announced.segment in self._mapped:
-            raise Malformed(f"Segment {announced.segment:,} of shared memory was announced twice, or did not come.")
+            raise Malformed(f"Segment {announced.segment:,} of shared memory was announced twice, or was not received.")
         if len(self._mapped) >= self._limits.segments:
             raise LimitExceeded("segments of shared memory", len(self._mapped) + 1, self._limits.segments)
         if self._mapped_bytes + announced.size > self._limits.total_bytes:
@@ -201,7 +201,7 @@ class SharedLane:
     def _unmap(self, number: int) -> None:
         mapped = self._mapped.pop(number, None)
         if mapped is None:
-            raise Malformed(f"Segment {number:,} of shared memory was retired, which there is not.")
+            raise Malformed(f"Segment {number:,} of shared memory was retired, but does not exist.")
         self._mapped_bytes -= mapped.size
 
     # ------------------------------------------------------------------------------------------------- the socket
@@ -214,7 +214,7 @@ class SharedLane:
         elif isinstance(message, Retire):
             self._unmap(message.segment)
         else:
-            raise Malformed("A greeting came about shared memory that is open already.")
+            raise Malformed("Received a greeting for shared memory that is already open.")
 
     def _on_failed(self, error: Exception) -> None:
         self._lose(str(error))

@@ -138,7 +138,7 @@ class SharedMemory:
     def _greeted(self, other: local.SharedSocket, message: local.Message, fd: int) -> None:
         found = self._offers.get(message.number) if isinstance(message, local.Greeting) else None
         if found is None or not isinstance(message, local.Greeting) or not local.is_from(message, found[0], "dialler"):
-            logger.warning("a process on this machine that is no peer has tried to share memory")
+            logger.warning("a process on this machine that is not a peer has tried to share memory")
             self._turn_away(other)
             return
         offer, link, timer = self._offers.pop(message.number)

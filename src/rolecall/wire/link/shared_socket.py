@@ -86,7 +86,7 @@ def decode_message(data: bytes) -> Message:
     try:
         return _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Malformed(f"What came about shared memory is no message: {error}.") from None
+        raise Malformed(f"Invalid message about shared memory: {error}.") from None
 
 
 def greeting_of(offer: Offer, side: str, bytes_max: int, segments_max: int) -> Greeting:
@@ -144,7 +144,7 @@ class SharedSocket:
         if len(self._waiting) == 1:
             self._flush()
         elif len(self._waiting) > _WAITING_MAX:
-            self._fail(ConnectionError("it takes nothing any more"))
+            self._fail(ConnectionError("it no longer accepts data"))
 
     def pass_on(self, message: Message, fd: int) -> bool:
         """Send a message with a descriptor if that can be done at once; return whether it was."""

@@ -267,4 +267,4 @@ def _ended(process: subprocess.Popen[bytes]) -> None:
 
 
 def _gone() -> RolecallError:
-    return RolecallError("The process that starts the nodes has ended; what it wrote to standard error says why.")
+    return RolecallError("The process that starts the nodes has ended; see its standard error for the cause.")
