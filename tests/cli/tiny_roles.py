@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.aggregators import Tolerant
+from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.core.errors import DataError, MissingDependency
 from rolecall.core.tensors import Tensors
 
