@@ -32,5 +32,5 @@ CASES: dict[str, Case] = {
     "wagma": on_peers(tau=4),
     "moshpit": on_peers(local_steps=1, group_size=3, averages=2),
     "dedloc": on_peers(target_batch_size=512, rounds=26, test_every=2),
-    "rna": on_peers(),
+    "rna": on_peers(lr=0.7, rounds=60),  # after a fault, gradients are stale, which the large rate does not survive
 }

@@ -23,6 +23,7 @@ from typing import Unpack
 import anyio
 
 import rolecall as rc
+from rolecall.architectures.base.catching_up import CommonModel
 from rolecall.architectures.base.collectives_gradients import SharedStepPeer, SharedStepState, refuse_local_steps
 from rolecall.architectures.base.collectives_parts import refer_to_codec
 from rolecall.architectures.base.matchmaking import POLL_S
@@ -90,7 +91,8 @@ class RNAWorker(SharedStepPeer):
             await self.wait_until(has_new_model)
             version = state.round
             gradient, _ = await self.compute_next_gradient(self.params)
-            state.cached[version] = gradient
+            if version >= state.downloaded_round:
+                state.cached[version] = gradient
             state.last_version = version
             self.wake_waiters()
 
@@ -104,6 +106,10 @@ class RNAWorker(SharedStepPeer):
             return params, 0.0  # with weight zero only its layout counts
         weights = [1 / (1 + round - version) for version in cached]
         return await merging(self, params, Tensors.mean, list(cached.values()), weights), 1.0
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        await super().adopt_model(found)
+        self.state.cached = {}  # the gradients of a model that it has left behind would count in full
 
     def scale_lr(self, weights: Mapping[rc.RoleId, float]) -> float:
         return sum(weights.values()) / len(weights)
