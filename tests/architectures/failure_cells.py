@@ -63,7 +63,7 @@ class Outcome:
 
     def work_times(self, node):
         """Return when a node has finished a piece of training."""
-        return [m.time_s for m in self.history.metrics if "trained" in m.values and m.role.home == node]
+        return [m.time_s for m in self.history.metrics if m.values.get("trained") and m.role.home == node]
 
 
 def build(name, case, seed):
