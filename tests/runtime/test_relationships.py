@@ -184,7 +184,7 @@ async def test_a_relationship_to_nowhere_says_what_there_is(related_world) -> No
             _ = boss.workers
         message = str(error.value)
         assert message.startswith("a/boss: relationship 'workers': it is not configured on node 'a'")
-        assert "no role 'workers' is there either" in message
+        assert "has no role 'workers' either" in message
         assert "Did you mean 'worker'?" in message and "configured here: others, worker" in message
 
 

@@ -102,7 +102,7 @@ async def test_it_listens_on_other_addresses(linked: Any, files: Any) -> None:
         assert a.manager.me.address == "127.0.0.1:1"
         link = await b.manager.dial(address.replace("0.0.0.0", "127.0.0.1"))
         assert link.peer.name == "a"
-        with pytest.raises(ConfigError, match="nobody can dial this"):
+        with pytest.raises(ConfigError, match="other nodes cannot connect to this address"):
             await b.manager.listen("0.0.0.0", advertise="0.0.0.0:1")
 
 

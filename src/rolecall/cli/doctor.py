@@ -52,9 +52,9 @@ class Finding(NamedTuple):
 def doctor(format: FormatOption = Format.TEXT, data_dir: DataDir = None, debug: Debug = False) -> None:
     """Check this installation: Python, packages, engines, torch, data sets.
 
-    Exit code 0 means that all that is always needed is there; missing extras
-    are no fault. Exit code 4 means that something is too old, does not work,
-    or is missing though needed.
+    Exit code 0 means that all required packages work; missing extras
+    are not errors. Exit code 4 means that something is too old, does not work,
+    or is required but missing.
 
     Example:  rolecall doctor
     """
@@ -181,8 +181,8 @@ def _torch() -> Iterator[Finding]:
         yield Finding("torch threads", "problem", f"torch does not load: {type(error).__name__}: {error}")
         return
     threads = torch.get_num_threads()
-    device = "CUDA is there" if torch.cuda.is_available() else "no GPU"
-    yield Finding("torch threads", "ok", f"{threads} by default, 1 in a run so that results repeat; {device}")
+    device = "CUDA is available" if torch.cuda.is_available() else "no GPU"
+    yield Finding("torch threads", "ok", f"{threads} by default, 1 in a run for reproducibility; {device}")
 
 
 def _data() -> Iterator[Finding]:

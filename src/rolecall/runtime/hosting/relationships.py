@@ -307,7 +307,7 @@ class Relations:
         raise RelationshipError(
             self._instance.id,
             name,
-            f"it is not configured on node {node.name!r}, and no role {name!r} is there either.{nearest(name, known)}",
+            f"it is not configured on node {node.name!r}, which has no role {name!r} either.{nearest(name, known)}",
             hint=f"Add it under `relationships:` (configured here: {', '.join(known) or 'none'})",
         )
 

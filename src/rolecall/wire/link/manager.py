@@ -125,7 +125,11 @@ class LinkManager:
         """
         reached, reached_port = parse_address(advertise) if advertise is not None else ("", 0)
         if is_wildcard(reached):
-            raise ConfigError(f"advertise {advertise}", "nobody can dial this", hint="Give an address that peers reach")
+            raise ConfigError(
+                f"advertise {advertise}",
+                "other nodes cannot connect to this address",
+                hint="Give an address that peers reach",
+            )
         identity.check_listening(host, self._tls, self._secret)
         tls = await asyncio.to_thread(identity.tls_context, self._tls, listens=True) if self._tls is not None else None
         limits = self.limits
@@ -253,8 +257,8 @@ class LinkManager:
         try:
             self._on_link(link)
         except Exception:
-            logger.exception("%s: the link could not be taken", link.peer.name)
-            link.mark_lost("the link could not be taken, which is this node's fault")
+            logger.exception("%s: the link could not be set up", link.peer.name)
+            link.mark_lost("the link could not be set up, which is this node's fault")
         self._connector.met(link)
 
     def link_cut(self, link: Link, reason: str) -> None:
