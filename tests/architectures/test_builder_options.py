@@ -403,7 +403,7 @@ def test_a_learning_rate_of_zero_is_allowed():
 
 def test_keep_optimizer_is_refused_through_set_too():
     app = fedavg.app(TorchModel(nn.Linear(3, 2), train=lambda net, loader, context: None), DATA, clients=2, rounds=1)
-    with pytest.raises(ApplicationFailed, match="keep_optimizer: the model is trained by a function"):
+    with pytest.raises(ApplicationFailed, match="keep_optimizer: the model has a custom training function"):
         rc.run_sync(app, overrides=["keep_optimizer=true"])
 
 

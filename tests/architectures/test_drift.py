@@ -89,7 +89,7 @@ class Bare(scaffold.ControlledTrainer, fednova.CountingTrainer):
 
 
 @pytest.mark.parametrize(
-    ("architecture", "why"), [(scaffold, "variate: expected 6 tensors, found 0"), (fednova, "it has made 0 steps")]
+    ("architecture", "why"), [(scaffold, "variate: expected 6 tensors, found 0"), (fednova, "its metric `steps` is 0")]
 )
 def test_a_client_that_does_not_say_what_is_needed_is_left_out(architecture: Any, why: str) -> None:
     app = rc.replace(architecture.app(adamw(), shares(3), rounds=3, batch_size=4, seed=3), "client2/trainer", Bare)

@@ -100,7 +100,7 @@ def test_clients_with_data_of_their_own_test_the_global_model(module: Any, shard
 
 
 def test_hfl_needs_a_device_for_each_cell(net: Any, shards: list[tuple[Any, Any]]) -> None:
-    with pytest.raises(ConfigError, match=r"hfl: 5 cells for 4 devices. Give each cell a device"):
+    with pytest.raises(ConfigError, match=r"hfl: 5 cells for 4 devices. Each cell needs at least one device"):
         hfl.app(net, data(shards), cells=5)
 
 

@@ -76,7 +76,7 @@ class Idle(Learner):
 
 def test_a_trainer_that_cannot_test_is_warned_of(caplog):
     history = rc.run_sync(fedavg.app(MODEL, SITES, test=TEST, trainer=Idle, rounds=1))
-    assert history.last("loss") is not None and "held-out data are not tested on" in caplog.text
+    assert history.last("loss") is not None and "held-out data is not used for testing" in caplog.text
 
 
 class Hangs(LocalTester):

@@ -147,7 +147,7 @@ def test_what_was_not_given_to_a_builder_need_not_be_taken() -> None:
 @pytest.mark.parametrize(
     ("model", "options", "problem"),
     [
-        ({"train": own_loop}, {"keep_optimizer": True}, "keep_optimizer: the model is trained by a function"),
+        ({"train": own_loop}, {"keep_optimizer": True}, "keep_optimizer: the model has a custom training function"),
         ({"local": "head.*"}, {"test": shares(1)[0]}, "test: the model has personal layers, which the server lacks"),
     ],
 )

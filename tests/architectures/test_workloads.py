@@ -125,15 +125,13 @@ def test_without_data_there_are_no_clients() -> None:
     ids=["name", "class", "object", "function"],
 )
 def test_an_optimizer_for_clients_is_refused_where_the_server_s_is_given(optimizer: Any) -> None:
-    with pytest.raises(
-        rc.errors.ConfigError, match=r"the optimizer of the clients .*TorchModel\(Net, optimizer='adamw'\)"
-    ):
+    with pytest.raises(rc.errors.ConfigError, match=r"the clients' optimizer .*TorchModel\(Net, optimizer='adamw'\)"):
         fedavg.app(MODEL, shares(2), optimizer=optimizer)
 
 
 @pytest.mark.parametrize("given", [{"optimizer": FedAdam}, {"rule": Median}], ids=["optimizer", "rule"])
 def test_a_class_in_the_place_of_an_object_is_refused(given: Any) -> None:
-    with pytest.raises(rc.errors.ConfigError, match=r"is a class\. Give an object of it: (FedAdam|Median)\(\)"):
+    with pytest.raises(rc.errors.ConfigError, match=r"is a class\. Pass an instance: (FedAdam|Median)\(\)"):
         fedavg.app(MODEL, shares(2), **given)
 
 

@@ -75,7 +75,7 @@ def test_every_client_trains_whatever_their_number(name: str, count: int) -> Non
 
 
 def test_too_few_clients_for_the_parts_are_named() -> None:
-    with pytest.raises(ConfigError, match=r"hfl: 2 cells for 1 devices\. Give each cell a device"):
+    with pytest.raises(ConfigError, match=r"hfl: 2 cells for 1 devices\. Each cell needs at least one device"):
         application("hfl", structs.replace(WORK, clients=1))
 
 

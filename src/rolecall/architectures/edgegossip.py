@@ -1,13 +1,13 @@
-"""EdgeGossip (Han, Li, Wang, Liu, Xin and Chen 2021): gossip learning in which slow devices train on less.
+"""EdgeGossip (Han, Li, Wang, Liu, Xin and Chen 2021): gossip learning in which slow devices train on less data.
 
 A round is one epoch, but a node that cannot finish an epoch within the time budget trains only on its most useful
 samples. So all nodes gossip at about the same pace.
 
-This rests on the paper's abstract, which names the goals but not the mechanism. We assumed that:
+This implementation is based on the paper's abstract, which names the goals but not the mechanism. We assumed that:
 
 - a node predicts its speed from its last round, and measures it on a single batch at first;
 - similar samples are grouped by their label, and then along a random direction of the input space;
-- a group is as useful as the model's loss on one of its samples, drawn anew in each round;
+- a group is as useful as the model's loss on one of its samples, resampled in each round;
 - every label keeps the same fraction of its samples, since batches of a few labels ruin batch normalization;
 - the models are exchanged and merged as in `gossip`, and a model's age counts its rounds.
 """
@@ -45,7 +45,7 @@ _ROUNDING = 1e-9  # virtual time is a sum of floats
 
 
 class EdgeGossipState(GossipState):
-    """A gossip node's state, and how long a step and the ranking of its data took last."""
+    """A gossip node's state, and the latest durations of a step and of ranking its data."""
 
     step_s: float | None = None
     ranking_s: float = 0.0
@@ -170,10 +170,10 @@ def app(
 
     Args:
         model, data: as for `gossip.app`.
-        budget_s: the seconds for which a node trains in a round at most, on its own clock, but at least one batch.
+        budget_s: the maximum training time per round, on the node's own clock; at least one batch is always trained.
             Simulated nodes need `devices`, without which training takes no time.
-        groups: into how many groups of similar samples a node divides its data to rank them.
-        period_s: the least time of a round. Set it to about `budget_s` where some nodes finish an epoch much sooner:
+        groups: the number of groups of similar samples into which a node divides its data for ranking.
+        period_s: the minimum round duration. Set it to about `budget_s` if some nodes finish an epoch much sooner:
             otherwise they end early, and the others drift toward their own data.
         topology, sharing, fanout, deadline_s: as for `gossip.app`.
         common: see `rolecall.architectures.base.peers.Common`. `local_steps` other than 1 is refused.
@@ -181,7 +181,7 @@ def app(
     _check_options("edgegossip", budget_s, groups)
     if (local_steps := common.get("local_steps", 1)) != 1:
         problem = f"local_steps is {local_steps}, but the time budget decides the steps of a round"
-        raise ConfigError("edgegossip", problem, hint="Leave it out, or use gossip")
+        raise ConfigError("edgegossip", problem, hint="Remove local_steps, or use gossip")
     parameters = BuilderParameters("edgegossip", rounds=50, lr=0.3)
     graph = refer_to_graph(topology, "aggregator", parameters, is_open=True, has_labels=False)
     pushing = rc.RoleSpec(PushAggregator, parameters.refer(fanout=fanout, deadline_s=deadline_s), graph.elements)

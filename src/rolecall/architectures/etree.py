@@ -1,9 +1,9 @@
-"""E-Tree learning (Yang et al. 2021): a tree of aggregators on the very devices that hold the data.
+"""E-Tree learning (Yang et al. 2021): a tree of aggregators that run on the devices that hold the data.
 
-The leaves train. A cluster of the first layer averages its leaves, weighted by samples, `steps` times for every time
-that the layer above averages it, and so on up to the root: most messages stay within a cluster. Every aggregator lives
-on one of the devices below it, so that a device may carry several. An organizer may rebuild the lowest layer while the
-tree runs: so that every cluster's labels are mixed like those of all, which is our reading of the paper's clustering.
+The leaves train. A cluster of the first layer averages its leaves, weighted by samples, `steps` times per aggregation
+of the layer above, and so on up to the root, so most messages stay within a cluster. Every aggregator runs on one of
+the devices below it, and a device may host several. An organizer can rebuild the lowest layer during the run so that
+each cluster's label distribution matches the global one, which is our interpretation of the paper's clustering.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ __all__ = ("Adopted", "Cluster", "ETreeCoordinator", "Relocated", "Reorganized",
 
 
 class Adopted(msgspec.Struct):
-    """The children a cluster has been given, None while it has all that its relationship names."""
+    """The children assigned to a cluster, or None if it uses all members of its relationship."""
 
     children: list[rc.RoleId] | None = None
 
 
 class Cluster(LayeredCollectiveAggregator):
-    """Averages its children `steps` times for every time that the layer above averages it.
+    """Averages its children `steps` times per aggregation of the layer above.
 
-    `children` are all that it may have; it can be made to adopt some of them.
+    `children` lists all potential children; `adopt` selects a subset of them.
     """
 
     adopted = rc.State(Adopted)
@@ -72,7 +72,7 @@ class Cluster(LayeredCollectiveAggregator):
 
     @property
     def own(self) -> rc.Group[Learner]:
-        """The children there are now."""
+        """Return the current children."""
         own = self.children
         if self.adopted.children is not None:
             own = own.only(child for child in self.adopted.children if child in own)
@@ -82,9 +82,9 @@ class Cluster(LayeredCollectiveAggregator):
 
 
 class ETreeCoordinator(RoundCoordinator, TreeKeeper):
-    """Lets the root of the tree train, round after round; the children of a lost cluster are adopted by others.
+    """Runs the rounds of the tree's root; the children of a lost cluster are adopted by other clusters.
 
-    The other options are for extensions: `cluster` are those of clusters that they assign.
+    The other options are for extensions: `cluster` holds the options of the clusters that they assign.
     """
 
     root: Cluster = rc.one()
@@ -108,9 +108,9 @@ class ETreeCoordinator(RoundCoordinator, TreeKeeper):
 
 
 class Reorganized(ETreeCoordinator):
-    """Extends the coordinator: rebuilds the lowest layer in the first round and all `organize_every` rounds.
+    """Extends the coordinator: rebuilds the lowest layer in the first round and every `organize_every` rounds.
 
-    An organizer proposes the groups, from the leaves there are then; the clusters adopt them.
+    An organizer proposes groups of the current leaves, and the clusters adopt them.
     """
 
     organizer: Organizer = rc.one()
@@ -124,7 +124,7 @@ class Reorganized(ETreeCoordinator):
         await super().before_round(round)
 
     async def rebuild(self, groups: list[list[rc.RoleId]]) -> None:
-        """Let the present clusters adopt the groups, one each."""
+        """Assign one group to each existing cluster."""
         plan = dict(zip(self.clusters, groups, strict=False))  # a cluster may have come or gone meanwhile
         clusters = self.clusters.only(plan).within(quorum=0, deadline_s=self.head_deadline_s)
         replies = await answered(self, clusters.call_each(lambda cluster: Cluster.adopt.bind(plan[cluster])))
@@ -133,9 +133,10 @@ class Reorganized(ETreeCoordinator):
 
 
 class Relocated(Reorganized):
-    """Extends the coordinator of a tree of two levels: each cluster moves to a device of its group.
+    """Extends the coordinator of a two-level tree: each cluster moves to a device of its group.
 
-    Where a group has no cluster on its first device, one is assigned to it; those left over are stopped.
+    If a group has no cluster on its first device, one is assigned there. Clusters that are no longer needed are
+    stopped.
     """
 
     nodes: rc.Group[rc.NodeRole] = rc.many()
@@ -174,28 +175,30 @@ def app(
     download: AnyCodec | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
-    """Build an application for `rc.run` from a model and data; further options as for `fedavg.app`, but 20 rounds.
+    """Build an application for `rc.run` from a model and data, with the options of `fedavg.app` and 20 rounds by
+    default.
 
     Args:
-        data: a data set for each node; or one, or the name of one, which `partition` splits among `nodes` (10).
-        clusters: how many there are in each layer below the root: (2,) makes two levels, (4, 2) three.
-        steps: how often a cluster of each of these layers averages for one time that the layer above does.
-        organize_every: an organizer rebuilds the lowest layer all so many rounds.
-        relocate: its clusters then move to a device of their new group; for trees of two levels.
-        common: `quorum` is how many of its children a round of a cluster needs, `deadline_s` how long a cluster of the
-            lowest layer waits for its leaves; the deadlines of higher layers are derived from it.
+        data: one data set per node; or a single data set, or its name, which `partition` splits among `nodes` (10 by
+            default).
+        clusters: the number of clusters in each layer below the root: (2,) gives two levels, (4, 2) three.
+        steps: for each of these layers, how often a cluster averages per aggregation of the layer above.
+        organize_every: the number of rounds after which an organizer rebuilds the lowest layer.
+        relocate: then also move each cluster to a device of its new group; only for two-level trees.
+        common: `quorum` is how many of its children a cluster needs in a round, and `deadline_s` how long a cluster of
+            the lowest layer waits for its leaves; the deadlines of higher layers are derived from it.
     """
     organized, top = organize_every is not None, len(clusters) + 1
     if len(steps) != len(clusters):
-        raise ConfigError("etree", f"steps={(*steps,)} of clusters={(*clusters,)}", hint="Give each layer its steps")
+        raise ConfigError("etree", f"steps={(*steps,)} for clusters={(*clusters,)}", hint="Give steps for each layer")
     if relocate and (not organized or top != 2):
         raise ConfigError("etree", "relocate=True", hint="It needs organize_every and a tree of two levels")
     if relocate and common.get("aggregator") is not None:
-        problem = "relocate=True makes new clusters of the class Cluster, so aggregator= would lose its effect"
-        raise ConfigError("etree", problem, hint="Leave one of them out")
+        problem = "relocate=True creates new clusters of the class Cluster, so aggregator= would have no effect"
+        raise ConfigError("etree", problem, hint="Remove one of these options")
     if relocate and (upload is not None or download is not None):
-        problem = "relocate=True makes new clusters without codecs, so upload= and download= would lose their effect"
-        raise ConfigError("etree", problem, hint="Leave one of them out")
+        problem = "relocate=True creates new clusters without codecs, so upload= and download= would have no effect"
+        raise ConfigError("etree", problem, hint="Remove one of these options")
     for count in steps:
         check_ranges("etree", steps=count)
     parameters = BuilderParameters("etree", rounds=20, lr=0.1, quorum=0.5, deadline_s=None)
@@ -260,12 +263,12 @@ def _organize(relationships: dict[str, dict[str, Any]], relocate: bool) -> None:
 
 
 def tree(nodes: int, clusters: Sequence[int]) -> list[tuple[str, int, list[str]]]:
-    """Return the aggregators of a tree over `node1` and so on: the node of each, its layer from 1, its children.
+    """Return the aggregators of a tree over `node1`, `node2`, ...: the node, layer (from 1) and children of each.
 
-    Each layer is cut into as many parts as it has clusters; an aggregator lives on the first node of its part.
+    Each layer is split into one part per cluster; an aggregator runs on the first node of its part.
     """
     if list(clusters) != sorted(clusters, reverse=True) or not all(1 <= count <= nodes for count in clusters):
-        raise ConfigError("etree", f"clusters={(*clusters,)} of {nodes} nodes", hint="Layers become smaller upwards")
+        raise ConfigError("etree", f"clusters={(*clusters,)} for {nodes} nodes", hint="Higher layers cannot be larger")
     found: list[tuple[str, int, list[str]]] = []
     below = [(f"node{number}", "leaf") for number in range(1, nodes + 1)]
     for layer, count in enumerate((*clusters, 1), 1):

@@ -34,7 +34,7 @@ class DiscountingServer(ParameterServer):
         discount: the function s of the staleness: "constant", "polynomial" or "hinge"; see `rolecall.learn.discount`.
         discount_a, discount_b: its arguments `a` and `b`.
         max_staleness: updates that are staler than this are dropped; None for no limit.
-        concurrency: how many clients train at a time, drawn at random from the idle ones; None for all.
+        concurrency: how many clients train at a time, sampled at random from the idle ones; None for all.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ def app(
         model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
         local_steps: the batches in a client's job, instead of `epochs`.
         mixing: the weight of a model that is not stale, the paper's alpha.
-        halve_at: the versions of the server's model from which on that weight is halved once more.
+        halve_at: the versions of the server's model at each of which that weight is halved.
         discount, discount_a, discount_b, max_staleness, concurrency: see `DiscountingServer`.
         mu: the weight of the proximal term in the clients' loss.
     """

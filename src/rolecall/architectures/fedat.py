@@ -56,7 +56,7 @@ class _TierRound:
 
 
 class FedATServer(ParameterServer):
-    """Times one job of each client, forms the tiers, and then runs the rounds of all tiers side by side.
+    """Times one job of each client, forms the tiers, and then runs the rounds of all tiers concurrently.
 
     The models of the timed jobs are discarded. A client that joins later is timed too, and enters the fastest tier that
     has a client at least as slow. A tier without active clients has no weight, since its model would never change.

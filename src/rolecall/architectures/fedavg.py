@@ -1,8 +1,8 @@
 """Federated averaging (McMahan et al. 2017, algorithm 1).
 
-In each round, some of the trainers train the global model on their own data; the mean of their models, weighted by
-samples, is the next global model. Each responsibility is a role of its own, so that a variant changes one of them: the
-roles are those of `rolecall.architectures.base`, and have their names here too.
+In each round, selected trainers train the global model on their own data. The mean of their models, weighted by
+samples, is the next global model. Each responsibility is a separate role, so a variant replaces only one of them. The
+roles are defined in `rolecall.architectures.base` and re-exported here.
 """
 
 from __future__ import annotations
@@ -156,34 +156,37 @@ def app(
     Plain options, such as `lr` and `fraction`, become parameters of the application, which `--set` overrides.
 
     Args:
-        model: an `nn.Module` or its class, or anything that is a `rolecall.learn.Model`.
-        data: a data set for each client; or one, or the name of one, which `partition` splits among `clients` (10).
-        test: what the global model is tested on after each round; by default the test part of a named data set.
-            Without either, every client holds out a fifth of its data, and the metrics `client_accuracy` and
-            `client_loss` are measured on that. What clients hold out themselves is tested on in either case.
+        model: an `nn.Module`, its class, or any `rolecall.learn.Model`.
+        data: one data set per client; or a single data set, or its name, which `partition` splits among `clients` (10
+            by default).
+        test: the data on which the global model is tested after each round; by default the test split of a named data
+            set. Without either, every client holds out a fifth of its data, on which the metrics `client_accuracy` and
+            `client_loss` are measured. Data that clients hold out themselves is always used for testing too.
         test_every: the number of rounds from one test to the next; the last round is always tested.
-        devices, network: the clients' hardware on the engine `sim`: a profile, a mix, or a list with an entry for
-            each client. A device can also be a relative speed: `devices=[1, 1, 0.2]`.
-        batch_size: by default that of the `DataLoader` that the data came in, or else 32.
+        devices, network: the clients' hardware on the engine `sim`: a profile, a mix, or a list with an entry for each
+            client. A device can also be a relative speed: `devices=[1, 1, 0.2]`.
+        batch_size: by default that of the `DataLoader` that provides the data, or else 32.
         lr: the learning rate, or a function of the round: `lambda round: 0.1 * 0.99**round`.
-        keep_optimizer: the optimizer of a client goes on from its state after its last round, and does not start anew.
-        fraction: the share of clients that are chosen to train in a round.
-        quorum: how many of those chosen a round needs: a share (0.8), or an int for a number; those that fail are
-            left out of it.
-        deadline_s: how long a round waits for those chosen, None for as long as they take.
-        min_clients: the run fails with `TooFewClients` when fewer clients are alive at the start of a round: a number,
-            or a float for a fraction of all. The error's `history` has the rounds so far.
+        keep_optimizer: keep each client's optimizer state between rounds instead of resetting it.
+        fraction: the fraction of clients that are selected to train in a round.
+        quorum: how many of the selected clients must succeed in a round: a fraction (0.8), or an int for a count.
+            Clients that fail are excluded from the round.
+        deadline_s: how long a round waits for the selected clients; None for no limit.
+        min_clients: the run fails with `TooFewClients` when fewer clients are alive at the start of a round: a count,
+            or a float for a fraction of all clients. The error's `history` has the rounds so far.
         min_clients_wait_s: how long such a round first waits for clients to return or join.
-        rule: what makes one model of many, such as `Median()`; the mean weighted by samples by default.
-        optimizer: what the server makes of that, such as `FedAdam()`; by default it is the next model.
+        rule: the aggregation rule, such as `Median()`; by default the mean weighted by samples.
+        optimizer: the server optimizer, such as `FedAdam()`; by default the aggregate becomes the next model.
         upload, download: codecs for the clients' updates and for the server's model, such as `Half()` or
             `"ef(topk(0.1))"`; see `rolecall.learn.codecs`.
         secure: `SecureSum()` or `"secagg"`: the server learns only the sum of the updates.
-        privacy: differential privacy for each client: `CentralDP(1.0)`, `LocalDP(1.0)`, or text such as
+        privacy: differential privacy for each client: `CentralDP(1.0)`, `LocalDP(1.0)`, or a string such as
             `"central(1.0, clip=0.5)"`; see `rolecall.learn.privacy`.
-        early_stopping: ends the run when its tests no longer improve: an `EarlyStopping`, or an int for its patience.
-        trainer, aggregator, selector: roles in the place of `Trainer`, `Aggregator` and `RandomSelector`: a class, or
-            a `RoleSpec` with its options and elements. They take the options above that are given, such as `lr`.
+        early_stopping: ends the run when its test results no longer improve: an `EarlyStopping`, or an int for its
+            patience.
+        trainer, aggregator, selector: roles that replace `Trainer`, `Aggregator` and `RandomSelector`: a class, or a
+            `RoleSpec` with its options and elements. They receive those of the options above that you set, such as
+            `lr`.
     """
     if keep_optimizer:
         require_kept_optimizer(model)

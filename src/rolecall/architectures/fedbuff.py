@@ -1,7 +1,7 @@
 """FedBuff, federated learning with buffered asynchronous aggregation (Nguyen et al. 2022).
 
 Clients train at their own pace and send the change `d` of the model that they received. The server adds
-`(1 + staleness)^-0.5 d` to a buffer. After K arrivals it makes one step along the sum divided by K, and empties the
+`(1 + staleness)^-0.5 d` to a buffer. After K arrivals it takes one step along the sum divided by K, and empties the
 buffer. It never divides by the sum of the discounts, which would undo them.
 """
 
@@ -44,7 +44,7 @@ class UpdateBuffer(msgspec.Struct, frozen=True):
 
 
 class FedBuffServer(DiscountingServer):
-    """Makes a step whenever `buffer_size` updates have arrived, and with those that are left at the end."""
+    """Takes a step whenever `buffer_size` updates have arrived, and a final one with any remaining updates."""
 
     optimizer: ServerOptimizer | None = rc.element(optional=True)
     buffer = rc.State(UpdateBuffer)
@@ -86,7 +86,7 @@ class FedBuffServer(DiscountingServer):
             await self.flush()
 
     async def flush(self) -> None:
-        """Make a step with the updates in the buffer, and empty it."""
+        """Take a step with the updates in the buffer, and empty it."""
         params, state = await merging(self, self.params, self._step, self.params, self.buffer)
         self.set_model(params)
         self.buffer = UpdateBuffer(optimizer=state)
@@ -135,10 +135,10 @@ def app(
         model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
         local_steps: the batches in a client's job, instead of `epochs`.
         buffer_size: K, the updates in one step of the server.
-        server_lr: the factor of that step.
+        server_lr: the learning rate of that step.
         optimizer: takes that step as its gradient, such as `FedAdam()`; by default the step is added to the model.
         distinct: a client whose update is in the buffer waits for the step, so that a step has K different clients.
-            With fewer than K clients, their number takes the place of K.
+            With fewer than K clients, K is the number of clients.
         discount, discount_a, discount_b, max_staleness, concurrency: see `fedasync.DiscountingServer`.
     """
     refuse_fraction("fedbuff", common)

@@ -1,7 +1,8 @@
-"""FedNova (Wang et al. 2020, equation 6, for clients that train by SGD): averaging of unequal numbers of steps.
+"""FedNova (Wang et al. 2020, equation 6, for clients that train by SGD): averaging with unequal numbers of steps.
 
-A client with more data makes more steps in as many epochs, goes further, and so counts for more in federated averaging
-than its samples do. Here the way that each has gone is divided by its steps, and all go the mean number of steps.
+A client with more data takes more steps per epoch and moves further, so federated averaging gives it more influence
+than its samples warrant. FedNova divides each client's update by its number of steps, and scales it by the mean number
+of steps.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ __all__ = ("CountingTrainer", "NormalizingCoordinator", "app", "normalized")
 
 
 class CountingTrainer(Trainer):
-    """Says how many steps it has made, as the metric `steps` of its update."""
+    """Reports its number of local steps as the metric `steps` of its update."""
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         update = await super().fitted(params, step, seed)
@@ -34,18 +35,18 @@ class CountingTrainer(Trainer):
 
 
 class NormalizingCoordinator(Coordinator):
-    """Has the updates merged as if all clients had made the same number of steps."""
+    """Aggregates the updates as if all clients had taken the same number of steps."""
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         steps = sent.metrics.get("steps", 0)
-        return None if 1 <= steps < math.inf else f"it has made {steps} steps, as its metric `steps` says"
+        return None if 1 <= steps < math.inf else f"its metric `steps` is {steps}, expected a finite number >= 1"
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         return await super().merged(await self.compute(normalized, sent, params, cost=0), params)
 
 
 def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.RoleId, Update]:
-    """Return the updates as if each client had made the mean number of steps from `params`, in its own direction."""
+    """Return the updates as if each client had taken the mean number of steps from `params`, in its own direction."""
     start, mean = params.only("trained"), mean_metrics(sent.values())["steps"]
     found = dict[rc.RoleId, Update]()
     for who, update in sent.items():

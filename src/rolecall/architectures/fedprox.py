@@ -1,7 +1,7 @@
-"""FedProx (Li et al. 2020, algorithm 2): federated averaging whose clients stay near to the global model.
+"""FedProx (Li et al. 2020, algorithm 2): federated averaging that keeps clients close to the global model.
 
-A client adds `mu / 2 * ||w - w_t||^2` to its loss, so that many local epochs on non-IID data do not carry it away; with
-`mu` 0 it is federated averaging. Only the trainer differs.
+Each client adds `mu / 2 * ||w - w_t||^2` to its loss, which limits drift over many local epochs on non-IID data. With
+`mu=0` this is federated averaging. Only the trainer differs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ("ProximalTrainer", "app")
 
 
 class ProximalTrainer(Trainer):
-    """Trains while `mu` holds the model near to the one it was given."""
+    """Trains with a proximal term of weight `mu`, which keeps the model close to the one it received."""
 
     model: ProximalModel = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - nobody sets it
 
@@ -42,7 +42,7 @@ class ProximalTrainer(Trainer):
 def app(
     model: AnyModel, data: AnyData, *, mu: float = 0.1, trainer: AnyRole = ProximalTrainer, **options: Any
 ) -> rc.App:
-    """Build an application; `options` are those of `fedavg.app`, the model is a `ProximalModel` (torch modules are)."""
+    """Build an application with the options of `fedavg.app`. The model must be a `ProximalModel` or a torch module."""
     plain = structs.replace(fedavg.app(model, data, trainer=trainer, **options), name="fedprox")
     if isinstance(trainer, rc.RoleSpec) and "mu" in trainer.options:
         if mu not in (0.1, trainer.options["mu"]):

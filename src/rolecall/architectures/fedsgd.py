@@ -1,8 +1,8 @@
-"""FedSGD (McMahan et al. 2017, section 2): gradients travel, and the server makes the step.
+"""FedSGD (McMahan et al. 2017, section 2): clients send gradients, and the server takes the optimizer step.
 
-In each round the chosen clients compute the gradient of one batch at the global model, and the server makes a step of
-the model's optimizer along their mean, weighted by samples. With SGD, all clients and all of their data it is gradient
-descent on all data.
+In each round, the selected clients compute the gradient of one batch at the global model. The server applies their
+mean, weighted by samples, with the model's optimizer. With SGD, all clients and full batches, this is gradient descent
+on all data.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = ("GradientCoordinator", "app")
 
 
 class GradientCoordinator(ClientCoordinator[Gradient]):
-    """Lets the selected clients compute gradients, and the aggregator apply their mean.
+    """Collects gradients from the selected clients; the aggregator applies their mean.
 
     Gradients are added to a running mean as they arrive, and released, unless a subclass of the coordinator or of the
     aggregator overrides a method that receives them.
@@ -69,10 +69,11 @@ def app(
     download: AnyCodec | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
-    """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 100 rounds.
+    """Build an application for `rc.run` from a model and data, with the options of `fedavg.app` and 100 rounds by
+    default.
 
-    `batch_size` is the number of samples each gradient is computed from, None for all that a client has. By default it
-    is that of the `DataLoader` that the data came in, or else all. `lr` is the learning rate of the server.
+    `batch_size` is the number of samples per gradient, or None for all of a client's data. It defaults to that of the
+    `DataLoader` that provides the data, or else to all data. `lr` is the server's learning rate.
     """
     parameters = BuilderParameters("fedsgd", rounds=100, lr=0.1, quorum=0.5, deadline_s=None)
     share, count, tested = federated_data(model, data, None, common, parameters)

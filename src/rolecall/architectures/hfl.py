@@ -1,7 +1,7 @@
 """Hierarchical federated learning (Abad et al. 2020): devices, cells, and a macro cell.
 
-The devices of a cell do FedSGD with their cell's aggregator; every `steps` of that, the macro cell averages the models
-of the cells and hands the mean down again.
+The devices of a cell run FedSGD with the cell's aggregator. Every `steps` steps, the macro cell averages the cells'
+models and sends the mean back to them.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ __all__ = ("Cell", "CellKeeper", "CompressingCell", "app", "divided", "lr_of_ste
 
 
 class Cell(Learner, TreeHead, GradientStepper):
-    """The aggregator of a cell: makes `steps` steps along the plain mean of its devices' gradients.
+    """The aggregator of a cell: takes `steps` steps along the unweighted mean of its devices' gradients.
 
-    `quorum` is how many of its devices a step needs, `deadline_s` how long it waits for them; see `Tolerant`.
+    `quorum` is how many of its devices a step needs, and `deadline_s` how long it waits for them; see `Tolerant`.
     """
 
     devices: rc.Group[GradientTrainer] = rc.many()
@@ -127,12 +127,14 @@ def app(
     download: AnyCodec | None = None,
     **common: Unpack[Federated],
 ) -> rc.App:
-    """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 50 rounds.
+    """Build an application for `rc.run` from a model and data, with the options of `fedavg.app` and 50 rounds by
+    default.
 
-    The clients are devices of `cells` cells, in order and as evenly as can be. `steps` is the number of steps in a cell
-    between two averages over all cells (the paper's H), `batch_size` that of a device's gradient (None: all it has).
-    `quorum` holds for the devices in a step of a cell, and for the cells in a round. `deadline_s` is how long a step
-    waits for the devices, None for as long as they take; the deadline for a cell is derived from it.
+    The clients are split into `cells` cells, in order and as evenly as possible. `steps` is the number of steps in a
+    cell between two global averages (the paper's H). `batch_size` is the number of samples per gradient, or None for
+    all of a device's data. `quorum` applies both to the devices in a cell's step and to the cells in a round.
+    `deadline_s` is how long a step waits for the devices, or None for no limit; the deadline for a cell is derived from
+    it.
     """
     parameters = BuilderParameters("hfl", rounds=50, lr=0.1, quorum=0.5, deadline_s=None)
     share, count, tested = federated_data(model, data, None, common, parameters)
@@ -189,13 +191,13 @@ def app(
 
 
 def lr_of_step(lr: Callable[[int], float], steps: int, step: int) -> float:
-    """Return the learning rate of a device's step, from 1, where cells make `steps` of them a round."""
+    """Return the learning rate of a device's step (counted from 1), given `steps` steps per round."""
     return lr_at(lr, (step - 1) // steps + 1)
 
 
 def divided(devices: int, cells: int) -> list[tuple[int, int]]:
-    """Return the first and the last device (from 1) of each cell: in order, as evenly as can be."""
+    """Return the first and last device (counted from 1) of each cell, split in order and as evenly as possible."""
     if not 1 <= cells <= devices:
-        raise ConfigError("hfl", f"{cells} cells for {devices} devices", hint="Give each cell a device")
+        raise ConfigError("hfl", f"{cells} cells for {devices} devices", hint="Each cell needs at least one device")
     ends = [devices * cell // cells for cell in range(cells + 1)]
     return [(before + 1, end) for before, end in pairwise(ends)]

@@ -1,7 +1,7 @@
 """q-FedAvg (Li, Sanjabi, Beirami and Smith 2020, algorithm 2): federated averaging that favours clients with high loss.
 
-With F_k the loss of the received model on client k and `g_k = (w - w_k) / lr`, the server makes the step
-`w <- w - sum F_k^q g_k / sum (q F_k^(q-1) |g_k|^2 + F_k^q / lr)`. With `q` 0 that is the plain mean of the models.
+With F_k the loss of the received model on client k and `g_k = (w - w_k) / lr`, the server takes the step
+`w <- w - sum F_k^q g_k / sum (q F_k^(q-1) |g_k|^2 + F_k^q / lr)`. With `q=0` this is the plain mean of the models.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class FairCoordinator(Coordinator):
         loss, lr = (sent.metrics.get(name, math.nan) for name in ("initial_loss", "lr"))
         if 0 <= loss < math.inf and 0 <= lr < math.inf:
             return None
-        return f"its metrics `initial_loss` and `lr` are {loss} and {lr}, and q-FedAvg needs two finite numbers from 0"
+        return f"its metrics `initial_loss` and `lr` are {loss} and {lr}, but q-FedAvg needs two finite numbers >= 0"
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         model = await self.compute(fair_step, list(sent.values()), params, self.q, cost=0)
@@ -80,7 +80,7 @@ def app(
     `options` are those of `fedavg.app`, except `rule`.
     """
     if options.get("rule") is not None:
-        raise ConfigError("rule", "q-FedAvg merges updates by a rule of its own", hint="Leave rule= out")
+        raise ConfigError("rule", "q-FedAvg has its own aggregation rule", hint="Remove rule=")
     parameters = BuilderParameters("qfedavg")
     own = parameters.refer(q=q)
     plain = fedavg.app(model, data, trainer=trainer, **without_privacy("qfedavg", options))

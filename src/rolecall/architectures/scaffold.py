@@ -1,8 +1,8 @@
-"""SCAFFOLD (Karimireddy et al. 2020, algorithm 1 with option II): federated averaging whose clients do not drift apart.
+"""SCAFFOLD (Karimireddy et al. 2020, algorithm 1 with option II): federated averaging that corrects client drift.
 
-The gradients of a client lead to what is best for its own data. So it adds `c - c_i` to each: the mean gradient of all
-clients without its own, as both were in its last round. The paper has each client keep its c_i; here the server keeps
-what the client has sent, so that neither a client that is made anew nor an update that is lost puts the mean wrong.
+A client's gradients point toward the optimum of its own data, so it adds `c - c_i` to each: the mean gradient of all
+clients minus its own, both as of its last round. In the paper each client stores its c_i. Here the server stores what
+each client sent, so that neither a restarted client nor a lost update corrupts the mean.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ("ControlledCoordinator", "ControlledTrainer", "Variate", "Variates", 
 
 
 class Variate(msgspec.Struct, frozen=True):
-    """The control variate of a client: the mean gradient of its last round, and how many samples that is of."""
+    """The control variate of a client: the mean gradient of its last round, and the number of samples behind it."""
 
     gradient: Tensors
     samples: int
@@ -39,7 +39,7 @@ class Variates(msgspec.Struct):
 
 
 class ControlledTrainer(Trainer):
-    """Trains with something added to its gradients; the `extra` of its update is their mean without that."""
+    """Adds a correction to its gradients; the `extra` of its update is the mean of the uncorrected gradients."""
 
     model: ResumableModel = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - nobody sets it
 
@@ -53,7 +53,7 @@ class ControlledTrainer(Trainer):
 
 
 class ControlledCoordinator(Coordinator):
-    """Gives each client the difference between the mean gradient of all and its own."""
+    """Sends each client the mean gradient of all clients minus its own."""
 
     trainers: rc.Group[ControlledTrainer] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
     variates = rc.State(Variates)
@@ -79,7 +79,7 @@ class ControlledCoordinator(Coordinator):
 def differences(
     variates: Mapping[rc.RoleId, Variate], clients: Iterable[rc.RoleId], like: Tensors
 ) -> dict[rc.RoleId, Tensors]:
-    """Return for each client the mean of all variates, by samples, less its own; zeros for one that has none yet."""
+    """Return for each client the sample-weighted mean of all variates minus its own, or zeros if it has none yet."""
     nothing, known = like * 0, variates.values()
     if not known:
         return dict.fromkeys(clients, nothing)
@@ -88,6 +88,6 @@ def differences(
 
 
 def app(model: AnyModel, data: AnyData, *, trainer: AnyRole = ControlledTrainer, **options: Any) -> rc.App:
-    """Build an application; `options` are those of `fedavg.app`, the model is a `ResumableModel`, as torch's are."""
+    """Build an application with the options of `fedavg.app`. The model must be a `ResumableModel` or a torch module."""
     plain = fedavg.app(model, data, trainer=trainer, **without_privacy("scaffold", options))
     return structs.replace(rc.replace(plain, "server/coordinator", ControlledCoordinator), name="scaffold")

@@ -110,8 +110,8 @@ class Pushes(rc.Role):
         second = await self.b.push(8.0, 0)  # one version old: 0.5 / sqrt(2) of it
         assert second.version == 2
         assert second.params["w"][0] == pytest.approx(4.0 + (8.0 - 4.0) * 0.5 / 2**0.5)
-        await self.refused(self.a, 0, rc.Refused, "here/a has sent an update made from version 0 or later before")
-        await self.refused(self.a, 9, InvalidUpdate, "here/a: .*made from version 9, and the newest is 2")
+        await self.refused(self.a, 0, rc.Refused, "here/a has already sent an update based on version 0 or later")
+        await self.refused(self.a, 9, InvalidUpdate, "here/a: .*based on version 9, but the latest is 2")
         nan = rc.Tensors({"w": np.full(3, np.nan)})
         for broken in (nan, rc.Tensors({"w": np.zeros(4)})):
             with pytest.raises(InvalidUpdate, match="here/b: its update cannot be averaged"):

@@ -27,5 +27,5 @@ def test_models_and_gradients_it_is_of_no_use_for() -> None:
     model = LeNet5()
     with pytest.raises(CallerError, match=r"the first layer is not dense.*0.weight \[6, 1, 5, 5\]"):
         invert(model.parameters())
-    with pytest.raises(CallerError, match="no unit of it was active"):
+    with pytest.raises(CallerError, match="none of its units was active"):
         invert(MLP().parameters() * 0.0)

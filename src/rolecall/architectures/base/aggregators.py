@@ -30,7 +30,7 @@ class MergingState(msgspec.Struct):
 
 
 class UpdateAggregator(rc.Role):
-    """Merges updates by a rule, and makes a server optimizer's step.
+    """Merges updates with an aggregation rule, and applies the server optimizer.
 
     The updates must be valid, as `Tolerant.usable` returns them.
     """
@@ -82,13 +82,13 @@ class CollectiveAggregator(UpdateAggregator):
 
 
 class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
-    """A node of a tree: makes one update of its children's, and is a learner like them to the node above it.
+    """An inner node of a tree: merges its children's updates into one, and acts as a learner toward its parent.
 
     Args:
-        steps: rounds of the children for one of its own.
-        layer: which layer of the tree it is; the leaves are 0.
+        steps: the number of the children's rounds in one of its own.
+        layer: its layer in the tree; the leaves are layer 0.
         quorum: how many of its children a round needs.
-        deadline_s: how long a round waits for them, None for as long as they take; see `Tolerant`.
+        deadline_s: how long a round waits for them, or None for no limit; see `Tolerant`.
     """
 
     children: rc.Group[Learner] = rc.many()
@@ -101,7 +101,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> learn.Update:
-        """Have the children train `steps` times, each time from the mean of the time before."""
+        """Run `steps` rounds on the children, each starting from the mean of the previous one."""
         samples, means = 0, dict[str, float]()
         with self.busy():
             for step in range(self.steps):
@@ -122,7 +122,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
         return {self.id: mean}
 
     async def gathered(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
-        """Return the updates of the children, without those that fail."""
+        """Return the updates of the children, excluding those that fail."""
         return await self.usable(self.call_round(self._current_children(), Learner.train, params, round), params, round)
 
     def describe_head(self) -> HeadReport:
@@ -136,7 +136,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
 
     @property
     def own(self) -> rc.Group[Learner]:
-        """The children there are now."""
+        """Return the current children."""
         return self.children
 
 
@@ -156,9 +156,9 @@ class CumulativeState(msgspec.Struct):
 
 
 class CumulativeAggregator(rc.Role):
-    """Merges each update into its model as it comes, by `mixing` times a discount for its age (Xie et al. 2019).
+    """Merges each update on arrival, with the weight `mixing` times a staleness discount (Xie et al. 2019).
 
-    A source that sends a second update made from a version it has already used is refused: no work counts twice.
+    A second update from the same source and model version is refused, so no work counts twice.
     """
 
     model: learn.Parametric = rc.element()
@@ -170,20 +170,20 @@ class CumulativeAggregator(rc.Role):
         self.mixing, self.staleness = mixing, staleness
 
     async def teardown(self) -> None:
-        """Leave the element `model` with the merged parameters, as which it is saved."""
+        """Load the merged parameters into the element `model`, so that they are saved."""
         if self.state.params is not None:
             self.model.load(self.state.params)
 
     @rc.service
     async def current(self) -> Versioned:
-        """Return the model as it is now."""
+        """Return the current model."""
         return Versioned(self.state.params or self.model.parameters(), self.state.version)
 
     @rc.service
     async def add(self, update: learn.Update, version: int) -> Versioned:
-        """Merge an update that was made from version `version` of the model; return what the model is then.
+        """Merge an update that was trained from version `version` of the model, and return the new model.
 
-        Raises `InvalidUpdate` where it cannot be averaged, `Refused` where it has been merged before.
+        Raises `InvalidUpdate` if it cannot be averaged, and `Refused` if it was already merged.
         """
         source, now = rc.caller(), await self.current()
         await merging(self, now.params, self._judge, source, update, version, now)
@@ -198,11 +198,11 @@ class CumulativeAggregator(rc.Role):
     def _judge(self, source: rc.RoleId, update: learn.Update, version: int, now: Versioned) -> None:
         problem = update_fault(update, now.params)
         if problem is None and version > now.version:
-            problem = f"it was made from version {version}, and the newest is {now.version}"
+            problem = f"it is based on version {version}, but the latest is {now.version}"
         if problem is not None:
             raise InvalidUpdate(source, problem)
         if version <= self.state.started.get(source, -1):
-            raise rc.Refused(f"{source} has sent an update made from version {version} or later before.")
+            raise rc.Refused(f"{source} has already sent an update based on version {version} or later.")
 
 
 STEP_HOOKS: Final = ("stepped", "_step")
@@ -237,7 +237,7 @@ class GradientStepper(rc.Role):
 
 
 class GradientAggregator(GradientStepper):
-    """Makes the step of each round, along the mean gradient weighted by samples."""
+    """Takes one optimizer step per round, along the mean gradient weighted by samples."""
 
     def __init__(self, lr: learn.LearningRate = 0.1) -> None:
         check_ranges(self, lr=lr)

@@ -31,7 +31,7 @@ class FederationState(msgspec.Struct):
 
 
 class RoundCoordinator(RoundHooks):
-    """Runs rounds, each from the model of the one before; derived classes define a round."""
+    """Runs rounds, each starting from the previous round's model; subclasses define a round."""
 
     model: Parametric = rc.element()
     state = rc.State(FederationState)
@@ -42,7 +42,7 @@ class RoundCoordinator(RoundHooks):
 
     @rc.task(resumable=True)
     async def run(self) -> None:
-        """Run the rounds that are left."""
+        """Run the remaining rounds."""
         params = self.state.params or self.model.parameters()
         self._deferred = DeferredWork(self._host.may_work_ahead) if self._is_packaged() else None
         while self.state.round < self.rounds:
@@ -65,7 +65,7 @@ class RoundCoordinator(RoundHooks):
         return all(map(is_packaged, bases)) and not overrides(self, rc.Role, ("log",))
 
     async def teardown(self) -> None:
-        """Leave the element `model` with the parameters of the last round, as which it is saved."""
+        """Load the parameters of the last round into the element `model`, so that they are saved."""
         if self.state.params is not None:
             self.model.load(self.state.params)
 
@@ -75,9 +75,9 @@ class RoundCoordinator(RoundHooks):
 
 
 class ClientCoordinator(RoundCoordinator, Generic[Sent]):
-    """Lets a selection of clients work in each round, and merges the results.
+    """Calls a selection of clients in each round, and merges their results.
 
-    `quorum` is how many of those selected a round needs, `deadline_s` how long it waits for them; see `Tolerant`.
+    `quorum` is how many of the selected clients a round needs, and `deadline_s` how long it waits; see `Tolerant`.
     """
 
     selector: ClientSelector = rc.one()
@@ -89,7 +89,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         self.quorum, self.deadline_s = quorum, deadline_s
 
     async def round(self, round: int, params: Tensors) -> Tensors:
-        """Select, call, merge."""
+        """Select clients, call them, and merge their results."""
         chosen = await self.selector.select(round, list(self.clients))
         params = await self.prepare_download(params, round)
         self._selected = present = self._drop_departed(chosen)
@@ -110,7 +110,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
 
     @abstractmethod
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Sent]:
-        """Return the results of the selected clients; extensions that call each with its own arguments override it."""
+        """Return the results of the selected clients. Override this to pass different arguments to each."""
 
     @abstractmethod
     async def merged(self, sent: dict[rc.RoleId, Sent], params: Tensors) -> Tensors:
@@ -118,7 +118,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
 
 
 class Coordinator(ClientCoordinator[Update]):
-    """Lets the selected clients train the model, and averages their updates.
+    """Trains the model on the selected clients, and averages their updates.
 
     Updates are added to a running mean as they arrive, and released. They are kept until all have arrived only where
     something needs them together: a rule such as `Median`, or a subclass that overrides a method that receives them.

@@ -60,7 +60,7 @@ class MinimumGuard(rc.Extension, RoundCoordinator):
             self._last_counted = self.counted_clients.ids
             self._seen_clients = {**self._seen_clients, **dict.fromkeys(self._last_counted)}
         if len(self.counted_clients) < minimum.clients and minimum.wait_s:
-            text = "round %d waits up to %g s for more clients: %d are there, and min_clients is %d"
+            text = "round %d waits up to %g s for more clients: %d are available, and min_clients is %d"
             self.logger.warning(text, round, minimum.wait_s, len(self.counted_clients), minimum.clients)
             with anyio.move_on_after(minimum.wait_s):
                 await self.counted_clients.wait(minimum.clients)

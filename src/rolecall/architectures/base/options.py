@@ -61,9 +61,9 @@ def without_privacy(builder: str, options: Mapping[str, Any]) -> dict[str, Any]:
 def require_kept_optimizer(model: Any) -> None:
     """Raise `ConfigError` for a model that has no optimizer whose state could be kept from round to round."""
     if getattr(model, "can_keep_optimizer", not getattr(model, "has_own_training", False)) is False:
-        problem = "the model is trained by a function of its own, which makes its optimizer anew"
+        problem = "the model has a custom training function, which creates a new optimizer in each call"
     elif hasattr(model, "fit") and not hasattr(model, "apply_gradient") and not hasattr(model, "state_dict"):
         problem = "the model has no `train` and `apply_gradient`, which would keep the optimizer's state"
     else:
         return
-    raise ConfigError("keep_optimizer", problem, hint="Leave keep_optimizer out")
+    raise ConfigError("keep_optimizer", problem, hint="Remove keep_optimizer")

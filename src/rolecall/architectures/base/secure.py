@@ -94,7 +94,7 @@ class SecureTraining(rc.Extension, Learner):
 
         summand = await merging(self, params, encode)
         for name in summand.omitted:
-            self.logger.warning("its metric %r is not finite, or too large for a secure sum; no mean has it", name)
+            self.logger.warning("its metric %r is not finite, or too large for a secure sum; not averaged", name)
         return summand
 
     async def report(

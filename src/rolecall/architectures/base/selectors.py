@@ -29,7 +29,7 @@ __all__ = (
 
 
 class ClientSelector(rc.Role):
-    """Chooses who trains in a round."""
+    """Base class of roles that select the clients of a round."""
 
     @rc.service
     @abstractmethod
@@ -48,7 +48,7 @@ class _ShareSelector(ClientSelector):
 
 
 class RandomSelector(_ShareSelector):
-    """Chooses a share of the clients at random, at least one."""
+    """Selects a random fraction of the clients, at least one."""
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
@@ -57,7 +57,7 @@ class RandomSelector(_ShareSelector):
 
 
 class CyclicSelector(_ShareSelector):
-    """Chooses a share of the clients in turn, so that all train equally often."""
+    """Selects a fraction of the clients in round-robin order, so that all train equally often."""
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
@@ -67,10 +67,10 @@ class CyclicSelector(_ShareSelector):
 
 
 class LossSelector(_ShareSelector):
-    """Chooses the share of the clients whose training loss was highest when they last trained.
+    """Selects the fraction of the clients with the highest latest training loss.
 
-    Those that have not trained yet come first (Power-of-Choice with the losses that are known anyway, Cho et al.
-    2020). It reads the losses from the topic `trained` of its relationship `trainers`.
+    Clients that have not trained yet come first. This is Power-of-Choice with previously reported losses (Cho et al.
+    2020). The losses come from the topic `trained` of the relationship `trainers`.
     """
 
     trainers: rc.Group[Worker] = rc.many()
@@ -95,7 +95,7 @@ class LossSelector(_ShareSelector):
             await self._stack.enter_async_context(self._events)
         for source, report in self._events.drain():
             if report.loss is None:
-                hint = "Have it measure one, or choose clients by another selector"
+                hint = "Make the trainer report a loss, or use another selector"
                 raise rc.errors.ConfigError(f"{self.id}: LossSelector", f"{source} reports no loss", hint=hint)
             self._losses[source] = report.loss
 
@@ -108,7 +108,7 @@ class TrainingTimeProber(rc.Extension):
 
     @rc.task
     async def probe(self) -> float:
-        """Train for one epoch, to no effect, and return the seconds it took on the role's clock."""
+        """Train for one epoch, discard the result, and return the duration in seconds on the role's clock."""
         began_s = anyio.current_time()
         size = resolve_batch_size(self.data, getattr(self, "batch_size", None) or DEFAULT_BATCH_SIZE)
         fit = partial(self.model.fit, epochs=1, batch_size=size, seed=self.seed("probe"))
@@ -117,7 +117,7 @@ class TrainingTimeProber(rc.Extension):
 
 
 class FastestSelector(_ShareSelector):
-    """Chooses the share of the clients that were fastest when they were probed, before the first round.
+    """Selects the fraction of the clients that were fastest in a probe before the first round.
 
     A client whose probe fails, or takes longer than `deadline_s`, counts as the slowest.
     """
@@ -160,10 +160,10 @@ class ClientConfigurator(rc.Role):
 
 
 class EpochsByData(ClientConfigurator):
-    """Lets clients with less data train for more epochs, so that all read about `samples` samples a round.
+    """Gives clients with less data more epochs, so that each trains on about `samples` samples per round.
 
-    It asks the clients for the size of their data once; they need the extension `DataReporter`. One that has not
-    answered trains for one epoch, and is asked again. Without `batch_size` or `lr`, each trainer uses its own.
+    It asks each client once for the size of its data, which requires the extension `DataReporter`. A client that has
+    not replied trains for one epoch and is asked again. Without `batch_size` or `lr`, each trainer uses its own.
     """
 
     loaders: rc.Group[DataReporter] = rc.many("trainers")
@@ -195,13 +195,13 @@ class EpochsByData(ClientConfigurator):
 
 
 class PerClientSettings(Tolerant):
-    """Extends a coordinator: has every client train with the settings that the role `configurator` gives it."""
+    """Extends a coordinator: each client trains with the settings that the role `configurator` gives it."""
 
     configurator: ClientConfigurator = rc.one()
     configured: rc.Group[Trainer] = rc.many("trainers")
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
-        """Ask for the settings of the round, and have each client train with its own."""
+        """Fetch the settings of the round, and call each client with its own."""
         steps = await self.configurator.configure(round, chosen)
         there = self.patient(self.configured.only(who for who in chosen if who in self.configured))
         return await there.call_each(lambda who: Trainer.train_as.bind(params, round, steps[who]))
@@ -211,17 +211,17 @@ class PerClientSettings(Tolerant):
 
 
 class Organizer(rc.Role):
-    """Groups the clients by the labels they hold, so that the mix of each group is near to that of all.
+    """Groups the clients so that each group's label distribution is close to the global one.
 
-    The clients need the extension `DataReporter`; one that does not answer is put where there is room. What it returns
-    is a proposal: coordinators act on it.
+    The clients need the extension `DataReporter`; one that does not reply goes into any group with room. The result is
+    only a proposal, which a coordinator applies.
     """
 
     clients: rc.Group[DataReporter] = rc.many("trainers")
 
     @rc.service
     async def organize(self, groups: int) -> list[list[rc.RoleId]]:
-        """Return the clients in `groups` groups of equal numbers (give or take one)."""
+        """Return the clients in `groups` groups whose sizes differ by at most one."""
         found = await answered(self, self.clients.within(quorum=0).call(DataReporter.describe))
         roles = self.clients.ids  # without those that are lost
         reports = [found.get(role, DataReport(0, [])) for role in roles]
@@ -229,12 +229,12 @@ class Organizer(rc.Role):
 
 
 def balanced(reports: Sequence[DataReport], groups: int) -> list[list[int]]:
-    """Return positions of `reports` in groups: largest first, each to where it brings the mix nearest to that of all.
+    """Return the indices of `reports` in groups whose label distributions are close to the global one.
 
-    Raises `ConfigError` for fewer clients than groups.
+    Reports are assigned greedily, largest first. Raises `ConfigError` if there are fewer clients than groups.
     """
     if not 1 <= groups <= len(reports):
-        raise ConfigError("Organizer", f"{groups} groups of {len(reports)} clients", hint="Give each group a client")
+        raise ConfigError("Organizer", f"{groups} groups of {len(reports)} clients", hint="Each group needs a client")
     counts = _counts(reports)
     wanted = counts.sum(axis=0) / max(1.0, counts.sum())
     room = [len(part) for part in np.array_split(np.arange(len(reports)), groups)]

@@ -91,7 +91,7 @@ class _Stopper(rc.Extension, Tolerant):
 
 
 class EarlyStopper(_Stopper, RoundCoordinator):
-    """Extends a coordinator: ends its rounds as the element `early_stopping` says, by the metrics that it logs."""
+    """Extends a coordinator: stops the run based on its logged metrics, as the element `early_stopping` specifies."""
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         params = await super().round(round, params)  # type: ignore[safe-super]
@@ -124,7 +124,7 @@ class PeerEarlyStopper(_Stopper, Replica):
 
     @rc.service(concurrent=True)
     async def stopping_status(self) -> StoppingStatus:
-        """Return at once how far this node is."""
+        """Return this node's progress immediately."""
         round, values = self._tested
         if self.state.round >= self.rounds and not self.lockstep:
             round = self.state.round  # it may have ended before the run was resumed

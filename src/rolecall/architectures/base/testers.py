@@ -61,7 +61,7 @@ def make_test_interval(test_every: int) -> int:
 class Tester(PeriodicTests):
     """Extends a role with rounds: tests the model of each round on test data of its own.
 
-    Where nothing can depend on the result, a coordinator starts its next round while the test runs.
+    If nothing can depend on the result, a coordinator starts its next round while the test runs.
     """
 
     model: Scorable = rc.element()
@@ -101,13 +101,13 @@ class Tester(PeriodicTests):
 class ClientTester(PeriodicTests):
     """Extends a coordinator: the clients test the global model on held-out data; the mean is weighted by samples.
 
-    Clients that fail are left out, with the quorum and the deadline of the coordinator's rounds, and so are those that
-    hold out nothing of a single sample.
+    The quorum and deadline of the coordinator's rounds apply. Clients that fail are excluded, as are clients that have
+    only one sample and therefore hold nothing out.
     """
 
     testers: rc.Group[LocalTester] = rc.many("trainers")
     test_limits: Within | None = rc.element(optional=True)
-    """Another quorum and deadline for the tests than those of the coordinator; see `limit_tests`."""
+    """A quorum and deadline for tests that override those of the coordinator; see `limit_tests`."""
 
     async def select_testers(self) -> rc.Group[LocalTester]:
         """Return the clients that are asked to test."""
@@ -121,13 +121,13 @@ class ClientTester(PeriodicTests):
         return testers.within(quorum=quorum, deadline_s=limits.deadline_s)
 
     async def after_round(self, round: int, params: Tensors) -> None:
-        """Have the clients test the model of a round, if a test is due."""
+        """Test the model of a round on the clients, if a test is due."""
         if self.is_test_due(round):
             await self.test_on_clients(round, params)
         await super().after_round(round, params)
 
     async def test_on_clients(self, round: int, params: Tensors) -> None:
-        """Log the means of the round, such as `client_accuracy`, and their spread, where anything is held out."""
+        """Log the round's mean metrics, such as `client_accuracy`, and their spread, if any data is held out."""
         testers = await self.select_testers()
         if self.testers and not testers:
             return
@@ -152,13 +152,13 @@ class ClientTester(PeriodicTests):
 
 
 class LeafTester(ClientTester):
-    """The same for a tree: the coordinator's relationship `leaves` names the clients, `trainers` the nodes below it."""
+    """A `ClientTester` for a tree: the relationship `leaves` names the clients, and `trainers` the nodes below."""
 
     testers: rc.Group[LocalTester] = rc.many("leaves")
 
 
 class ClientValidator(ClientTester):
-    """A `ClientTester` beside a server's `Tester`: it asks only the clients that hold data out, which may be none."""
+    """A `ClientTester` used with a server's `Tester`: it asks only the clients that have held-out data, if any."""
 
     _holds_out: Mapping[rc.RoleId, bool] = {}
 
@@ -185,7 +185,7 @@ class OnDemandValidator(ClientValidator):
 
 
 class LeafValidator(ClientValidator):
-    """The same for a tree, like `LeafTester`."""
+    """A `ClientValidator` for a tree; see `LeafTester`."""
 
     testers: rc.Group[LocalTester] = rc.many("leaves")
 
@@ -197,7 +197,7 @@ def limit_tests(quorum: int | float = 0.5, deadline_s: float | None = None) -> W
 
 
 class HeldOutTester(RoundHooks):
-    """Extends a node without a server: tests its own model on what it holds out of its own data, if anything."""
+    """Extends a node without a server: tests its own model on its own held-out data, if it has any."""
 
     model: Parametric = rc.element()
     data: Dataset = rc.element()
@@ -211,7 +211,7 @@ class HeldOutTester(RoundHooks):
                 score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
                 self.log(**{f"client_{name}": value for name, value in numbers(score).items()}, round=round)
             elif (self.id, "evaluate") not in self._warned:
-                self.logger.warning("its held-out data are not tested on: the model has no method `evaluate`")
+                self.logger.warning("its held-out data is not used for testing: the model has no method `evaluate`")
                 self._warned |= {(self.id, "evaluate")}
         await super().after_round(round, params)
 
@@ -221,14 +221,14 @@ MOST_CLASSES = 1 << 16
 
 
 class DataReport(msgspec.Struct, frozen=True):
-    """How many samples a role holds, and how many of each label (empty where labels are not numbered from 0)."""
+    """How many samples a role holds, and how many of each label (empty if labels are not numbered from 0)."""
 
     samples: int
     labels: list[int]
 
 
 class DataReporter(rc.Extension):
-    """Extends a role that holds data: says what data that is."""
+    """Extends a role that holds data: reports the size and label counts of that data."""
 
     data: Dataset = rc.element()
 
@@ -250,7 +250,7 @@ def _numbered(data: Dataset) -> bool:
 
 
 class Stalled(msgspec.Struct, frozen=True):
-    """A role that answers, but whose work has gone on for too long: since when, and after how many pieces."""
+    """A role that responds but has spent too long on one job: for how long, and after how many completed jobs."""
 
     role: rc.RoleId
     working_s: float
@@ -258,12 +258,11 @@ class Stalled(msgspec.Struct, frozen=True):
 
 
 class Monitor(rc.Role):
-    """Collects the reports of all trainers, and says whose heartbeat lives while its work stands still.
+    """Collects the reports of all trainers, and detects trainers that are alive but make no progress.
 
-    Every `every_s` it asks each for its pulse. One that answers and has been at one piece of work for more than
-    `stall_s` is told once, as the event and the metric `stalled`; one that does not answer
-    within `timeout_s` as the metric `silent`.
-    The role must be named `monitor`.
+    It calls `pulse` on each trainer every `every_s` seconds. A trainer that has spent more than `stall_s` on one job is
+    reported once, as the event and the metric `stalled`. One that does not reply within `timeout_s` is reported as the
+    metric `silent`. The role must be named `monitor`.
     """
 
     trainers: rc.Group[Worker] = rc.many()
@@ -294,13 +293,13 @@ class Monitor(rc.Role):
 
     @rc.task
     async def watch(self) -> None:
-        """Ask for pulses until the role ends."""
+        """Poll the trainers until the role ends."""
         while True:
             await anyio.sleep(self.every_s)
             await self.look()
 
     async def look(self) -> None:
-        """Ask every trainer for its pulse, and tell who stands still and who is silent."""
+        """Poll every trainer once, and report those that are stalled or silent."""
         pulses = await self.trainers.within(quorum=0, deadline_s=self.timeout_s).call(Worker.pulse)
         for role, pulse in pulses.items():
             self._told.discard((role, "silent"))
@@ -329,13 +328,13 @@ class Inverted(msgspec.Struct, frozen=True):
 
 
 def invert(gradient: Tensors) -> Inverted:
-    """Return the sample behind the gradient of one sample, of a network whose first layer is dense.
+    """Reconstruct a sample from its gradient, for a network whose first layer is dense.
 
-    For y = W x + b, dL/dW = (dL/db) x^T: any row of the one divided by its entry of the other is x, exactly
-    (Phong et al. 2017, section 3; Geiping et al. 2020, proposition 3.1). Of a batch it is a mixture of the samples.
-    The label is where the gradient of the last bias is lowest, under cross-entropy (Zhao et al. 2020).
+    For y = W x + b, dL/dW = (dL/db) x^T, so any row of dL/dW divided by the matching entry of dL/db is exactly x (Phong
+    et al. 2017, section 3; Geiping et al. 2020, proposition 3.1). For a batch, the result is a mixture of its samples.
+    Under cross-entropy, the label is the index of the lowest gradient of the last bias (Zhao et al. 2020).
 
-    Raises `CallerError` where the first tensor is no matrix with a bias after it, or has no gradient at all.
+    Raises `CallerError` if the first tensor is not a matrix followed by a bias, or if its gradient is zero.
     """
     names = list(gradient)
     if len(names) < 2 or gradient[names[0]].ndim != 2 or gradient[names[1]].shape != gradient[names[0]].shape[:1]:
@@ -344,12 +343,12 @@ def invert(gradient: Tensors) -> Inverted:
     weight, bias = gradient[names[0]].astype(np.float64), gradient[names[1]].astype(np.float64)
     row = int(np.abs(bias).argmax())
     if bias[row] == 0:
-        raise CallerError("invert: the gradient of the first layer is zero: no unit of it was active.")
+        raise CallerError("invert: the gradient of the first layer is zero: none of its units was active.")
     return Inverted(weight[row] / bias[row], int(gradient[names[-1]].argmin()))
 
 
 class Attacker(rc.Role):
-    """Subscribes to the gradients of the trainers and recovers the samples of those who train on one at a time."""
+    """Subscribes to the trainers' gradients, and reconstructs the samples of trainers with a batch size of 1."""
 
     victims: rc.Group[GradientTrainer] = rc.many()
 
@@ -367,5 +366,5 @@ class Attacker(rc.Role):
 
     @rc.service
     async def findings(self) -> list[tuple[rc.RoleId, Inverted]]:
-        """Return what has been recovered, and from whom."""
+        """Return the reconstructed samples, each with the trainer it came from."""
         return self.found

@@ -39,15 +39,15 @@ Sent = TypeVar("Sent", Update, Gradient)
 
 
 class Tolerant(rc.Role):
-    """Base of roles that call others in each round, and go on without those that fail.
+    """Base class of roles that call other roles in each round and tolerate their failures.
 
-    A member fails in a round when it raises an error, is lost, answers too late, or sends an update that cannot be
-    averaged. It is left out of that round alone.
+    A member fails in a round if it raises an error, is lost, replies too late, or sends an update that cannot be
+    averaged. It is excluded from that round only.
 
     Attributes:
-        quorum: how many of the members called a round needs, as for `Group.within`: a number, or a float for a share of
-            them. With fewer, `QuorumMissed` names each failure.
-        deadline_s: how long a round waits for its members, None for as long as they take.
+        quorum: how many of the called members must succeed, as for `Group.within`: a count, or a float for a fraction.
+            With fewer, `QuorumMissed` is raised and names each failure.
+        deadline_s: how long a round waits for its members; None for no limit.
     """
 
     quorum: int | float = 0.5
@@ -65,7 +65,7 @@ class Tolerant(rc.Role):
         return OpenWait(self._host, what, round, missing)
 
     async def prepare_download(self, params: Tensors, round: int) -> Tensors:
-        """Return the model that a round starts from; a download codec makes it the one that the members receive."""
+        """Return the model that a round starts from; with a download codec, as the members will decode it."""
         return params
 
     def call_round(
@@ -85,7 +85,7 @@ class Tolerant(rc.Role):
         return self.patient(members).call_each(lambda who: channel.bind(params, round, extra[who]))
 
     async def answers(self, call: Awaitable[rc.Replies[Answer]], round: int) -> rc.Replies[Answer]:
-        """Return the replies to a call of a round; where they are too few, report the members that failed and raise."""
+        """Return the replies to a round's call; if there are too few, report the members that failed and raise."""
         try:
             replies: Mapping[rc.RoleId, Answer] = await call
         except rc.errors.QuorumMissed as missed:
@@ -98,7 +98,7 @@ class Tolerant(rc.Role):
         """Return the replies that can be averaged with `like`; report the members that failed, and their number.
 
         Raises:
-            QuorumMissed: they are fewer than the quorum.
+            QuorumMissed: fewer replies are valid than the quorum needs.
         """
         replies = await self.answers(call, round)
         good, invalid = await self.compute(split_updates, replies, like, cost=0)
@@ -132,7 +132,7 @@ class Tolerant(rc.Role):
     async def average_gradients(
         self, call: GroupCall[Gradient], like: Tensors, round: int, *, equal: bool = False
     ) -> tuple[Gradient, dict[rc.RoleId, Gradient]]:
-        """Do for gradients what `average_updates` does; they are weighted by their samples, or all `equal`."""
+        """Like `average_updates`, for gradients; they are weighted by samples, or equally if `equal` is set."""
         values, buffers = RunningMean(), RunningMean()
 
         def add(gradient: Gradient) -> Gradient:
@@ -177,11 +177,11 @@ class Tolerant(rc.Role):
         self.name_odd_metrics(good, round)
 
     def fault(self, sent: Any, like: Tensors) -> str | None:
-        """Return why what a member has sent cannot be merged, although it can be averaged: for its `extra`, say."""
+        """Return why a reply with valid tensors cannot be merged, such as an invalid `extra`, or None if it can."""
         return None
 
     async def averageable(self, models: Mapping[rc.RoleId, Tensors], like: Tensors, round: int) -> list[rc.RoleId]:
-        """Return whose models can be averaged with `like`; report the others."""
+        """Return the members whose models can be averaged with `like`; report the others."""
         odd = await merging(self, like, _odd, models, like)
         if not odd:
             return list(models)
@@ -190,25 +190,25 @@ class Tolerant(rc.Role):
         return [who for who in models if who in good or who not in odd]
 
     def log_means(self, round: int, prefix: str, measured: Iterable[Measured], **more: int) -> None:
-        """Log the mean of each metric over all samples, as `train_loss` for one, and its spread as `train_loss_std`."""
+        """Log each metric's mean over all samples and its spread, such as `train_loss` and `train_loss_std`."""
         items = list(measured)
         means = {f"{prefix}_{name}": mean for name, mean in mean_metrics(items).items()}
         spread = {f"{prefix}_{name}_std": deviation for name, deviation in metrics_spread(items).items()}
         self.log(**{**means, **spread, **more, "round": round})
 
     def name_odd_metrics(self, measured: Mapping[rc.RoleId, Measured], round: int) -> None:
-        """Say whose metrics are infinite or not a number, and so are in no mean: each once."""
+        """Warn, once each, about members' metrics that are infinite or NaN and therefore excluded from the means."""
         for who, item in measured.items():
             for name, value in odd_metrics(item).items():
                 if (who, name) not in self._warned and len(self._warned) < WARNINGS:
-                    self.logger.warning("%s: its metric %r is %s in round %d: no mean has it", who, name, value, round)
+                    self.logger.warning("%s: its metric %r is %s in round %d; not averaged", who, name, value, round)
                     self._warned |= {(who, name)}
 
     def leave_out(self, failures: Mapping[rc.RoleId, BaseException], round: int) -> None:
         """Report members that failed in a round, each with the metrics `left_out` and `why`.
 
-        Each is logged too: the first of a type with its traceback, and the first ten of different members or types as
-        warnings.
+        Each failure is also logged. The first of each error type includes its traceback, and the first ten that differ
+        in member or type are warnings.
         """
         for who, error in failures.items():
             kind = type(error).__name__
@@ -261,7 +261,7 @@ async def answered(role: rc.Role, call: Awaitable[rc.Replies[Answer]]) -> rc.Rep
     """Return the replies to a call of `role` that goes well without any; log who failed."""
     replies = await call
     for who, error in replies.failures.items():
-        role.logger.info("goes on without an answer of %s: %s", who, summary_of(error))
+        role.logger.info("continuing without a reply from %s: %s", who, summary_of(error))
     return replies
 
 
@@ -275,14 +275,14 @@ def _trace(error: BaseException) -> str:
 
 
 class RoundHooks(Tolerant):
-    """A role with rounds: a routine after each, which extensions add to with `super()`."""
+    """A role with rounds: calls a hook after each round, which extensions override and chain with `super()`."""
 
     _deferred: DeferredWork | None = None
     _selected: Sequence[rc.RoleId] = ()
-    """The members that were selected for the last round, where a role selects some."""
+    """The members selected for the last round, if the role selects any."""
 
     async def after_round(self, round: int, params: Tensors) -> None: ...
 
     def personal(self, params: Tensors) -> Tensors:
-        """Return the model that is to be tested for `params`: with the personal layers of the role, if it has any."""
+        """Return the model to test: `params` with the role's personal layers, if it has any."""
         return params

@@ -27,9 +27,9 @@ __all__ = (
 
 
 class TrainingReport(msgspec.Struct, frozen=True):
-    """One piece of work: its round, the samples read, their mean loss, and how long it took on the role's clock.
+    """One training job: its round, the number of samples, their mean loss, and its duration on the role's clock.
 
-    The loss is None where nothing has measured it.
+    The loss is None if it was not measured.
     """
 
     round: int
@@ -40,16 +40,16 @@ class TrainingReport(msgspec.Struct, frozen=True):
 
 
 class WorkerStatus(msgspec.Struct, frozen=True):
-    """What a worker is at: how many pieces of work it has done, and for how long the current one has gone on."""
+    """A worker's status: how many jobs it has completed, and how long the current one has been running."""
 
     done: int = 0
     working_s: float | None = None
 
 
 class Worker(rc.Role):
-    """What all roles that train have in common: they tell what they did, and say whether they are at work.
+    """Base class of roles that train: they report their work and whether they are busy.
 
-    An application goes on without a worker that is lost; roles that call it get the error.
+    An application continues when a worker is lost; roles that call it get the error.
     """
 
     on_failure: ClassVar[Literal["fail", "continue", "resign", "rerun", "reassign"]] = "continue"
@@ -60,13 +60,13 @@ class Worker(rc.Role):
 
     @rc.service(concurrent=True)
     async def pulse(self) -> WorkerStatus:
-        """Answer at once, whatever the worker is at."""
+        """Return the worker's status immediately, even while it is busy."""
         since = self._since
         return WorkerStatus(self._done, None if since is None else anyio.current_time() - since)
 
     @contextmanager
     def busy(self) -> Generator[None]:
-        """Let `pulse` say that the worker is at a piece of work, and count it when it has been done."""
+        """Mark the worker as busy for `pulse`, and count the job when it completes."""
         self._since = anyio.current_time()
         try:
             yield
@@ -79,7 +79,7 @@ class Worker(rc.Role):
     ) -> None:
         """Log the samples as the metric `trained`, and publish a report to the topic of that name.
 
-        The role logs its loss and metrics, too, as `train_loss` and so on: those of one client.
+        The role also logs this client's own loss and metrics, as `train_loss` and so on.
         """
         measured = {**(metrics or {}), **({} if loss is None else {"loss": loss})}
         self.log(**{f"train_{name}": value for name, value in measured.items()}, round=round, trained=samples)
@@ -88,7 +88,7 @@ class Worker(rc.Role):
 
 
 class Learner(Worker):
-    """What makes a new model of one that it is given: a trainer, or an aggregator with learners below it."""
+    """Base class of roles that train a model and return an update: trainers, and aggregators with learners below."""
 
     @rc.task
     @abstractmethod
@@ -110,7 +110,7 @@ class LocalTester(rc.Role):
     async def evaluate(self, params: Tensors, round: int) -> learn.Score:
         """Test the model of a round, with the client's personal layers, on the held-out data, and log the score.
 
-        Raises `ElementError` where there are none.
+        Raises `ElementError` if no data is held out.
         """
         held_out: learn.Dataset | None = getattr(self.data, "held_out", None)
         if held_out is None:
@@ -136,9 +136,9 @@ class TrainerState(msgspec.Struct):
 
 
 class Trainer(Learner, LocalTester):
-    """Trains a model on the local data; `epochs`, `batch_size` and `lr` hold unless a call brings its own.
+    """Trains a model on the local data; `epochs`, `batch_size` and `lr` apply unless a call overrides them.
 
-    The optimizer starts anew in each round, or, with `keep_optimizer`, goes on from its state after the one before.
+    The optimizer is reset in each round, unless `keep_optimizer` is set.
     """
 
     model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
@@ -147,9 +147,9 @@ class Trainer(Learner, LocalTester):
     mu = 0.0
     control: Tensors | None = None
     round = 1
-    """The round that is trained for."""
+    """The current round."""
     steps_made: int | None = None
-    """How many steps the last training has made, None where the model does not count them."""
+    """The number of steps in the last training call, or None if the model does not count them."""
 
     def __init__(
         self,
@@ -186,7 +186,7 @@ class Trainer(Learner, LocalTester):
         return learn.personal(params, self.training.memory)
 
     async def fitted(self, params: Tensors, step: learn.PlanStep, seed: int) -> learn.Update:
-        """Train once, in a worker thread; what variants override."""
+        """Train once, in a worker thread. Variants override this method."""
         if self.keep_optimizer:
             require_kept_optimizer(self.model)
         train = training(
@@ -214,11 +214,11 @@ class Trainer(Learner, LocalTester):
 
 
 class GradientTrainer(Worker):
-    """Computes the gradient of one batch of the local data a round; the batches of an epoch do not overlap.
+    """Computes the gradient of one batch of local data per round; the batches of an epoch do not overlap.
 
     Args:
-        batch_size: samples a batch; None for all there are.
-        lr: that of the role that makes the steps, for models that are trained by a function of the user's own.
+        batch_size: the number of samples per batch; None for all.
+        lr: the learning rate of the role that applies the gradients, for models with a custom training function.
     """
 
     model: learn.Differentiable = rc.element()
@@ -265,14 +265,14 @@ class ContinuousTrainer(GradientTrainer):
     def __init__(
         self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1, most: int | None = None
     ) -> None:
-        """Finish by itself after `most` samples, where that is given."""
+        """Finish automatically after `most` samples, if given."""
         super().__init__(batch_size, lr)
         self.most = most
         self._steps, self._finish = 0, False
 
     @rc.task(progress=int)
     async def accumulate(self, params: Tensors, round: int) -> learn.Gradient:
-        """Return the mean gradient at `params` of the batches read until `finish`, one at least."""
+        """Return the mean gradient at `params` of the batches read until `finish` is called (at least one)."""
         began_s, self._finish = anyio.current_time(), False
         with self.busy():
             mean = await self._next(params)
@@ -285,7 +285,7 @@ class ContinuousTrainer(GradientTrainer):
 
     @rc.service
     async def finish(self) -> None:
-        """Let the current `accumulate` end with the batch it is at."""
+        """End the running `accumulate` after its current batch."""
         self._finish = True
 
     async def _next(self, params: Tensors) -> learn.Gradient:
@@ -297,10 +297,10 @@ class ContinuousTrainer(GradientTrainer):
 
 
 class PlannedTrainer(Trainer):
-    """Asks its plan for the settings of each step of a round, and passes it the results of the steps before.
+    """Asks its plan for the settings of each step of a round, and passes it the results of the previous steps.
 
-    The optimizer starts anew with every step, unless it is kept. A plan that ends a round before its first step is
-    over: the call is refused.
+    The optimizer is reset at every step, unless `keep_optimizer` is set. If the plan ends a round before its first
+    step, the plan is finished and the call is refused.
     """
 
     plan: learn.TrainingPlan = rc.element(default=learn.FixedPlan)
@@ -322,14 +322,14 @@ class PlannedTrainer(Trainer):
                 loss = math.nan if update.loss is None else update.loss
                 results.append(learn.StepResult(loss, step.epochs * len(self.data)))
         if update is None:
-            raise rc.Refused(f"{self.id} has come to the end of its training plan before round {round}.")
+            raise rc.Refused(f"{self.id} reached the end of its training plan before round {round}.")
         samples = sum(result.samples for result in results)
         await self.report(round, samples, update.loss, began_s, update.metrics)
         return update
 
 
 class LayeredPlannedTrainer(PlannedTrainer):
-    """A planned trainer that says which layer of a tree it is in, where a node carries several roles of the tree."""
+    """A planned trainer that reports its layer in a tree, for nodes that host several roles of the tree."""
 
     def __init__(self, layer: int = 0, keep_optimizer: bool = False) -> None:
         super().__init__(keep_optimizer)

@@ -120,7 +120,7 @@ class TreeKeeper(_TreeParent):
         for child, head in adopters.items():
             if self._adopters.get(child) != head:
                 self.log(round=round, adopted=child, by=head)
-                self.logger.info("%s has no head, and is adopted by %s from round %d on", child, head, round)
+                self.logger.info("%s lost its parent, and is adopted by %s from round %d on", child, head, round)
         self._adopters = adopters
 
 

@@ -88,7 +88,7 @@ def model_element(model: AnyModel) -> rc.ElementSpec:
 
 
 def made_model(make: Any, seed: int = 0) -> Model:
-    """Return a model from a module, its class, a function that makes a module or a `Model`, or another `Model`."""
+    """Return a `Model`, given a module, its class, a function that returns a module or a `Model`, or a `Model`."""
     if _is_model(make):
         return cast(Model, copy.deepcopy(make))
     if isinstance(make, type) or hasattr(make, "state_dict"):
@@ -123,16 +123,16 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
 
 
 def own_data(read: Callable[..., Any], index: int, seed: int = 0) -> Dataset:
-    """Return what a function reads for a client; raise `ConfigError` if it is no data set.
+    """Return the data that a function loads for a client; raise `ConfigError` if it is not a data set.
 
-    The function gets random generators of its own, since other clients may be training meanwhile.
+    The function gets its own random number generators, since other clients may be training at the same time.
     """
     with PrivateRandom.of_purpose(seed, index).drawing(once=True):
         return read_site(read, index)
 
 
 def validated_shard(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int = 0) -> Dataset:
-    """Return a client's `shard` of a data set, which holds out an equal part of the data set's `held_out`."""
+    """Return a client's `shard` of a data set, with an equal part of the data set's `held_out` as its held-out data."""
     held_out: Any = getattr(dataset_of(dataset), "held_out", None)
     found: Any = shard(dataset, partition, index, of, seed)
     found.held_out = part_of(held_out, np.arange(index, len(held_out), of))
@@ -204,15 +204,15 @@ def test_element(data: AnyData, test: str | AnyDataset | None) -> rc.ElementSpec
 def server_optimizer(optimizer: Any) -> ServerOptimizer | None:
     """Return what a builder was given for the server; raise `ConfigError` for an optimizer of clients."""
     if optimizer is not None and (not isinstance(optimizer, ServerOptimizer) or hasattr(optimizer, "zero_grad")):
-        hint = "Give the optimizer of the clients to their model: TorchModel(Net, optimizer='adamw')"
-        raise ConfigError("optimizer", f"{_shown(optimizer)} is none for the server, such as FedAdam()", hint=hint)
+        hint = "Set the clients' optimizer on their model: TorchModel(Net, optimizer='adamw')"
+        raise ConfigError("optimizer", f"{_shown(optimizer)} is not a server optimizer such as FedAdam()", hint=hint)
     return instance("optimizer", optimizer)
 
 
 def instance(name: str, value: T) -> T:
     """Return what a builder was given as `name`; raise `ConfigError` for a class in the place of an object of it."""
     if isinstance(value, type):
-        raise ConfigError(name, f"{_shown(value)} is a class", hint=f"Give an object of it: {value.__name__}()")
+        raise ConfigError(name, f"{_shown(value)} is a class", hint=f"Pass an instance: {value.__name__}()")
     return value
 
 
@@ -301,7 +301,7 @@ def with_roles(
             continue
         name = place.partition("/")[2].rstrip("*")
         if not any(known.startswith(name) for specs in app.roles.values() for known in specs):
-            raise ConfigError(kind, f"{app.name} has no such role", hint=f"Leave {kind}= out")
+            raise ConfigError(kind, f"{app.name} has no such role", hint=f"Remove {kind}=")
         changed = rc.replace(app, place, role)
         for node, specs in app.roles.items():
             for name in specs:
@@ -354,7 +354,7 @@ def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults:
     shown = _shown(after.class_)
     if lost:
         problem = f"{shown} does not take {', '.join(lost)}, which would have no effect"
-        raise ConfigError(f"{node}/{name}", problem, hint=f"Let {shown} take what it needs, and do not give the others")
+        raise ConfigError(f"{node}/{name}", problem, hint=f"Add these parameters to {shown}, or remove the options")
     twice = [key for key, value in given.items() if after.options[key] not in (before.options[key], value)]
     twice = [key for key in twice if key not in changed.parameters]  # else another role still uses the builder's
     twice += [key for key in objects if after.elements[key].value is not before.elements[key].value]
@@ -392,7 +392,7 @@ def federated_data(
     data, given = align_data(data, common.get("test"), is_personal=is_personal)
     share, count = client_data(data, common.get("partition", "iid"), count_clients(clients, common))
     if is_personal and given is not None:
-        hint = "Leave test= out: each client then holds out its own"
+        hint = "Remove test=; each client then holds out part of its own data"
         raise ConfigError("test", "the model has personal layers, which the server lacks", hint=hint)
     test = None if is_personal and given is None else test_element(data, given)
     if parameters is not None:
@@ -427,7 +427,7 @@ def with_validation(
         added = trainer.extensions if isinstance(trainer, rc.RoleSpec) else ()
         if not any(issubclass(role_class(each), LocalTester | GradientTrainer) for each in (trainer, *added)):
             if _known_data(share) is not None:
-                logger.warning("trainer: held-out data are not tested on; add the extension LocalTester to test them")
+                logger.warning("trainer: held-out data is not used for testing; add the extension LocalTester")
             return role
     flat = OnDemandValidator if _known_data(share) is None else ClientValidator
     return structs.replace(role, extensions=[*role.extensions, LeafValidator if in_tree else flat])
