@@ -190,9 +190,9 @@ async def test_a_partition_that_heals_holds_nobody_up_for_good(sim_seed: int, mo
         (lambda: gossip.app(MODEL, shares(3), topology="ring", fanout=0), "gossip: fanout is 0"),
         (lambda: wagma.app(MODEL, shares(3), tau=0), "wagma: tau is 0"),
         (lambda: etree.app(MODEL, shares(3), steps=(0,)), "etree: steps is 0"),
-        (lambda: etree.app(MODEL, shares(3), clusters=(2,), steps=(2, 2)), r"steps=\(2, 2\) of clusters=\(2,\)"),
-        (lambda: etree.app(MODEL, shares(5), clusters=(4, 2)), r"steps=\(2,\) of clusters=\(4, 2\)"),
-        (lambda: etree.app(MODEL, shares(3), clusters=(4,)), r"clusters=\(4,\) of 3 nodes"),
+        (lambda: etree.app(MODEL, shares(3), clusters=(2,), steps=(2, 2)), r"steps=\(2, 2\) for clusters=\(2,\)"),
+        (lambda: etree.app(MODEL, shares(5), clusters=(4, 2)), r"steps=\(2,\) for clusters=\(4, 2\)"),
+        (lambda: etree.app(MODEL, shares(3), clusters=(4,)), r"clusters=\(4,\) for 3 nodes"),
         (lambda: gossip.app(MODEL, "digits", nodes=0), "clients is 0"),
     ],
 )

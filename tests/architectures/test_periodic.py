@@ -175,7 +175,7 @@ def test_a_worker_that_is_late_takes_the_period_of_the_others():
 
 
 def test_an_adaptive_period_needs_a_loss():
-    with pytest.raises(ApplicationFailed, match="return its loss"):
+    with pytest.raises(ApplicationFailed, match="Return the loss from the train= function"):
         run(build(gossip_pga, TorchModel(linear, train=lambda module, loader, context: None)))
 
 

@@ -440,7 +440,7 @@ def test_processes_give_the_result_of_the_simulation():
         ({"secure": "secagg", "rule": Median()}, "Median needs each client's update"),
         ({"privacy": "central", "rule": Median()}, "Median needs each client's update"),
         ({"secure": "secagg", "upload": "topk(0.1)"}, "dense vectors"),
-        ({"secure": "secagg", "download": "half"}, "Leave download= out"),
+        ({"secure": "secagg", "download": "half"}, "Remove download="),
         ({"privacy": "central", "rule": WeightedMean("samples")}, "weights by samples"),
         ({"privacy": "local", "selector": LossSelector}, "loss, which is private"),
         ({"secure": True}, "Give SecureSum"),

@@ -1,8 +1,7 @@
 """AD-PSGD, asynchronous decentralised parallel SGD (Lian et al. 2018, algorithm 1).
 
-Every worker makes a step from its model, and meanwhile averages its model with that of one neighbour, both at
-once; the step is then applied to the averaged model. A worker that is averaging refuses another request, so that no
-worker waits for one that waits, on any graph.
+Every worker computes a step from its model while it averages that model with one neighbour's; the step is then applied
+to the averaged model. A worker that is averaging refuses other requests, which prevents deadlocks on any graph.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ Mode = Literal["both", "active", "passive"]
 
 
 class ExchangeState(msgspec.Struct):
-    """A node's model; how many averagings with neighbours it has begun, and how many of them came about."""
+    """A node's model, and how many exchanges with neighbours it has started and completed."""
 
     params: Tensors | None = None
     asked: int = 0
@@ -38,10 +37,10 @@ class ExchangeState(msgspec.Struct):
 class ExchangeAggregator(PeerCaller):
     """Holds a node's model, and averages it with that of one neighbour at a time.
 
-    The active side asks, the passive side answers; `mode` says which of them this one is, or `both`. It refuses while
-    it averages itself, and is refused by others who do; then it asks another, `tries` times in all, after a pause drawn
-    at random, so that those who began together do not meet in the same way again. It goes on without a neighbour that
-    fails, or does not answer within `deadline_s`.
+    The active side sends requests and the passive side answers them; `mode` selects one side, or `both`. A node refuses
+    requests while it is averaging. When refused, it tries another neighbour, up to `tries` times in total, after a
+    random back-off that avoids repeated collisions. It skips a neighbour that fails or does not reply within
+    `deadline_s`.
     """
 
     on_failure = "continue"
@@ -72,7 +71,7 @@ class ExchangeAggregator(PeerCaller):
 
     @rc.service
     async def add(self, before: Tensors, after: Tensors) -> Tensors:
-        """Add what training has changed since `before`, which was the node's model when it began."""
+        """Add the change from training, which started from the node's model `before`."""
         async with self.changing:
             self.state.params = await merging(self, before, carried, self.params, before, after)
             return self.state.params
@@ -119,21 +118,21 @@ class ExchangeAggregator(PeerCaller):
             self.averaging = False
 
     async def merge(self, other: rc.RoleId, theirs: Tensors) -> None:
-        """Take the mean of the node's model and another's, which does the same: both hold the same bits then."""
+        """Average the node's model with another node's, which does the same; both results are bitwise identical."""
         self.state.params = await merging(self, theirs, Tensors.mean, [self.params, theirs])
 
     @property
     def params(self) -> Tensors:
-        """The node's model; there is one once its worker has begun."""
+        """The node's model, available once its worker has started."""
         if self.state.params is None:
             raise rc.errors.LifecycleError(f"{self.id} has no model yet. Call `start` with one first.")
         return self.state.params
 
 
 class ADPSGDWorker(RejoiningReplica):
-    """Makes steps while its aggregator, which holds the model, averages; they count when both have ended.
+    """Computes steps while its aggregator, which holds the model, averages; the steps apply when both have finished.
 
-    After the last one it averages once more, so that what it holds in the end is more than its own last step.
+    It averages once more after the last step, so that its final model reflects more than its own last step.
     """
 
     lockstep = False
@@ -193,13 +192,13 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
-        data: a data set for each node; or one, or the name of one.
-        topology: the graph of the nodes; see `rolecall.app.topologies`. In a `complete` one, who joins later is in.
-        bipartite: every other node asks, those between only answer, as published; the graph should join the two.
-        tries: how many neighbours are asked, one after the other, when some refuse.
-        deadline_s: how long an averaging waits for a neighbour, which answers at once unless it is overloaded or lost.
-        common: see `base.peers.Common`. A round is as many steps of each node as `local_steps` says.
+        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
+        data: one data set per node; or a single data set, or its name.
+        topology: the graph of the nodes; see `rolecall.app.topologies`. A `complete` graph includes late joiners.
+        bipartite: nodes are alternately active and passive, as in the paper; edges should connect the two kinds.
+        tries: how many neighbours are tried in turn when some refuse.
+        deadline_s: how long an exchange waits for a neighbour, which replies immediately unless overloaded or lost.
+        common: see `base.peers.Common`. A round is `local_steps` steps on each node.
     """
     mode = {"mode": {"$cycle": ["active", "passive"]}} if bipartite else {}
     parameters = BuilderParameters("adpsgd", rounds=200, lr=0.3)

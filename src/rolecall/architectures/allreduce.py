@@ -1,11 +1,11 @@
-"""Synchronous SGD without a server: all-reduce sums the gradients, so that every worker makes the same step.
+"""Synchronous SGD without a server: all-reduce sums the gradients, so that every worker takes the same step.
 
-`x <- x - lr * (1/n) sum_i g_i(x)`, or what the model's optimizer makes of the mean gradient. Three kinds of all-reduce
-differ in the way of the parts between the members.
+The step is `x <- x - lr * (1/n) sum_i g_i(x)`, or that of the model's optimizer on the mean gradient. The three kinds
+of all-reduce differ in their communication pattern.
 
-A lost worker ends the run, unless there is a deadline or a failure policy. Then the coordinator re-forms the group: it
-aborts the step, has the workers that are behind download the model of one that is ahead, and repeats the step with the
-workers that are left. Workers that return or join late are added in the same way.
+A lost worker ends the run, unless there is a deadline or a failure policy. In that case the coordinator re-forms the
+group: it aborts the step, workers that are behind download the model of one that is ahead, and the remaining workers
+repeat the step. Workers that return or join late are added in the same way.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ __all__ = (
 
 
 class RingAllReduce(AllReduceAggregator):
-    """Sums chunks that travel round a ring (Patarasuk and Yuan 2009; Horovod, Sergeev and Del Balso 2018).
+    """Sums chunks by passing them around a ring (Patarasuk and Yuan 2009; Horovod, Sergeev and Del Balso 2018).
 
-    The vector is cut into as many chunks as there are members. In n - 1 hops every chunk travels round the ring and is
-    added to, in n - 1 more its sum travels round. Each member sends `2 (n - 1) / n` times the vector.
+    The vector is split into one chunk per member. The chunks are summed in n - 1 hops (reduce-scatter), and the sums
+    are distributed in n - 1 more (all-gather). Each member sends `2 (n - 1) / n` times the vector.
     """
 
     async def total(self, vector: Vector, step: int) -> Vector:
@@ -78,9 +78,9 @@ _FOLD, _UNFOLD = -1, -2  # hops before and after those of the butterfly
 class ButterflyAllReduce(AllReduceAggregator):
     """Sums by recursive halving, then recursive doubling (Thakur, Rabenseifner and Gropp 2005).
 
-    In log2(n) hops, pairs of members swap halves of their parts and add; in as many hops they swap back the sums. Each
-    member sends `2 (n - 1) / n` times the vector. Where n is no power of two, the surplus members give their vectors to
-    others before, and get the sum after.
+    In log2(n) hops, pairs of members exchange and add halves of their parts; in log2(n) more, they exchange the sums.
+    Each member sends `2 (n - 1) / n` times the vector. If n is not a power of two, the extra members first send their
+    vectors to other members, and receive the sum at the end.
     """
 
     async def total(self, vector: Vector, step: int) -> Vector:
@@ -117,9 +117,9 @@ _UP, _DOWN = 0, 1
 
 
 class TreeAllReduce(AllReduceAggregator):
-    """Sums up a binary tree, and passes the sum of all down.
+    """Reduces up a binary tree, and broadcasts the total back down.
 
-    It takes 2 log2(n) hops of the whole vector: good for few values, where latency counts more than bandwidth.
+    This takes 2 log2(n) hops of the whole vector, which suits small vectors, where latency matters more than bandwidth.
     """
 
     async def total(self, vector: Vector, step: int) -> Vector:
@@ -151,7 +151,7 @@ class StepProgress(msgspec.Struct, frozen=True):
 
 
 class AllReduceWorker(RejoiningReplica):
-    """Holds a replica of the model, bit for bit that of all others, and makes one step with them at each call."""
+    """Holds a model replica that is bitwise identical on all workers, and takes one synchronous step per call."""
 
     on_failure = "fail"
     shares_optimizer = True
@@ -189,12 +189,12 @@ class AllReduceWorker(RejoiningReplica):
 
     @rc.service(concurrent=True)
     async def tell_progress(self) -> StepProgress:
-        """Return how far the worker is."""
+        """Return the worker's progress."""
         return self._describe_progress()
 
     @rc.service(concurrent=True)
     async def abort_step(self) -> StepProgress:
-        """Abandon the step under way, and make none until `join_formation`; return how far the worker is."""
+        """Abort the current step, refuse further steps until `join_formation`, and return the worker's progress."""
         self._partners = ()
         if self._attempt is not None:
             self._attempt.cancel()
@@ -209,7 +209,7 @@ class AllReduceWorker(RejoiningReplica):
     async def join_formation(
         self, formation: int, aggregators: dict[rc.RoleId, rc.RoleId], round: int, source: rc.RoleId
     ) -> None:
-        """Prepare to make step `round` with some workers, given with their aggregators; `source` has its model."""
+        """Prepare to take step `round` with some workers, given with their aggregators; `source` has its model."""
         self._formation = formation
         self._gradient_round = None
         if self.state.round < round and await self.download_model(source) is None:
@@ -237,7 +237,7 @@ class CoordinatorState(msgspec.Struct):
 
 
 class StepCoordinator(Tolerant):
-    """Calls all workers for step after step; their gradients do not pass through it.
+    """Calls all workers for each step; their gradients do not pass through it.
 
     Args:
         deadline_s: how long a step waits for late workers. One that is late or fails is excluded from one round, from
@@ -273,7 +273,7 @@ class StepCoordinator(Tolerant):
             await self._reform()
 
     async def count_rounds(self) -> int:
-        """Return how many rounds the run has; asked before each."""
+        """Return the number of rounds in the run; called before each round."""
         return self.rounds
 
     @workers.on_leave
@@ -444,10 +444,10 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
-        data: a data set for each node; or one, or the name of one.
-        kind: the way in which the members sum.
-        deadline_s: how long a step waits for late workers, None for as long as they take. With a deadline, the run
+        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
+        data: one data set per node; or a single data set, or its name.
+        kind: the all-reduce algorithm.
+        deadline_s: how long a step waits for late workers, or None for no limit. With a deadline, the run
             also continues without workers that are lost.
         common: see `base.peers.Common`. A round is one step; `local_steps` other than 1 is refused.
     """
@@ -459,10 +459,10 @@ def app(
         and (given := common.get("aggregator")) is not None
         and not issubclass(role_class(given), kinds[kind])
     ):
-        raise rc.errors.ConfigError("allreduce", f"aggregator= overrides kind={kind!r}", hint="Leave one of them out")
+        raise rc.errors.ConfigError("allreduce", f"aggregator= overrides kind={kind!r}", hint="Remove one of them")
     if (local_steps := common.get("local_steps", 1)) != 1:
         problem = f"local_steps is {local_steps}, but the gradients are summed after every step"
-        raise rc.errors.ConfigError("allreduce", problem, hint="Leave it out, or use wagma or dpsgd for local steps")
+        raise rc.errors.ConfigError("allreduce", problem, hint="Remove it, or use wagma or dpsgd for local steps")
     parameters = BuilderParameters("allreduce", rounds=60, lr=0.5)
     app = peers_app(
         f"{kind}-allreduce",

@@ -119,7 +119,7 @@ def app(
 
     Args:
         model, data, sharing, epochs, keep_optimizer, deadline_s, common: as for `dpsgd.app`.
-        tau: the models are mixed every so many rounds, each of which has `local_steps` (1) steps.
+        tau: the number of rounds between two mixing steps; a round has `local_steps` steps (1 by default).
         topology: W as a graph of the workers, with the weights of Metropolis and Hastings; by default "regular(4)".
         weights: W as a symmetric matrix without negative entries, whose rows sum to 1. It has a row for each worker,
             and then one for each auxiliary variable.

@@ -149,7 +149,7 @@ def app(
             raise ConfigError("diloco", problem, hint=f"Leave {name} out")
     has_own_outer = options.get("optimizer") is not None
     if has_own_outer and (outer_lr, outer_momentum) != (OUTER_LR, OUTER_MOMENTUM):
-        raise ConfigError("diloco", "optimizer= overrides outer_lr and outer_momentum", hint="Leave one of them out")
+        raise ConfigError("diloco", "optimizer= overrides outer_lr and outer_momentum", hint="Remove one of them")
     if isinstance(trainer, rc.RoleSpec) and "local_steps" in trainer.options and local_steps != LOCAL_STEPS:
         hint = "Give each setting in one place"
         raise ConfigError("local_steps", "the RoleSpec of the trainer overrides it", hint=hint)

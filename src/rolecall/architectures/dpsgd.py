@@ -1,8 +1,8 @@
 """D-PSGD, decentralised parallel SGD (Lian et al. 2017, algorithm 1).
 
-Every node averages with its neighbours in a graph in each round, all in lock-step. The weights are those of Metropolis
-and Hastings, `w_ij = 1 / (1 + max(m_i, m_j))` with m the number of neighbours, which each node finds from what its
-neighbours send; they are symmetric, so that mixing keeps the mean of all models.
+In each round, every node averages with its neighbours in a graph, all in lockstep. It uses Metropolis-Hastings weights,
+`w_ij = 1 / (1 + max(m_i, m_j))`, where m is the number of neighbours, which each node sends with its model. The weights
+are symmetric, so mixing preserves the mean of all models.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ __all__ = (
 
 
 class SharedModel(msgspec.Struct, frozen=True):
-    """A node's model before the mixing of a round, and the number of neighbours it goes to."""
+    """A node's model before a round's mixing, and the number of neighbours it is sent to."""
 
     round: int
     params: Tensors
@@ -68,11 +68,11 @@ class DPSGDState(PeerState):
 
 
 class DPSGDNode(SharingPeer, GraphPeer):
-    """Mixes its model with its neighbours' and makes its own step: `x_i <- sum_j w_ij x_j - lr * g_i(x_i)`.
+    """Mixes its model with its neighbours' and takes its own step: `x_i <- sum_j w_ij x_j - lr * g_i(x_i)`.
 
-    The gradient is that of the model before mixing, so that computing and sending overlap. A round goes on without a
-    neighbour that is lost, whose model is late, or whose model cannot be averaged. When a neighbour is lost, the
-    weights of those left still keep their mean.
+    The gradient is computed before mixing, so computation and communication overlap. A round continues without a
+    neighbour that is lost, or whose model is late or cannot be averaged. When a neighbour is lost, the weights still
+    preserve the mean of the remaining nodes.
     """
 
     neighbours: rc.Group[DPSGDNode] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -91,7 +91,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         return await self.combine_models(mine, await self.received(round, params))
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
-        """Send a model to the neighbours there are now, and return it with their number."""
+        """Send a model to the current neighbours, and return it with their number."""
         encoded = await self.encode_model(params, round)
         neighbours = await self.neighbours_in(round)
         mine = SharedModel(round, params, len(neighbours))
@@ -100,7 +100,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         return mine
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
-        """Return the models of a round that can be averaged with `like`; wait for those of all neighbours there are."""
+        """Wait for the current neighbours' models of a round, and return those that can be averaged with `like`."""
         found = await self.collected(round)
         if self.has_sharing_method:
             decoded = await self.decode_models(found, like, round)
@@ -109,7 +109,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         return {who: found[who] for who in good}
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
-        """Return the models of a round, at the deadline those that are there."""
+        """Return the models of a round; at the deadline, those that have arrived."""
         sources = await self.sources_in(round)
         return await self.collect_messages(self.models, round, sources, poll=partial(self.there, round))
 
@@ -130,12 +130,12 @@ class DPSGDNode(SharingPeer, GraphPeer):
         self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 
     async def there(self, round: int, source: rc.RoleId) -> SharedModel | None:
-        """Take the model of a round that a neighbour has sent; return None where it has not come yet."""
+        """Take a neighbour's model of a round from the inbox, or return None if it has not arrived."""
         return await take_now(self.models, round, source)
 
 
 class AdaptThenCombine(DPSGDNode):
-    """Mixes what the steps of a round made of the models: `x_i <- sum_j w_ij (x_j - lr * g_j(x_j))`."""
+    """Mixes the models after the local steps of a round: `x_i <- sum_j w_ij (x_j - lr * g_j(x_j))`."""
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         return await self.mix_with_neighbours(await self.run_local_steps(params, round), round)
@@ -157,7 +157,7 @@ class SecureMixing(rc.Extension, NeighbourSummation, DPSGDNode):  # pyright: ign
 
 
 def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
-    """Return the mean of a node's model and those it received, with the weights of Metropolis and Hastings."""
+    """Return the mean of a node's model and those it received, with Metropolis-Hastings weights."""
     weights = metropolis_hastings(mine.degree, [other.degree for other in received.values()])
     return _weighted_mean(mine, received, weights)
 
@@ -167,12 +167,12 @@ def _weighted_mean(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel],
 
 
 def stepped(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel], trained: Tensors) -> Tensors:
-    """Return the mixed model with what the steps of the round have changed in the node's own."""
+    """Return the mixed model plus the change from the node's local steps in this round."""
     return carried(mixed(mine, received), mine.params, trained)
 
 
 def metropolis_hastings(degree: int, degrees: Sequence[int]) -> list[float]:
-    """Return a node's own weight and that of each neighbour, from the numbers of neighbours of all of them."""
+    """Return a node's own weight and that of each neighbour, given their degrees."""
     if all(other == degree for other in degrees) and len(degrees) == degree:
         return [1 / (degree + 1)] * (degree + 1)  # to the bit: a mean of equal weights takes half the time
     weights = [1 / (1 + max(degree, other)) for other in degrees]
@@ -195,20 +195,20 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
-        data: a data set for each node; or one, or the name of one.
-        topology: the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is drawn anew in each
+        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
+        data: one data set per node; or a single data set, or its name.
+        topology: the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is resampled in each
             round, and a function `(round, ids, rng)` returns the edges of a round, from 1.
         sharing: what nodes send instead of whole models, such as `"jwins"`; see `rolecall.learn.sharing`.
         secure: `SecureSum()` or `"secagg"`: a node learns only the weighted sum of its neighbours' models.
         epochs: train for whole epochs in each round, instead of `local_steps` batches.
         keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
-        adapt_first: mix what the steps of a round made of the models, not the models before them.
-        deadline_s: how long a round waits for the models of neighbours, None for as long as they take.
+        adapt_first: mix the models after the local steps of a round instead of before them.
+        deadline_s: how long a round waits for the models of neighbours, or None for no limit.
         common: see `rolecall.architectures.base.peers.Common`.
     """
     if adapt_first and not issubclass(role_class(common.get("trainer") or AdaptThenCombine), AdaptThenCombine):
-        hint = "Derive the trainer from AdaptThenCombine, or leave adapt_first out"
+        hint = "Derive the trainer from AdaptThenCombine, or remove adapt_first"
         raise rc.errors.ConfigError("dpsgd", "trainer= overrides adapt_first=True", hint=hint)
     parameters = BuilderParameters("dpsgd", rounds=100, lr=0.3)
     worker = AdaptThenCombine if adapt_first else DPSGDNode

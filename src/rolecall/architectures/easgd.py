@@ -61,7 +61,7 @@ def app(
 
     Args:
         model, data, sharing, epochs, keep_optimizer, deadline_s, common: as for `dpsgd.app`.
-        tau: the workers exchange with the center every so many rounds.
+        tau: the number of rounds between two exchanges with the center.
         alpha: the moving rate, at most 1/n for n workers; by default 0.9/n.
     """
     training = LocalTraining(epochs, keep_optimizer)

@@ -1,4 +1,4 @@
-"""Epidemic Learning (de Vos et al. 2023): every node sends its model to a few others, drawn anew in each round.
+"""Epidemic Learning (de Vos et al. 2023): every node sends its model to a few others, resampled in each round.
 
 A node trains, sends its model to `s` others, and takes the plain mean of its own and those it received:
 `x_i <- (y_i + sum_j y_j) / (1 + number received)`. The modes differ in who sends to whom, and in who waits.
@@ -35,7 +35,7 @@ Mode = Literal["oracle", "local", "timeout"]
 class PeerSampler(ChangingGraph):
     """Draws who sends to whom in each round, for `count` nodes.
 
-    In the mode `local` the choices are independent. All are drawn on every node, so that it knows whom to wait for.
+    In the mode `local` the choices are independent. Every node samples all of them, so it knows whom to wait for.
     """
 
     def __init__(self, mode: Literal["oracle", "local"], fanout: int, count: int) -> None:
@@ -45,7 +45,7 @@ class PeerSampler(ChangingGraph):
         super().__init__(partial(draw, fanout), name_members("worker", count))
 
     def check(self) -> None:
-        """Raise `ConfigError` if no such graph can be drawn."""
+        """Raise `ConfigError` if no such graph can be generated."""
         fanout, count = self.fanout, len(self.members)
         check_ranges("epidemic", fanout=fanout)
         if not self.is_directed and fanout < count and (fanout * count % 2 or (fanout == 1 and count > 2)):
@@ -132,7 +132,7 @@ def app(
     Args:
         model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
         data: a data set for each node; or one, or the name of one.
-        mode: `oracle` draws a regular graph in each round. In `local`, each node sends to others drawn independently.
+        mode: `oracle` samples a regular graph in each round. In `local`, each node samples its receivers independently.
             `timeout` sends in the same way, and then listens for a fixed time instead of waiting for its senders.
         fanout: to how many others a node sends; `s` in the paper.
         sharing: what nodes send instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.

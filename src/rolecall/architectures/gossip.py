@@ -1,7 +1,7 @@
-"""Gossip learning (Hegedus, Danner, Jelasity 2019): no server, no rounds in common, and nobody waits for anybody.
+"""Gossip learning (Hegedus, Danner, Jelasity 2019): no server, no common rounds, and no node waits for another.
 
-Every node has a model and its age, the number of updates it has seen. Again and again it trains its model, pushes it to
-a neighbour, and merges what neighbours have pushed to it, each weighted by its age:
+Every node has a model and its age, the number of updates it has seen. It repeatedly trains its model, pushes it to a
+neighbour, and merges the models that it has received, each weighted by its age:
 `w <- (t w + sum_r t_r w_r) / (t + sum_r t_r)`, `t <- max(t, t_r)`.
 """
 
@@ -44,11 +44,10 @@ class EncodedAgedModel(AgedModel, frozen=True):
 
 
 class PushAggregator(PeerCaller):
-    """Pushes a node's models to `fanout` neighbours at a time, and keeps what they push until it is fetched.
+    """Pushes a node's model to `fanout` neighbours at a time, and stores received models until they are fetched.
 
-    Kept is the newest model of each, so that a slow node holds at most one for every neighbour.
-
-    A push goes on without a neighbour that fails, or does not answer within `deadline_s`.
+    Only the latest model of each neighbour is kept, which bounds the memory of a slow node. A push skips a neighbour
+    that fails or does not reply within `deadline_s`.
     """
 
     on_failure = "continue"
@@ -92,7 +91,7 @@ class GossipState(PeerState):
 
 
 class GossipNode(SharingPeer):
-    """Trains, pushes, merges; `period_s` is the least time between two of its pushes."""
+    """Trains, pushes and merges; `period_s` is the minimum time between two pushes."""
 
     lockstep = False
     aggregator: PushAggregator = rc.one()
@@ -128,13 +127,13 @@ class GossipNode(SharingPeer):
             self.state.age = found.extra
 
     async def push_model(self, params: Tensors, round: int) -> None:
-        """Push a model, or what the sharing method makes of it, with the node's age."""
+        """Push a model, encoded by the sharing method if there is one, with the node's age."""
         encoded, age = await self.encode_model(params, round), self.state.age
         model = AgedModel(params, age) if encoded is None else EncodedAgedModel(NO_TENSORS, age, encoded)
         await self.aggregator.push(model, round)
 
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
-        """Return the node's model merged with those it received, and take over the greatest of their ages."""
+        """Return the node's model merged with those it received, and adopt the highest of their ages."""
         if self.has_sharing_method:
             aged = {who: model for who, model in received.items() if model.age > 0}
             decoded = await self.decode_models(aged, params, self.state.round)
@@ -149,7 +148,7 @@ class GossipNode(SharingPeer):
 
 
 def merged(mine: AgedModel, received: Sequence[AgedModel]) -> AgedModel:
-    """Return the mean of models, each weighted by its age, so that one that has seen nothing counts for nothing."""
+    """Return the mean of models weighted by their ages, so that an untrained model has no weight."""
     models = [mine, *(other for other in received if other.age > 0)]
     params = Tensors.mean([m.params for m in models], [m.age for m in models]) if len(models) > 1 else mine.params
     return AgedModel(params, max(m.age for m in models))
@@ -171,16 +170,16 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
-        data: a data set for each node; or one, or the name of one.
-        topology: the graph of the nodes; see `rolecall.app.topologies`. In a `complete` one, who joins later is in.
+        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
+        data: one data set per node; or a single data set, or its name.
+        topology: the graph of the nodes; see `rolecall.app.topologies`. A `complete` graph includes late joiners.
             It may change from round to round, as in `dpsgd.app`.
         sharing: what nodes push instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.
         epochs: train for whole epochs in each round, instead of `local_steps` batches.
         keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
-        fanout: to how many neighbours a model is pushed.
-        period_s: the least time between two pushes of a node.
-        deadline_s: how long a push waits for a neighbour, which takes a model at once unless it is overloaded or lost.
+        fanout: the number of neighbours that each model is pushed to.
+        period_s: the minimum time between two pushes of a node.
+        deadline_s: how long a push waits for a neighbour, which replies immediately unless overloaded or lost.
         common: see `rolecall.architectures.base.peers.Common`.
     """
     parameters = BuilderParameters("gossip", rounds=150, lr=0.3)

@@ -102,7 +102,7 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, AdaptThenCombine):
     async def _average_and_adapt(self, params: Tensors, round: int) -> Tensors:
         loss = self.unreported[-1].loss
         if loss is None:
-            hint = "Let the function train= return its loss, or leave adaptive out"
+            hint = "Return the loss from the train= function, or remove adaptive"
             raise ConfigError(f"{self.id}: adaptive", "the period follows the loss, which is not measured", hint=hint)
         # One all-reduce carries the model and the loss, so that all workers in it compute the same period.
         mine = await merging(self, params, _append_loss, params, loss)

@@ -173,9 +173,9 @@ def app(
     """Build an application for `rc.run` from a model and data; options as for `ps.app`. A round is one update.
 
     Args:
-        samples: the server asks for the gradients when all workers together have reported so many samples. On simulated
-            nodes without `devices`, batches take no time, and every worker reads this many.
-        period_s: it asks after so many seconds at the latest.
+        samples: the server asks for the gradients when the workers have reported this many samples in total. On
+            simulated nodes without `devices`, batches take no time, and every worker reads this many.
+        period_s: the maximum time in seconds before it asks.
     """
     return build("pdp", ProactiveServer, model, data, samples, period_s, batch_size, shards, common)
 

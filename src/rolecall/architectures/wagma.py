@@ -1,15 +1,14 @@
 """WAGMA-SGD, wait-avoiding group model averaging (Li, Ben-Nun, Nadiradze and others 2020).
 
-After each step a worker averages its model with those of a group of workers, another group in each step, without
-waiting for the slow among them: the first of a group to be ready has the models of the group summed as they are, and
-those that are not ready count with what they had after the step before. All `tau` steps everybody averages with
-everybody, and waits for that.
+After each step, a worker averages its model within a group that changes at every step, without waiting for slow
+members. The first member to be ready triggers the sum, and members that are not ready contribute their model from the
+previous step. Every `tau` steps, all workers wait for a global average.
 
-With `w'` the model after the step and S the members of the group, a worker whose `w'` is in the sum goes on with
-`sum / S`, one that comes too late with `(sum + w') / (S + 1)`.
+Let `w'` be the model after the step and S the group size. A worker whose `w'` is in the sum continues with `sum / S`,
+and a late one with `(sum + w') / (S + 1)`.
 
-A lost worker ends the run, unless there is a deadline or a failure policy. Then the workers agree on who takes part
-before each global average, and the groups until the next one are formed of these workers.
+A lost worker ends the run, unless there is a deadline or a failure policy. In that case the workers agree on the
+participants before each global average, and form groups from these until the next one.
 """
 
 from __future__ import annotations
@@ -48,14 +47,14 @@ class Contribution(msgspec.Struct, frozen=True):
 
 
 class GroupMean(msgspec.Struct, frozen=True):
-    """The mean of a group's models, and after which of its steps each member's was."""
+    """The mean of a group's models, and the step that each member's model comes from."""
 
     params: Tensors
     steps: dict[rc.RoleId, int]
 
 
 class GroupAggregator(Tolerant):
-    """Keeps a worker's last model, and averages the last models of a group; the first of each does that for all."""
+    """Holds a worker's latest model. The first member of each group averages the group's latest models for all."""
 
     members: rc.Group[GroupAggregator] = rc.many()
 
@@ -79,12 +78,12 @@ class GroupAggregator(Tolerant):
 
     @rc.service
     async def offer(self, mine: Contribution) -> None:
-        """Make this the worker's last model."""
+        """Store the worker's latest model."""
         self.last = mine
 
     @rc.service
     async def regroup(self, nodes: list[str], step: int) -> None:
-        """Form the groups after a step of the members on these nodes, which all have been given."""
+        """After a step, form the groups from the members on these nodes; all members get the same list."""
         members = self.members
         self.all = members.only(who for who in members if who.home in nodes or who == self.id)
         for abandoned in [earlier for earlier in self.means if earlier < step]:
@@ -92,14 +91,14 @@ class GroupAggregator(Tolerant):
 
     @rc.service
     async def average(self, step: int) -> GroupMean:
-        """Return the mean of the worker's group in a step; nobody is waited for."""
+        """Return the mean of the worker's group in a step, without waiting for slow members."""
         members = self.all = self.all or self.members
         ranks = group_of(members.rank(self.id), step, self.size, len(members))
         return await members.at(ranks[0]).mean(step, [members.ids[rank] for rank in ranks])
 
     @rc.service(concurrent=True, allow="members")
     async def mean(self, step: int, group: list[rc.RoleId]) -> GroupMean:
-        """Return the mean of a group in a step, made when the first of its members asks."""
+        """Return the mean of a group in a step, computed when the first member requests it."""
         async with self.averaging:
             if step not in self.means:
                 self.means[step] = await self.averaged(group)
@@ -124,17 +123,17 @@ class GroupAggregator(Tolerant):
 
     @rc.service(concurrent=True, allow="members")
     async def contribute(self) -> Contribution:
-        """Return the worker's last model, whatever step it is after."""
+        """Return the worker's latest model, whichever step it comes from."""
         if self.last is None:
             raise rc.errors.LifecycleError(f"{self.id} has no model yet. Call `offer` with one first.")
         return self.last
 
 
 class WAGMAWorker(Matchmaker, Peer):
-    """Makes a step, then averages with its group as it is, or, all `tau` steps, with everybody.
+    """Takes a step, then averages with its group's latest models or, every `tau` steps, with all workers.
 
-    Without a deadline or a failure policy, the application fails with a worker that is lost. With one, a worker keeps
-    its own model in a round whose average fails.
+    Without a deadline or a failure policy, a lost worker fails the application. With one, a worker keeps its own model
+    in a round whose average fails.
     """
 
     on_failure = "fail"
@@ -208,17 +207,17 @@ class WAGMAWorker(Matchmaker, Peer):
         await self.group.offer(Contribution(self.params, found.round - 1))
 
     async def merge(self, trained: Tensors, mean: GroupMean, round: int) -> Tensors:
-        """Return the mean of the group, of which the worker's model is already a part or comes late."""
+        """Return the mean of the group, adding the worker's model if it was too late to be included."""
         if mean.steps.get(self.group.id) == round:
             return mean.params
         return await merging(self, trained, Tensors.mean, [mean.params, trained], [len(mean.steps), 1])
 
 
 def group_of(rank: int, step: int, size: int, count: int) -> list[int]:
-    """Return the ranks of a member's group in a step: those that differ in some bits alone, other bits in each step.
+    """Return the ranks of a member's group in a step: those that differ from `rank` only in certain bits.
 
-    Which bits goes round: `log2(size)` of them, from `step * log2(size)` on. With a `count` that is no power of two
-    some groups are smaller.
+    The bits rotate with the step: `log2(size)` of them, starting at `step * log2(size)`. If `count` is not a power of
+    two, some groups are smaller.
     """
     bits, width = max(1, (count - 1).bit_length()), size.bit_length() - 1
     free = sum({1 << (step * width + bit) % bits for bit in range(width)})
@@ -237,10 +236,10 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
-        data: a data set for each node; or one, or the name of one.
-        size: the members of a group, a power of two (published: about the square root of the number of nodes).
-        tau: everybody averages with everybody all so many steps.
+        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
+        data: one data set per node; or a single data set, or its name.
+        size: the group size, a power of two. The paper uses about the square root of the number of nodes.
+        tau: the number of steps between two global averages.
         deadline_s: how long a group waits for a member that does not answer; the global average waits `tau` times as
             long for late workers. With a deadline, the run also continues without workers that are lost.
         common: see `rolecall.architectures.base.peers.Common`.

@@ -32,7 +32,7 @@ class _Drawn(NamedTuple):
 class ChangingGraph:
     """A graph for each round, which every node derives from the run's seed without a message.
 
-    A node that lags behind gets the graph of its own round. The nodes of one process share the graphs they have drawn.
+    A node that lags behind gets the graph of its own round. The nodes of one process share the sampled graphs.
     """
 
     is_directed = False

@@ -26,9 +26,9 @@ Vector = npt.NDArray[Any]
 
 
 class PartialSum(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A part of a sum on its way: of which step, after how many hops, and how long the whole vector is.
+    """A chunk of a sum in transit, with its step, its hop, and the length of the whole vector.
 
-    `formation` tells the attempts at a step apart; see `AllReduceAggregator.reform`.
+    `formation` distinguishes the attempts at a step; see `AllReduceAggregator.reform`.
     """
 
     step: int
@@ -57,10 +57,10 @@ class _Abandoned:
 
 
 class AllReduceAggregator(rc.Role):
-    """Sums vectors with the other members, so that all end with the same bits; subclasses say by which way.
+    """Sums vectors with the other members, with bitwise identical results; subclasses define the algorithm.
 
-    The members are those there are at the first sum, unless a step names its own. When one of them is lost, `reduce`
-    fails at every other with `RoleLost`, which names it. They continue after `reform`, or with another `among`.
+    The members are those present at the first sum, unless a step names its own. When one is lost, `reduce` fails on all
+    others with a `RoleLost` that names it. They can continue after `reform`, or with a different `among`.
     """
 
     members: rc.Group[AllReduceAggregator] = rc.many()
@@ -78,13 +78,13 @@ class AllReduceAggregator(rc.Role):
     async def reduce(
         self, mine: Tensors, step: int, among: list[rc.RoleId] | None = None, weight: float | None = None
     ) -> Tensors:
-        """Return the mean of what all members give for a step, summed as float32 or a dtype that holds more.
+        """Return the mean of all members' tensors for a step, summed in float32 or a wider dtype.
 
-        Counters and frozen tensors stay as they are here.
+        Counters and frozen tensors keep their local values.
 
         Args:
-            among: the aggregators that take part in this step, this one included. Each of them passes the same.
-            weight: this member's weight in the mean. Either all pass one, or none does.
+            among: the aggregators that take part in this step, including this one. All must pass the same list.
+            weight: this member's weight in the mean. Either all members pass one, or none does.
         """
         self.all = self.all or self.members
         among = self._formed if among is None else among
@@ -98,7 +98,7 @@ class AllReduceAggregator(rc.Role):
             if lost is None:
                 self._among = None if among is None else self.members.only(among)
                 return await self._average(mine, step, weight)
-        problem = f"{self.id} cannot go on with step {step} without it"
+        problem = f"{self.id} cannot continue step {step} without it"
         raise rc.errors.RoleLost(str(lost or self.lost), problem, "unknown")
 
     @rc.service(concurrent=True)
@@ -145,7 +145,7 @@ class AllReduceAggregator(rc.Role):
 
     @property
     def rank(self) -> int:
-        """This member's place in that order."""
+        """This member's index in `ring`."""
         return self.ring.rank(self.id)
 
     async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:

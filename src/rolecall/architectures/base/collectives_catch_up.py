@@ -53,7 +53,7 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         if await merging(self, params, is_rounded_away):
             self._has_warned_of_rounding = True
             text = "the codec rounds the model by more than round %d has changed it, so training may stall. %s"
-            self.logger.warning(text, round, "Leave codec out, or make more local steps")
+            self.logger.warning(text, round, "Remove codec, or use more local steps")
 
     async def report_round(self, round: int, params: Tensors) -> None:
         self._note_lost_peers(round)

@@ -74,4 +74,4 @@ def refuse_local_steps(builder: str, common: Common) -> None:
     """Raise `ConfigError` where a builder that averages gradients was given several local steps."""
     if (local_steps := common.get("local_steps", 1)) != 1:
         problem = f"local_steps is {local_steps}, but all workers make each step together"
-        raise ConfigError(builder, problem, hint="Leave it out, or use moshpit or prsgd for local steps")
+        raise ConfigError(builder, problem, hint="Remove it, or use moshpit or prsgd for local steps")

@@ -121,7 +121,7 @@ class CompressingClient(Worker, _Codecs):
         """Refuse work that bypasses the codecs, which would otherwise have no effect."""
         if self._is_compressing() and not self._decoded_calls and not isinstance(self, CompressingRelay):
             problem = "its coordinator calls it directly, so upload= and download= would have no effect"
-            raise ConfigError(str(self.id), problem, hint="Call the clients with `call_round`, or leave the codecs out")
+            raise ConfigError(str(self.id), problem, hint="Call the clients with `call_round`, or remove the codecs")
         with super().busy():
             yield
 

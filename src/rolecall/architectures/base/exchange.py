@@ -49,7 +49,7 @@ class _RoundsBefore:
 
 
 class PeerCaller(Tolerant):
-    """Calls other peers, and needs none of them to answer."""
+    """Calls other peers, and tolerates any number of them failing."""
 
     async def call_peers(
         self,
@@ -72,7 +72,7 @@ class PeerCaller(Tolerant):
 class RoundExchange(PeerCaller):
     """Exchanges messages with other peers, round by round.
 
-    A peer that is lost, or whose message has not come after `deadline_s`, is excluded from that round and reported by
+    A peer that is lost, or whose message misses `deadline_s`, is excluded from that round and reported by
     name. Its message is dropped if it comes later. Messages of later rounds wait in the inbox until they are needed.
     """
 
@@ -103,7 +103,7 @@ class RoundExchange(PeerCaller):
     async def send_values(
         self, values: Mapping[rc.RoleId, object], round: int, *, to: rc.Group[Any], phase: str = ""
     ) -> None:
-        """Like `send_value`, with a value of its own for each receiver."""
+        """Like `send_value`, with a separate value for each receiver."""
         messages = [(to.only([who]), PeerMessage(round, phase, values[who])) for who in to]
         await self.send_messages(RoundExchange.peer_messages, messages, round)
 
@@ -151,7 +151,7 @@ class RoundExchange(PeerCaller):
     ) -> dict[rc.RoleId, M]:
         """Return the message of each source that sends one in time; the counterpart of `send_messages`.
 
-        At the deadline, `poll` takes the message of a source if it is there.
+        At the deadline, `poll` takes the message of a source if it has arrived.
         """
         key = round if phase is None else _Key(round, phase)
         expected = list(sources)

@@ -19,7 +19,7 @@ class GraphPeer(Peer):
 
     With the element `changing_graph`, the relationship holds all peers, and `neighbours_in` picks those of a round.
 
-    A neighbour that returns is at another round than this peer. The two agree on the first round that neither has
+    A returning neighbour is at a different round than this peer. The two agree on the first round that neither has
     begun, and exchange again from then on. The one that was away downloads a neighbour's model and skips to that round.
     """
 

@@ -89,7 +89,7 @@ def parameter_server_app(
     if worker_options.get("keep_optimizer"):
         require_kept_optimizer(model)
     if pushes == "gradient" and getattr(model, "has_personal_layers", False) is True:
-        hint = "Use an architecture whose workers make steps, such as fedavg or fedasync, or leave local= out"
+        hint = "Use an architecture whose workers make steps, such as fedavg or fedasync, or remove local="
         raise ConfigError(name, "personal layers would never be trained, since workers only push gradients", hint=hint)
     _check_shards(name, shards, server, model)
     usual = {"rounds": 100, "lr": 0.1, "quorum": 0.5, "deadline_s": None}
@@ -149,5 +149,5 @@ def _check_shards(name: str, shards: int, server: type[ParameterServer], model: 
     if shards == 1:
         return
     if not issubclass(server, GradientServer):
-        raise ConfigError("shards", f"{server.__name__} is no GradientServer", hint="Leave shards= out")
+        raise ConfigError("shards", f"{server.__name__} is not a GradientServer", hint="Remove shards=")
     require_shardable(model)

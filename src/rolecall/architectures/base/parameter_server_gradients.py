@@ -82,7 +82,7 @@ class GradientServer(ParameterServer):
         return 1.0
 
     def scale_lr(self, gradients: int) -> float:
-        """Return the factor on the learning rate for a step along the mean of so many gradients."""
+        """Return the factor on the learning rate for a step along the mean of this many gradients."""
         return min(1.0, gradients / len(self.clocks))
 
     def fault(self, sent: Push, like: Tensors) -> str | None:

@@ -71,7 +71,7 @@ class ParameterShard(ServerLink):
     async def load(self, tensors: Tensors) -> None:
         """Start from these tensors, and forget all unfinished jobs."""
         if self.state.memory and self.state.names not in (None, list(tensors)):
-            self.logger.warning("it holds other tensors from now on, so its optimizer starts anew")
+            self.logger.warning("it now holds different tensors, so its optimizer state is reset")
             self.state.memory = None
         self.state.names = list(tensors)
         self._is_loaded = True
@@ -291,7 +291,7 @@ def require_shardable(model: object) -> None:
     """Raise `ConfigError` for a model whose steps need the whole gradient."""
     if isinstance(getattr(model, "clip_norm", None), int | float):  # of a class, it is a property
         problem = "the model's clip_norm needs the norm of the whole gradient, and a shard has only a part"
-        raise ConfigError("shards", problem, hint="Leave out shards= or clip_norm=")
+        raise ConfigError("shards", problem, hint="Remove shards= or clip_norm=")
 
 
 def with_shards(app: rc.App, shards: int) -> rc.App:

@@ -165,15 +165,15 @@ def peers_app(
     parameters: BuilderParameters | None = None,
     unused: Collection[str] = (),
 ) -> rc.App:
-    """Build an application of equal nodes, `node1` and so on, each with a role `worker`; for the builders.
+    """Build an application of identical nodes, `node1` and so on, each with a role `worker`; used by the builders.
 
     Args:
-        options: further options of the workers.
-        elements: further elements of the workers.
-        beside: further roles that every node has.
-        related: the relationships of these roles of every node, by role.
-        parameters: those that the builder has collected, with its defaults.
-        unused: options of `Replica` that this kind of worker has no use for.
+        options: additional options of the workers.
+        elements: additional elements of the workers.
+        beside: additional roles on every node.
+        related: the relationships of each node's roles, by role.
+        parameters: the parameters that the builder has collected, with its defaults.
+        unused: options of `Replica` that this kind of worker does not use.
     """
     check_options(common, Common, name)
     parameters = parameters or BuilderParameters(name)

@@ -60,7 +60,7 @@ class SecretSampling(rc.Extension, ClientSelector):
 
     @rc.service
     async def describe_sampling(self, clients: list[rc.RoleId]) -> ClientSampling | None:
-        """Return how `select` samples from these clients; None if that is no secret random sample."""
+        """Return how `select` samples from these clients; None if that is not a secret random sample."""
         selecting = [base for base in type(self).__mro__ if "select" in vars(base)]
         if not isinstance(self.privacy, CentralDP) or selecting[:2] != [SecretSampling, RandomSelector]:
             return None
@@ -195,7 +195,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     ) -> Tensors:
         """Run a round of DP-FedAvg. The divisor is fixed, so a client that fails counts as one without a change."""
         if await self._get_weighting("privacy") == "loss":
-            raise ConfigError("privacy", "weights by loss depend on private data", hint="Leave rule= out")
+            raise ConfigError("privacy", "weights by loss depend on private data", hint="Remove rule=")
         chosen = self._drop_departed(chosen)
         if self.secure is not None and chosen:
             total = await self._sum_masked(self.secure, "equal", bound, chosen, round, params)
@@ -269,14 +269,14 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         weighting = await ask_optional(lambda: self.aggregator.streamed_weighting())
         if weighting is None or overrides(self, Coordinator, ("merged",)):
             problem = "the rule or aggregator needs each client's update, and gets only their sum"
-            raise ConfigError(option, problem, hint="Leave rule= and aggregator= out, or use LocalDP alone")
+            raise ConfigError(option, problem, hint="Remove rule= and aggregator=, or use LocalDP alone")
         return weighting
 
     def _require_own_methods(self, option: str, *names: str) -> None:
         for name in names:
             if overrides(self, Coordinator, (name,)):
                 problem = f"{type(self).__name__} overrides `{name}`, which handles updates as their clients made them"
-                raise ConfigError(option, problem, hint=f"Use the packaged coordinator, or leave {option}= out")
+                raise ConfigError(option, problem, hint=f"Use the packaged coordinator, or remove {option}=")
 
 
 def check_selector(selector: type[rc.Role], secure: SecureSum | None, privacy: CentralDP | LocalDP | None) -> None:
@@ -290,9 +290,9 @@ def refuse_codecs(upload: object, download: object) -> None:
     """Raise `ConfigError` if there is a codec beside a secure sum."""
     if upload is not None:
         problem = "masks cancel only in dense vectors of integers, which an upload codec would not keep"
-        raise ConfigError("secure", problem, hint="Leave upload= out; bits=32 halves uploads, in a smaller range")
+        raise ConfigError("secure", problem, hint="Remove upload=; bits=32 halves uploads, in a smaller range")
     if download is not None:
-        raise ConfigError("secure", "a secure round sends the model whole", hint="Leave download= out")
+        raise ConfigError("secure", "a secure round sends the model whole", hint="Remove download=")
 
 
 def _require_large_samples(sampling: ClientSampling, least: int, accepted: float) -> None:

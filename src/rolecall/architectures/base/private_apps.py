@@ -98,10 +98,10 @@ def _check_server(
     if rule is not None and type(rule) is not WeightedMean and (secure or isinstance(privacy, CentralDP)):
         name = f"rule={rule!r}" if isinstance(rule, str) else type(rule).__name__
         problem = f"{name} needs each client's update, and gets only their sum"
-        raise ConfigError("secure" if secure else "privacy", problem, hint="Leave rule= out, or use LocalDP alone")
+        raise ConfigError("secure" if secure else "privacy", problem, hint="Remove rule=, or use LocalDP alone")
     if privacy and isinstance(rule, WeightedMean) and rule.weighting != "equal":
         problem = f"weights by {rule.weighting} would let one client's data exceed the clipping bound"
-        raise ConfigError("privacy", problem, hint="Leave rule= out: all clients then have the same weight")
+        raise ConfigError("privacy", problem, hint="Remove rule=; all clients then have the same weight")
     check_selector(role_class(server["selector"]), secure, privacy)
 
 

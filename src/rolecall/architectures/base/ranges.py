@@ -69,7 +69,7 @@ def check_count(who: object, least: int, **options: Any) -> None:
     """Raise `ConfigError` for anything but a whole number from `least` on, also for None."""
     for name, value in options.items():
         if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < least:
-            raise _make_error(who, f"{name} is {value!r}", f"Give a whole number, {least} or more")
+            raise _make_error(who, f"{name} is {value!r}", f"Give an integer, {least} or more")
 
 
 def _check(who: object, options: Mapping[str, Any], is_valid: Callable[[Any], bool], hint: str) -> None:

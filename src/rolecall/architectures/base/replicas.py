@@ -49,15 +49,15 @@ class _KeywordFields(msgspec.Struct, kw_only=True):
 
 
 class PeerState(_KeywordFields):
-    """The rounds done, the node's own model after them, and what its training remembers.
+    """The completed rounds, the node's own model after them, and its training state.
 
     Attributes:
         rejoined: for each neighbour that was lost and has returned, the round from which the two exchange again.
         overlay: the neighbours of every node in the topology `knn`.
-        sharing_state: what the sharing method remembers; `sharing_name` says which method that is.
-        downloaded_round: the round up to which it skips, having taken the model of a peer that was ahead.
-        reachable_peers: how many peers, with itself, it could average with in its last round; 0 if it does not count.
-        is_cut_off: it made its last round without most of its peers.
+        sharing_state: the state of the sharing method, which `sharing_name` names.
+        downloaded_round: the round that the node skips to after downloading the model of a peer that was ahead.
+        reachable_peers: how many peers, including itself, it could average with in its last round; 0 if not tracked.
+        is_cut_off: whether it ran its last round without most of its peers.
     """
 
     round: int = 0
@@ -78,10 +78,10 @@ class LocalTraining(msgspec.Struct, frozen=True):
 
 
 class Replica(RoundHooks, Worker):
-    """Holds a model, and makes steps on the local data by the optimizer of the model, whose state it keeps.
+    """Holds a model and its optimizer state, and trains it on the local data.
 
-    The batches of a node are one endless sequence, decided by its seed; `local_steps` of them are a round's. All
-    `test_every` rounds, and after the last, it reports, and `after_round` is called, for testers to extend.
+    A node's batches form one endless sequence, determined by its seed; a round uses `local_steps` of them. Every
+    `test_every` rounds and after the last one, it reports and calls `after_round`, which testers extend.
     """
 
     model: Differentiable = rc.element()
@@ -124,7 +124,7 @@ class Replica(RoundHooks, Worker):
             raise ConfigError(name, "it takes only a fixed topology", hint="Derive it from GraphPeer")
 
     async def teardown(self) -> None:
-        """Leave the element `model` with the node's parameters, as which it is saved."""
+        """Load the node's parameters into the element `model`, so that they are saved."""
         if self.state.params is not None:
             self.model.load(self.personal(self.state.params))
 
@@ -133,7 +133,7 @@ class Replica(RoundHooks, Worker):
 
     @property
     def params(self) -> Tensors:
-        """The node's model as it is now; at the start, the one common to all."""
+        """The node's current model; all nodes start from the same one."""
         if self.state.params is None:
             self.state.params = self.model.parameters()
         return self.state.params
@@ -149,9 +149,10 @@ class Replica(RoundHooks, Worker):
         return found
 
     async def try_gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient | None:
-        """Like `gradient`, but report one that is not finite, as after a bad batch, and return None.
+        """Like `gradient`, but report a non-finite gradient, such as that of a bad batch, and return None.
 
-        Raises `CallerError` for the third in a row: one bad sample can end an epoch and begin the next.
+        Raises `CallerError` for the third in a row. Two are allowed, since one bad sample can end an epoch and begin
+        the next.
         """
         try:
             found = await self.gradient(params, step, data)
@@ -182,7 +183,7 @@ class Replica(RoundHooks, Worker):
         """Return `params` after a step on each of the batches with these numbers, of `data` or else the node's own.
 
         Steps that end in NaN or infinite values, as after a bad batch, are discarded: the node keeps its earlier model.
-        Raises `CallerError` where those of the next round do, too.
+        Raises `CallerError` if this happens again in the next round.
         """
         data = self.data if data is None else data
         return await self._run_training(params, round, data, self._batch_samples(data) * len(steps), steps=steps)
@@ -232,7 +233,7 @@ class Replica(RoundHooks, Worker):
         return round % self.test_every == 0 or round == self.rounds
 
     async def report_round(self, round: int, params: Tensors) -> None:
-        """Report what was done up to a round, from 1, and have the model tested, where it is time to."""
+        """Report the work up to a round (counted from 1), and test the model, if a test is due."""
         if self.is_test_round(round):
             samples, means = sum(update.samples for update in self.unreported), mean_metrics(self.unreported)
             self.unreported = []
@@ -256,4 +257,4 @@ def require_finite(params: Tensors, what: str, memory: Tensors | None = None) ->
     """Return `params`; raise `CallerError`, which names `what`, where they or `memory` hold NaN or infinite values."""
     if params.isfinite() and (memory is None or memory.isfinite()):
         return params
-    raise NotFinite(f"{what} is not finite. The step size may be too large, or the data hold NaN.")
+    raise NotFinite(f"{what} is not finite. The step size may be too large, or the data may contain NaN.")

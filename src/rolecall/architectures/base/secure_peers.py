@@ -130,7 +130,7 @@ def check_mixing(secure: SecureSum | None, sharing: Sharing | None) -> None:
         raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
     if sharing is not None and not (type(sharing) is Full and sharing.codec is None):
         problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
-        raise ConfigError("secure", problem, hint="Leave sharing= out; SecureSum(bits=32) halves the messages")
+        raise ConfigError("secure", problem, hint="Remove sharing=; SecureSum(bits=32) halves the messages")
 
 
 def _mask(

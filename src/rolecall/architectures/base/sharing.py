@@ -20,7 +20,7 @@ AnySharing: TypeAlias = Sharing | Codec | str | None
 class SharingPeer(Peer):
     """A peer that encodes, decodes and merges models by the element `sharing_method`, if it has one.
 
-    The method's state is part of the role's. It starts anew when a run is resumed with another method.
+    The method's state is part of the role's. It is reset when a run is resumed with another method.
     """
 
     sharing_method: Sharing | None = rc.element(optional=True)

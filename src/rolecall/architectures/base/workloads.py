@@ -88,7 +88,7 @@ def model_element(model: AnyModel) -> rc.ElementSpec:
 
 
 def made_model(make: Any, seed: int = 0) -> Model:
-    """Return a `Model`, given a module, its class, a function that returns a module or a `Model`, or a `Model`."""
+    """Return a `Model` built from a module, its class, a factory of modules or `Model`s, or another `Model`."""
     if _is_model(make):
         return cast(Model, copy.deepcopy(make))
     if isinstance(make, type) or hasattr(make, "state_dict"):

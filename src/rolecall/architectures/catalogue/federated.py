@@ -12,19 +12,19 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10},
     ),
     "fedprox": Demo(
-        "FedProx: federated averaging whose clients stay near to the global model",
+        "FedProx: federated averaging whose clients stay close to the global model",
         "fedprox",
         {"rounds": 30, "fraction": 0.5, "epochs": 3, "mu": 0.1, "batch_size": 16, "lr": 0.2},
         {"clients": 10},
     ),
     "scaffold": Demo(
-        "SCAFFOLD: federated averaging whose clients know how their gradients differ from those of all",
+        "SCAFFOLD: federated averaging with control variates that correct client drift",
         "scaffold",
         {"rounds": 30, "fraction": 0.5, "epochs": 3, "batch_size": 16, "lr": 0.2},
         {"clients": 10},
     ),
     "fednova": Demo(
-        "FedNova: federated averaging in which clients that make more steps do not count for more",
+        "FedNova: federated averaging that normalizes each update by its number of local steps",
         "fednova",
         {"rounds": 30, "fraction": 0.5, "epochs": 3, "batch_size": 16, "lr": 0.2},
         {"clients": 10},
@@ -36,7 +36,7 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10},
     ),
     "fedsgd": Demo(
-        "FedSGD: clients send gradients, the server makes the steps",
+        "FedSGD: clients send gradients, and the server applies them",
         "fedsgd",
         {"rounds": 200, "fraction": 1.0, "batch_size": 32, "lr": 0.3},
         {"clients": 10},

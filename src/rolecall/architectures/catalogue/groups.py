@@ -6,7 +6,7 @@ from rolecall.architectures.catalogue.demo import Demo
 
 DEMOS: dict[str, Demo] = {
     "ring-allreduce": Demo(
-        "synchronous SGD without a server: chunks of the gradients travel round a ring",
+        "synchronous SGD without a server: chunks of the gradients are passed around a ring",
         "allreduce",
         {"rounds": 60, "batch_size": 32, "lr": 0.5},
         {"kind": "ring", "clients": 10},
@@ -24,7 +24,7 @@ DEMOS: dict[str, Demo] = {
         {"kind": "tree", "clients": 10},
     ),
     "wagma": Demo(
-        "WAGMA-SGD: nodes average in changing groups, without waiting for the slow among them",
+        "WAGMA-SGD: nodes average in changing groups, without waiting for stragglers",
         "wagma",
         {"rounds": 150, "size": 4, "tau": 10, "batch_size": 32, "lr": 0.3},
         {"clients": 10},
@@ -42,7 +42,7 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10},
     ),
     "rna": Demo(
-        "RNA: a randomly probed worker starts a partial all-reduce, without waiting for the slow",
+        "RNA: a randomly probed worker starts a partial all-reduce, without waiting for stragglers",
         "rna",
         {"rounds": 130, "probes": 2, "batch_size": 32, "lr": 0.3},
         {"clients": 10, "devices": [1, 1, 1, 1, 0.5]},

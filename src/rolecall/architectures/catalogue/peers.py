@@ -6,7 +6,7 @@ from rolecall.architectures.catalogue.demo import Demo
 
 DEMOS: dict[str, Demo] = {
     "gossip": Demo(
-        "gossip learning: nodes push models to neighbours and merge by age; nobody waits for anybody",
+        "gossip learning: nodes push models to neighbours and merge by age; no node waits for another",
         "gossip",
         {"rounds": 150, "fanout": 4, "period_s": 0.03, "batch_size": 32, "lr": 0.3},
         {"clients": 10},
@@ -36,7 +36,7 @@ DEMOS: dict[str, Demo] = {
         {"mode": "timeout", "clients": 10},
     ),
     "adpsgd": Demo(
-        "AD-PSGD: nodes average in pairs while they compute; who is busy refuses",
+        "AD-PSGD: nodes average in pairs while they compute; a busy node refuses requests",
         "adpsgd",
         {"rounds": 200, "tries": 4, "batch_size": 32, "lr": 0.5},
         {"clients": 10},
