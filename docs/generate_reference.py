@@ -18,7 +18,7 @@ ARCHITECTURES = sorted({f"rolecall.architectures.{demo.module}" for demo in CATA
 # A name that several modules export is documented in the first, so the general ones come first.
 MODULES = list(dict.fromkeys([*sorted(PUBLIC_MODULES, key=lambda name: name.count(".")), *ARCHITECTURES]))
 # Hundreds of signatures mention `resume` or `checkpoint`; a search should find the page that explains them.
-FRONT_MATTER = "---\nsearch:\n  boost: 0.1\n---\n\n"
+FRONT_MATTER = "---\nsearch:\n  boost: 0.01\n---\n\n"
 
 
 def on_config(config: MkDocsConfig) -> None:
