@@ -76,3 +76,30 @@ def test_an_unknown_kind_names_the_known_ones(rolecall, tmp_path):
     done = rolecall("new", tmp_path / "a", "--like", "fedprox")
     assert done.code == 2
     assert all(kind in done.err for kind in KINDS)
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.may_block("it waits for another process")
+def test_seeds_change_the_initial_weights_and_clipping_spares_statistics(rolecall, tmp_path):
+    pytest.importorskip("torch")
+    for like in KINDS:
+        assert rolecall("new", tmp_path / like, "--like", like).code == 0
+        assert "make_model()" not in (tmp_path / like / "app.py").read_text()
+    script = """if True:
+        import rolecall as rc
+        from app import ClippingTrainer, app, fedavg, train
+        from torch import nn
+
+        first, again, other = (rc.run_sync(app, seed=seed, overrides=["rounds=1", "lr=1e-9"]) for seed in (1, 1, 2))
+        assert first.digest == again.digest and first.final.distance(other.final) > 1
+        model = nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 4))
+        plain, clipped = (
+            rc.run_sync(fedavg.app(model, train, trainer=trainer, clients=3, rounds=1, lr=1.0), seed=0).final
+            for trainer in (fedavg.Trainer, ClippingTrainer)
+        )
+        assert not clipped.allclose(plain)
+        for name in ("0.running_var", "0.num_batches_tracked"):
+            assert (clipped[name] == plain[name]).all(), name
+    """
+    done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path / "fedavg", capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr.decode()
