@@ -321,3 +321,11 @@ def test_the_import_policy_of_a_node_covers_classes_named_in_text():
 def test_a_number_in_a_message_is_sent_as_an_array():
     encoded = Encoded({"scale": np.float32(2.5), "count": 3})
     assert encoded.array("scale", np.float32, 1).tolist() == [2.5] and encoded.array("count", np.int64, 1) == 3
+
+
+def test_an_array_of_any_shape_is_read_as_a_vector():
+    encoded = Encoded({"rows": np.arange(6, dtype=np.float16).reshape(2, 3).T, "one": np.array(2, np.float16)})
+    assert encoded.array("rows", np.float16, 6).tolist() == [0, 3, 1, 4, 2, 5]
+    assert encoded.array("one", np.float16).shape == (1,)
+    with pytest.raises(MalformedUpdate, match=r"is float16 \[3, 2\], expected float16 \[5\]"):
+        encoded.array("rows", np.float16, 5)

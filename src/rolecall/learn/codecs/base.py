@@ -46,14 +46,14 @@ class Encoded(msgspec.Struct, frozen=True, array_like=True):
         return sum(array.nbytes for array in self.arrays.values()) + sum(map(len, self.blobs.values()))
 
     def array(self, name: str, dtype: npt.DTypeLike, size: int | None = None) -> Array:
-        """Return a vector of this dtype, and of this size if one is given."""
+        """Return an array of this dtype, and of this size if one is given, as a vector, whatever its shape was."""
         found = self.arrays.get(name)
         if not isinstance(found, np.ndarray):
             raise MalformedUpdate(f"it has no array {name!r}")
-        if found.dtype != dtype or found.ndim != 1 or size not in (None, found.size):
+        if found.dtype != dtype or size not in (None, found.size):
             expected = f"{np.dtype(dtype)} [{'n' if size is None else size}]"
             raise MalformedUpdate(f"array {name!r} is {found.dtype} {list(found.shape)}, expected {expected}")
-        return found
+        return found if found.ndim == 1 else found.reshape(-1)
 
     def blob(self, name: str, size: int | None = None) -> bytes:
         """Return a byte string, of this length if one is given."""
