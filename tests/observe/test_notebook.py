@@ -11,6 +11,7 @@ from rolecall.comparing.meter import Point
 from rolecall.comparing.results import Comparison
 from rolecall.comparing.runs import ComparedRun
 from rolecall.core.records import Metric
+from rolecall.observe.curve import Series, plot_series
 from rolecall.observe.notebook import render_history
 from tests.observe.traced_roles import make_app
 
@@ -78,3 +79,17 @@ def test_the_history_of_a_run_displays_its_metrics():
     page = Page(rc.run_sync(make_app(), engine="sim")._repr_html_())
     assert page.texts[0].startswith("traced: ok after ")
     assert page.texts[1:9] == ["round", "loss", "1", "1", "2", "0.5", "3", "0.3333"]
+
+
+@pytest.mark.parametrize("rounds", [1, 2, 3, 21])
+def test_rounds_on_an_axis_are_whole_numbers(rounds):
+    pytest.importorskip("matplotlib")
+    axes = plot_series(Series(metrics("loss", rounds)), title="").axes[-1]
+    low, high = axes.get_xlim()
+    ticks = [tick for tick in axes.get_xticks() if low <= tick <= high]
+    assert ticks and all(tick == int(tick) for tick in ticks)
+
+
+def test_a_single_round_is_a_table_without_a_plot():
+    page = render_history("one", metrics("loss", 1))
+    assert ("<table>" in page, "<img" in page, "<pre>" in page) == (True, False, False)

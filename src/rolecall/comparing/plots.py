@@ -12,6 +12,7 @@ import numpy as np
 from rolecall.comparing.runs import ComparedRun, align_seeds
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.imports import require_package
+from rolecall.observe.curve import use_whole_ticks
 from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
@@ -69,6 +70,8 @@ def plot_curves(
             axes.set(xscale="log" if axis in log else "linear", yscale="log" if metric in log else "linear")
             if metric == "accuracy" and target is not None:
                 axes.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (6, 3)))
+            if axis == "round" and axis not in log:
+                use_whole_ticks(axes)
             _style(axes)
         grid[-1, column].set_xlabel(label)
     for names, panels in zip(rows, grid, strict=True):

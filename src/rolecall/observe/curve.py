@@ -367,8 +367,17 @@ def plot_series(series: Series, *, title: str, needed_for: str = "a plot") -> Fi
     for axes, (name, points), colour in zip(panels, curves.items(), _LINE_COLOURS, strict=False):
         _draw(axes, points, name, colour)
     panels[-1].set_xlabel("seconds" if series.clock == "time_s" else series.clock)
+    if all(x.is_integer() for points in curves.values() for x, _ in points):
+        use_whole_ticks(panels[-1])
     panels[0].set_title(title, loc="left", parse_math=False)
     return figure
+
+
+def use_whole_ticks(axes: Axes) -> None:
+    """Put the ticks of an x axis that counts, such as rounds, on whole numbers."""
+    from matplotlib.ticker import MaxNLocator
+
+    axes.xaxis.set_major_locator(MaxNLocator("auto", steps=[1, 2, 5, 10], integer=True, min_n_ticks=1))
 
 
 def save_png(figure: Figure, file: Path | BinaryIO, *, dpi: int) -> None:

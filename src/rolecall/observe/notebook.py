@@ -35,6 +35,8 @@ def render_history(title: str, metrics: Iterable[Metric]) -> str:
     parts = [render_text(title), render_table([series.clock, *shown], rows)]
     if len(names) > MAX_COLUMNS:
         parts.append(render_text(f"{len(names) - MAX_COLUMNS} more metrics are in records()."))
+    if max(map(len, columns)) < 2:  # a single point makes no curve
+        return render_block(*parts)
     try:
         if (figure := plot_series(series, title="")) is not None:
             parts.append(render_figure(figure, f"{names[0]} by {series.clock}"))
