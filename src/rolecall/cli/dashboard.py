@@ -8,7 +8,9 @@ import os
 import socket
 import subprocess
 import sys
+import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -41,7 +43,7 @@ def dashboard(
     runs: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[RUN]...",
+            metavar="RUN",
             help="Run directories, or live runs as rolecall ps names them. A directory of runs stands for its newest; "
             "the default is runs.",
         ),
@@ -127,26 +129,32 @@ def _serve_in_background(directory: Path) -> Iterator[None]:
     """Serve a run from another process, which does not delay it, shares no event loop and survives its Ctrl-C."""
     address = DashboardAddress.open()
     url = address.url
-    arguments = ["dashboard", "--attached", "--format=jsonl", f"--port={address.port}", str(directory.resolve())]
+    arguments = ["dashboard", "--attached", f"--port={address.port}", str(directory.resolve())]
     descriptor = address.listening.fileno() if os.name == "posix" else None  # elsewhere it opens the port again
     with address.listening:
         process = subprocess.Popen(
-            [sys.executable, "-m", "rolecall", *arguments],
+            [sys.executable, "-P", "-m", "rolecall", *arguments],  # -P: a user's secrets.py must not replace Python's
+            bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
+            stderr=subprocess.STDOUT,
             pass_fds=[descriptor] if descriptor else [],
             start_new_session=True,
         )
-    assert process.stdin is not None and process.stdout is not None
-    with process.stdin, process.stdout:
-        process.stdin.write(json.dumps({"socket": descriptor, "token": address.token}).encode() + b"\n")
-        process.stdin.flush()
+    assert process.stdin is not None
+    with process.stdin:
+        with suppress(BrokenPipeError):  # it has already ended, which is reported below
+            process.stdin.write(json.dumps({"socket": descriptor, "token": address.token}).encode() + b"\n")
         notify(f"dashboard: {url}")
-        try:
-            yield
-        finally:
-            if process.poll():
-                why = json.loads(process.stdout.readline() or "{}").get("error", f"exit code {process.returncode}")
-                notify(f"warning: the dashboard ended early: {why}")
-            process.returncode = 0  # it ends by itself, and nobody waits for it
+        threading.Thread(target=_report_early_end, args=(process,), name="rolecall-dashboard", daemon=True).start()
+        yield
+
+
+def _report_early_end(process: subprocess.Popen[bytes]) -> None:
+    """Wait for the dashboard's process, and print its last line if it has failed."""
+    assert process.stdout is not None
+    with process.stdout:
+        last = b"".join(deque(process.stdout, maxlen=1)).decode(errors="replace").strip()
+    if code := process.wait():
+        why = f"exit code {code}: {last}" if last else f"exit code {code}"
+        notify(f"warning: the dashboard ended early: {why}")

@@ -30,6 +30,8 @@ class Starter:
 
     def __init__(self, writing: int) -> None:
         os.set_inheritable(writing, False)
+        if os.getcwd() not in sys.path:  # an application file may name modules there
+            sys.path.append(os.getcwd())
         self._writing: int | None = writing
 
     def on_directory(self, directory: Path) -> None:
@@ -68,7 +70,9 @@ def detach(arguments: Sequence[str], format: Format) -> None:
     sys.stderr.flush()
     reading, writing = os.pipe()
     subcommand, *rest = arguments
-    words = [sys.executable, "-m", "rolecall", subcommand, "--starter", str(writing), *rest]
+    # Unless this process searches the working directory first, a user's random.py must not replace Python's there.
+    flags = [] if sys.path[0] in ("", os.getcwd()) else ["-P"]
+    words = [sys.executable, *flags, "-m", "rolecall", subcommand, "--starter", str(writing), *rest]
     known: dict[str, Any] = {}
     with _SignalForwarder() as signals:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, start_new_session=True, pass_fds=(writing,))

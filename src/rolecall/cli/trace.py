@@ -42,8 +42,10 @@ def trace(
         while reader.has_more:
             reader.refresh()
         problems = reader.problems
-        if reader.summary is None and not (reader.path / "summary.json").exists():
+        if not reader.is_trace_complete and not (reader.path / "summary.json").exists():
             problems.append("The run is still running or was killed, so the timeline is incomplete.")
+        if reader.resumed_s:
+            problems.append(f"The run was resumed at {reader.resumed_s:,.2f} s, and the timeline begins there.")
         for problem in problems:
             notify(f"warning: {problem}")
         try:

@@ -24,6 +24,7 @@ from anyio.streams.text import TextReceiveStream
 from msgspec import DecodeError, convert, json, structs
 
 from rolecall.comparing.comparison import RunSpec, Store, execute, run_of
+from rolecall.comparing.contenders import search_current_directory
 from rolecall.comparing.meter import UNIT_NAMES, Point
 from rolecall.comparing.plots import Spread
 from rolecall.comparing.results import Comparison, format_row
@@ -111,7 +112,7 @@ class ComparisonRunner:
 
     async def _run_worker(self, missing: deque[RunSpec]) -> None:
         """Let one process carry out run after run: starting it takes longer than a small run."""
-        command = [sys.executable, "-m", "rolecall.comparing.runner", str(self._store.directory)]
+        command = [sys.executable, "-P", "-m", "rolecall.comparing.runner", str(self._store.directory)]
         # In a session of its own, so that Ctrl-C reaches this process alone, which ends the worker.
         process = await anyio.open_process(command, stderr=subprocess.PIPE, start_new_session=True)
         try:
@@ -267,5 +268,6 @@ def work(spec: RunSpec, key: str, store: Store, out: TextIO) -> None:
 
 
 if __name__ == "__main__":
+    search_current_directory()  # only now, so that a user's random.py cannot break the imports above
     for request in sys.stdin.buffer:
         work(*json.decode(request, type=tuple[RunSpec, str]), Store(Path(sys.argv[1])), sys.stdout)

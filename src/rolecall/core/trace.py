@@ -51,6 +51,7 @@ class TraceBatch(msgspec.Struct, tag="trace", omit_defaults=True):
         traffic: source node, target node, bytes and messages.
         sent: a time, and the bytes that were sent since the previous time.
         labels: the number of samples of each label, by role. None says that the role must not report them.
+        is_last: the run has ended, and the trace is complete.
     """
 
     spans: list[Span] = []
@@ -58,6 +59,7 @@ class TraceBatch(msgspec.Struct, tag="trace", omit_defaults=True):
     sent: list[tuple[float, int]] = []
     incidents: list[Incident] = []
     labels: dict[str, dict[str, int] | None] = {}
+    is_last: bool = False
 
     def __bool__(self) -> bool:
-        return bool(self.spans or self.traffic or self.sent or self.incidents or self.labels)
+        return bool(self.spans or self.traffic or self.sent or self.incidents or self.labels or self.is_last)

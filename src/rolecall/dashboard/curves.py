@@ -103,26 +103,37 @@ class CurveIndex:
 
         return sorted(self._tracks, key=rank)
 
-    def curve(self, name: str, axis: str, bytes_at: Callable[[float], int | None]) -> PlottedCurve:
-        """Return a metric over the `axis` "round" (or step, as it was logged), "time" or "bytes"."""
+    def curve(
+        self, name: str, axis: str, bytes_at: Callable[[float], int | None], traced: tuple[float, float]
+    ) -> PlottedCurve:
+        """Return a metric over the `axis` "round" (or step, as it was logged), "time" or "bytes".
+
+        Bytes are known only between the two times of `traced`, so other points are not on that axis.
+        """
         tracks = list(self._tracks.get(name, {}).values())
         if not tracks:
             return PlottedCurve(note="This metric was not logged.")
         line = min(tracks, key=lambda track: (len(track.roles), track.clock == "time_s"))
         if axis == "round" and line.clock == "time_s":
             return PlottedCurve(note="This metric has no rounds. Plot it over time.")
-        if axis == "bytes" and not bytes_at(max(point.time_s for point in line.points.values())):
-            return PlottedCurve(note="No traffic was recorded.")
+        xs = list(line.points)
+        begin_s, end_s = traced
+        if axis == "bytes":
+            xs = [x for x in xs if (not begin_s or begin_s < line.points[x].time_s) and line.points[x].time_s <= end_s]
+            if not xs or not bytes_at(max(line.points[x].time_s for x in xs)):
+                return PlottedCurve(note="No traffic was recorded.")
         spread, band_at = self._band(name, line)
         curve = PlottedCurve(clock=line.clock if axis == "round" else axis, spread=spread)
         if line.not_finite:
             curve.note = f"Values that are NaN or infinite are not drawn: {line.not_finite:,}."
+        if axis == "bytes" and begin_s:
+            curve.note = f"Bytes are counted since the resume, and earlier rounds are not drawn. {curve.note}".strip()
 
         def position(x: float) -> float:
             time_s = line.points[x].time_s
             return x if axis == "round" else time_s if axis == "time" else bytes_at(time_s) or 0
 
-        for group in _group(sorted(line.points, key=lambda x: x if axis == "round" else line.points[x].time_s)):
+        for group in _group(sorted(xs, key=lambda x: x if axis == "round" else line.points[x].time_s)):
             means = [mean for x in group if (mean := line.mean_at(x)) is not None]
             bands = [band for x in group if (band := band_at(x)) is not None]
             curve.x.append(position(group[-1]))

@@ -11,6 +11,7 @@ from typing import Any
 from rolecall.core.ids import is_pattern, matches
 from rolecall.dashboard.watching import WatchedRun
 from rolecall.observe.run_reader import RunReader
+from rolecall.observe.trace_format import MAX_EDGES
 
 PAGE_SIZE = 110  # a hundred clients and a few other nodes
 OTHERS = "*"
@@ -66,6 +67,10 @@ def _find_hubs(reader: RunReader) -> list[str]:
     degrees = Counter(node for pair in pairs for node in pair)
     usual = median_low(degrees.values()) if degrees else 0
     hubs = {node for node, degree in degrees.most_common(_MAX_HUBS) if degree >= 2 * usual}
+    if len(reader.edges) >= MAX_EDGES:  # cut off, so the first of many equal peers seem to have more neighbours
+        kinds = {node: frozenset(role.partition("/")[2] for role in roles) for node, roles in reader.nodes.items()}
+        counts = Counter(kinds.values())
+        hubs = {node for node in hubs if node in kinds and counts[kinds[node]] <= _MAX_HUBS}
     return [node for node in reader.nodes if node in hubs]
 
 
@@ -95,13 +100,14 @@ def graph_view(run: WatchedRun, find: str, number: int) -> dict[str, Any]:
     for span in reader.spans:
         if span.kind == "computing":
             computing_s[span.node] += span.busy_s
+    traced_s = max(run.traced_s, reader.trace_end_s) - reader.resumed_s
     nodes = [
         {
             "name": node,
             "roles": reader.nodes[node],
             "hub": node in page.hubs,
             "state": states.get(node, ""),
-            "computing": computing_s[node] / reader.end_s if reader.spans and reader.end_s else None,
+            "computing": computing_s[node] / traced_s if reader.spans and traced_s > 0 else None,
             "load": run.load.latest.get(node),
         }
         for node in page.nodes

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -18,7 +19,6 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from rolecall.control.registry import RunEntry, entries
 from rolecall.core.errors import ConfigError, RolecallError, summary_of
 from rolecall.dashboard.access import add_security_headers, refusal, require_access
 from rolecall.dashboard.address import DashboardAddress
@@ -26,7 +26,7 @@ from rolecall.dashboard.details import node_view
 from rolecall.dashboard.graph import graph_view
 from rolecall.dashboard.steering import RunSteering
 from rolecall.dashboard.timeline import timeline_view
-from rolecall.dashboard.watching import WatchedRun
+from rolecall.dashboard.watching import WatchedRun, list_live_runs
 
 logger = logging.getLogger(__name__)
 
@@ -88,9 +88,10 @@ class DashboardServer:
         return response
 
     def _refresh(self) -> list[dict[str, Any]]:
-        live: dict[str | None, RunEntry] = {}
-        with suppress(ConfigError):  # without a usable registry, runs can still be read
-            live = {entry.run_dir: entry for entry in entries()}
+        live = {}
+        if not all(os.path.exists(run.path / "summary.json") for run in self._runs):
+            with suppress(ConfigError):  # without a usable registry, runs can still be read
+                live = {entry.run_dir: entry for entry in list_live_runs()}
         descriptions = []
         for run, steering in zip(self._runs, self._steering, strict=True):
             run.refresh(live)
@@ -108,7 +109,7 @@ class DashboardServer:
         views: dict[str, Callable[[], object]] = {
             "graph": lambda: graph_view(run, find, page),
             "timeline": lambda: timeline_view(run, find, page, begin_s, end_s),
-            "curve": lambda: run.curves.curve(query.get("metric", ""), query.get("axis", "round"), run.reader.bytes_at),
+            "curve": lambda: run.curve(query.get("metric", ""), query.get("axis", "round")),
             "node": lambda: node_view(run, query.get("name", "")),
         }
         return await self._respond(views[request.match_info["view"]])

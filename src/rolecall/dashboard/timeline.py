@@ -20,12 +20,17 @@ _MARK_COLUMNS = 100
 def timeline_view(
     run: WatchedRun, find: str, number: int, begin_s: float | None, end_s: float | None
 ) -> dict[str, Any]:
-    """Return each node's spans and marks between two times; by default those of the last `RECENT_ROUNDS` rounds."""
+    """Return each node's spans and marks between two times; by default those of the last `RECENT_ROUNDS` rounds.
+
+    The default times stay within the trace, since nodes would look idle outside it.
+    """
     reader = run.reader
+    last_s = run.traced_s if run.traced_s > reader.resumed_s else reader.end_s
     if begin_s is None:
-        rounds = sorted(run.round_ends)
+        rounds = sorted(round for round, time_s in run.round_ends.items() if time_s <= last_s)
         begin_s = run.round_ends[rounds[-RECENT_ROUNDS - 1]] if len(rounds) > RECENT_ROUNDS else 0.0
-    end_s = max(reader.end_s if end_s is None else end_s, begin_s + 1e-6)
+        begin_s = max(begin_s, reader.resumed_s)
+    end_s = max(last_s if end_s is None else end_s, begin_s + 1e-6)
     nodes = select_page(reader, find, number).nodes
     spans: dict[str, defaultdict[str, list[Span]]] = {node: defaultdict(list) for node in nodes}
     for span in reader.spans:
@@ -40,7 +45,7 @@ def timeline_view(
         }
         for node in nodes
     ]
-    return {"begin_s": begin_s, "end_s": end_s, "run_end_s": reader.end_s, "rows": rows}
+    return {"begin_s": begin_s, "end_s": end_s, "run_end_s": last_s, "rows": rows}
 
 
 def _merge(spans: list[Span], column_s: float) -> list[tuple[float, float, float]]:

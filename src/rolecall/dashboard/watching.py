@@ -2,29 +2,44 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from rolecall.control.registry import RunEntry, entries
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.records import Metric
-from rolecall.dashboard.curves import CurveIndex
+from rolecall.dashboard.curves import CurveIndex, PlottedCurve
 from rolecall.dashboard.load import LoadIndex
 from rolecall.observe.run_reader import RunReader, find_run
+from rolecall.observe.trace_format import TRACE_FILE
+
+if TYPE_CHECKING:
+    from rolecall.control.registry import RunEntry
 
 _QUIET_S = 30.0
 """A run that is not in the registry, such as a simulation, counts as running until it writes nothing for this long."""
+_REPORT_S = 1.0
+"""How much later than others a node in another process may report its trace."""
+_SETTLED_S = 3.0
+"""The trace has caught up with metrics that are this old."""
+_ROUNDING_S = 1.5e-6  # recorded times have six decimals
 _MAX_PROBLEMS = 8
+
+
+def list_live_runs() -> list[RunEntry]:
+    """Return the entries of the registry, which is slow to import and of no use for finished runs."""
+    from rolecall.control.registry import entries
+
+    return entries()
 
 
 def locate_run(given: str) -> Path:
     """Return the directory of a run, given itself, a directory of runs for the newest, or a name of `rolecall ps`."""
     if Path(given).is_dir():
         return find_run(Path(given)).resolve()
-    live = [entry for entry in entries() if entry.run_dir is not None]
+    live = [entry for entry in list_live_runs() if entry.run_dir is not None]
     for entry in reversed(live):
         if given in (entry.id, entry.name) and entry.run_dir is not None:
             return Path(entry.run_dir)
@@ -41,6 +56,8 @@ class WatchedRun:
         self.load = LoadIndex(path)
         self.entry: RunEntry | None = None
         """How to reach the run while it is live."""
+        self.traced_s = 0.0
+        """The time up to which the trace is known for all nodes."""
         self._version = 0
         self._reset_indexes()
 
@@ -56,13 +73,41 @@ class WatchedRun:
     def refresh(self, live: dict[str | None, RunEntry]) -> None:
         """Read what the run has written since the last call; `live` has the live runs by their directories."""
         self.entry = live.get(str(self.path))
-        if any([self.reader.refresh(), self.load.refresh()]):
+        has_changed = any([self.reader.refresh(), self.load.refresh()])
+        traced_s = self._find_traced_time()
+        if has_changed or traced_s != self.traced_s:
             self._version += 1
+        self.traced_s = traced_s
         if self.reader.metrics is not self._metrics:  # the file was replaced
             self._reset_indexes()
         for metric in self.reader.metrics[self._indexed :]:
             self._index(metric)
         self._indexed = len(self.reader.metrics)
+
+    def _find_traced_time(self) -> float:
+        reader = self.reader
+        if not reader.has_trace or reader.is_trace_complete or reader.summary is not None:
+            return reader.end_s
+        if self._state() != "running":
+            return max(reader.resumed_s, reader.trace_end_s)
+        if self._read_age_s("metrics.jsonl") > _SETTLED_S:
+            return reader.end_s
+        return max(reader.resumed_s, reader.trace_end_s - (0 if reader.engine in ("local", "sim") else _REPORT_S))
+
+    def _read_age_s(self, name: str) -> float:
+        try:
+            return time.time() - (self.path / name).stat().st_mtime
+        except OSError:
+            return math.inf
+
+    def curve(self, metric: str, axis: str) -> PlottedCurve:
+        """Return a metric over "round", "time" or "bytes"."""
+
+        def bytes_before(time_s: float) -> int | None:
+            # In a simulation, the next round's messages leave at the very time of this round's last metric.
+            return self.reader.bytes_at(time_s - _ROUNDING_S)
+
+        return self.curves.curve(metric, axis, bytes_before, (self.reader.resumed_s, self.traced_s))
 
     def _index(self, metric: Metric) -> None:
         self.curves.add(metric)
@@ -82,7 +127,14 @@ class WatchedRun:
         problems = [*reader.problems, *self.load.problems]
         if len(problems) > _MAX_PROBLEMS:
             problems[_MAX_PROBLEMS:] = [f"There are {len(problems) - _MAX_PROBLEMS:,} more problems."]
-        if state == "unfinished":
+        if reader.resumed_s:
+            problems.append(
+                f"This run was resumed at {reader.resumed_s:,.2f} s. Its timeline, traffic, load, failures and moves "
+                "begin there; the directory of the earlier run has the rest."
+            )
+        if reader.is_trace_only:
+            problems.append("This directory has only a trace, so there are no curves. `rolecall run` records both.")
+        elif state == "unfinished":
             problems.append("This run has no readable summary.json: it was killed, or it is running elsewhere.")
         if not self.path.is_dir():
             problems = [f"{self.path} has been moved or deleted. This is what was read before."]
@@ -97,6 +149,7 @@ class WatchedRun:
             "steerable": self.entry is not None and reader.summary is None,
             "nodes": len(reader.nodes),
             "round": max(self.round_ends, default=None),
+            "resumed_s": reader.resumed_s,
             "end_s": reader.end_s,
             "bytes": reader.bytes_at(reader.end_s),
             "metrics": self.curves.names(),
@@ -113,8 +166,7 @@ class WatchedRun:
             return "running"
         if (self.path / "summary.json").exists():
             return "unfinished"
-        for name in ("metrics.jsonl", "log.txt"):
-            with suppress(OSError):
-                if time.time() - (self.path / name).stat().st_mtime < _QUIET_S:
-                    return "running"
-        return "unfinished"
+        if self.reader.is_trace_complete and self.reader.is_trace_only:
+            return "ended"
+        is_active = min(map(self._read_age_s, ("metrics.jsonl", "log.txt", TRACE_FILE))) < _QUIET_S
+        return "running" if is_active else "unfinished"

@@ -77,9 +77,10 @@ def _round_events(run: RunReader, pids: dict[str, int]) -> Iterator[dict[str, An
 
 
 def _byte_counter(run: RunReader) -> Iterator[dict[str, Any]]:
+    name = "sent since the resume" if run.resumed_s else "sent"
     before = None
     for step in range(_COUNTER_POINTS + 1):
-        time_s = run.end_s * step / _COUNTER_POINTS
+        time_s = run.resumed_s + max(0.0, run.end_s - run.resumed_s) * step / _COUNTER_POINTS
         if (sent := run.bytes_at(time_s)) != before:
-            yield {"ph": "C", "name": "sent", "pid": _RUN_PID, "ts": _microseconds(time_s), "args": {"bytes": sent}}
+            yield {"ph": "C", "name": name, "pid": _RUN_PID, "ts": _microseconds(time_s), "args": {"bytes": sent}}
             before = sent

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import os
 import re
 from bisect import bisect_right
 from itertools import accumulate
@@ -11,8 +12,6 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from rolecall.app.expansion import expand
-from rolecall.app.files import load
 from rolecall.core.errors import DataError, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric
@@ -108,6 +107,7 @@ class RunReader:
         reasons: why a role was late or excluded, by round and role.
         incidents: lost and joining nodes, and failed, restarted and moved roles, in order of time.
         end_s: the latest time in the metrics and the trace.
+        trace_end_s: the latest time in the trace, which is written later than the metrics.
 
     Raises:
         DataError: the path is not a run directory.
@@ -132,6 +132,7 @@ class RunReader:
         self.reasons: dict[tuple[int, str], str] = {}
         self.incidents: list[Incident] = []
         self.end_s = 0.0
+        self.trace_end_s = 0.0
         self._problems: dict[str, str] = {}
         self._header: TraceHeader | None = None
         self._configured: TraceHeader | None = None  # from app.yaml, for a run without a trace
@@ -159,6 +160,21 @@ class RunReader:
         return self._header is not None
 
     @property
+    def resumed_s(self) -> float:
+        """The time at which the run was resumed, or 0. Spans, traffic and incidents begin there; metrics do not."""
+        return 0.0 if self._header is None else self._header.begin_s
+
+    @property
+    def is_trace_only(self) -> bool:
+        """Whether the directory has a trace and no other file of a run, as after `rc.run(app, trace=...)`."""
+        return self.has_trace and not any(os.path.exists(self.path / name) for name in _FILES if name != TRACE_FILE)
+
+    @property
+    def is_trace_complete(self) -> bool:
+        """Whether the trace goes up to the end of the run, whatever its outcome."""
+        return self._trace.is_complete
+
+    @property
     def spans(self) -> list[Span]:
         """When nodes were computing, sending and waiting, in no particular order."""
         return self._trace.spans
@@ -179,7 +195,7 @@ class RunReader:
         return (self._header is not None and self._header.labels_withheld) or None in self._trace.labels.values()
 
     def bytes_at(self, time_s: float) -> int | None:
-        """Return the bytes that all nodes had sent by a time, or None if the run has no trace."""
+        """Return the bytes that all nodes had sent from `resumed_s` to a time, or None if the run has no trace."""
         if self._header is None:
             return None
         if self._sent is None:
@@ -242,6 +258,7 @@ class RunReader:
         if is_replaced:
             self._trace = Trace()
             self._header = None
+            self.trace_end_s = 0.0
         for number, line in enumerate(lines, self._trace_file.lines_read - len(lines) + 1):
             try:
                 if number == 1:
@@ -269,7 +286,9 @@ class RunReader:
             raise ValueError("a span has impossible times")
         self._trace.add(batch)
         times = [span.end_s for span in batch.spans] + [incident.time_s for incident in batch.incidents]
-        self.end_s = max(self.end_s, max(times, default=0.0))
+        times += [time_s for time_s, _ in batch.sent if time_s < 1e12]
+        self.trace_end_s = max(self.trace_end_s, max(times, default=0.0))
+        self.end_s = max(self.end_s, self.trace_end_s)
 
     def _read_metrics(self) -> bool:
         lines, is_replaced = self._metrics_file.read(READ_BYTES)
@@ -347,6 +366,9 @@ class RunReader:
         file = self.path / "app.yaml"
         if not file.is_file():
             return False
+        from rolecall.app.expansion import expand  # slow to import, and a run with a trace does not need them
+        from rolecall.app.files import load
+
         self._configured = TraceHeader()
         try:
             app = expand(load(file))

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from rolecall.app.population import samples_of
-from rolecall.app.spec import App
-from rolecall.app.structure import Relationships, role_ids
 from rolecall.core.ids import is_pattern, select
 from rolecall.core.trace import Incident, Span, TraceBatch, Traffic
+
+if TYPE_CHECKING:
+    from rolecall.app.spec import App
 
 __all__ = ("Incident", "Span", "Trace", "TraceBatch", "TraceHeader", "Traffic", "describe_graph")
 
@@ -26,12 +26,16 @@ _FINEST_S: Final = 2.0**-20
 
 
 class TraceHeader(msgspec.Struct, kw_only=True):
-    """The first line of the file. `generation` grows each time the file is rewritten in a shorter form."""
+    """The first line of the file. `generation` grows each time the file is rewritten in a shorter form.
+
+    `begin_s` is the time at which the run was resumed; the trace has nothing from before.
+    """
 
     format: int = TRACE_FORMAT
     generation: int = 0
     name: str = ""
     engine: str = ""
+    begin_s: Annotated[float, msgspec.Meta(ge=0, lt=1e12)] = 0.0
     labels_withheld: bool = False
     nodes: dict[str, list[str]] = {}
     edges: list[tuple[str, str, str]] = []
@@ -39,6 +43,9 @@ class TraceHeader(msgspec.Struct, kw_only=True):
 
 def describe_graph(app: App) -> tuple[dict[str, list[str]], list[tuple[str, str, str]]]:
     """Return the roles of each node of an expanded application, and its relationships as (node, node, name)."""
+    from rolecall.app.population import samples_of  # slow to import, and a reader of traces does not need them
+    from rolecall.app.structure import Relationships, role_ids
+
     roles = role_ids(app)
     nodes: dict[str, list[str]] = {node: [] for node in (*app.nodes, *samples_of(app))}
     for role in roles:
@@ -68,6 +75,7 @@ class Trace:
         self.sent: list[tuple[float, int]] = []
         self.incidents: list[Incident] = []
         self.labels: dict[str, dict[str, int] | None] = {}
+        self.is_complete = False
         self._span_limit = MAX_SPANS
         self._resolution_s = _FINEST_S
 
@@ -77,6 +85,7 @@ class Trace:
         self.sent += batch.sent
         self.incidents += batch.incidents
         self.labels.update(batch.labels)
+        self.is_complete |= batch.is_last
         for source, target, size, messages in batch.traffic:
             totals = self.traffic.get((source, target))
             if totals is None:
@@ -88,7 +97,7 @@ class Trace:
     def as_batch(self) -> TraceBatch:
         """Return one batch with everything."""
         traffic = [(*pair, totals.bytes, totals.messages) for pair, totals in self.traffic.items()]
-        return TraceBatch(self.spans, traffic, self.sent, self.incidents, self.labels)
+        return TraceBatch(self.spans, traffic, self.sent, self.incidents, self.labels, self.is_complete)
 
     @property
     def is_too_large(self) -> bool:

@@ -7,7 +7,7 @@ import math
 import os
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -72,7 +72,9 @@ class TraceRecorder:
         nodes, edges = describe_graph(app)
         withheld = is_private(app)
         self.buffer = TraceBuffer("timeline" if withheld else "labels", is_recorded_here=True)
-        self._header = TraceHeader(name=app.name, engine=engine, labels_withheld=withheld, nodes=nodes, edges=edges)
+        self._header = TraceHeader(
+            name=app.name, engine=engine, begin_s=earlier_s, labels_withheld=withheld, nodes=nodes, edges=edges
+        )
         self._path = directory / TRACE_FILE
         self._earlier_s = earlier_s
         self._trace = Trace()
@@ -102,12 +104,16 @@ class TraceRecorder:
     def _flush_regularly(self) -> None:
         while not self._closing.wait(FLUSH_S):
             self.flush()
-        self.flush()
+        self.flush(is_last=True)
 
-    def flush(self) -> None:
+    def flush(self, *, is_last: bool = False) -> None:
         """Write what is in the buffer. A full disk ends the trace with a warning, and does not end the run."""
-        batches = [batch for batch in (*drain(self.buffer.received), self.buffer.take()) if batch]
-        if not batches or self._has_failed:
+        batches = list(filter(None, (*drain(self.buffer.received), self.buffer.take(), TraceBatch(is_last=is_last))))
+        if self._has_failed:
+            return
+        if not batches:
+            with suppress(OSError):
+                os.utime(self._path)  # tells readers that a silent run is alive
             return
         for batch in batches:
             self._prepare(batch)

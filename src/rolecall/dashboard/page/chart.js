@@ -52,7 +52,7 @@ export class Chart {
     if (!clock) return this.#legend.replaceChildren();
 
     const [byteName, byteSize] = format.byteUnit(Math.max(...this.#curves.map((curve) => curve.x.at(-1))));
-    const xLabel = { time: timeLabel, bytes: `sent by all nodes (${byteName})` }[clock] ?? `${clock} (number)`;
+    const xLabel = { time: timeLabel, bytes: `sent by all nodes (${byteName})` }[clock] ?? clock;
     const unit = ` (${format.unitOf(metric)})`;
     const yLabel = format.shorten(metric, LABEL_LENGTH - unit.length) + unit;
     this.#xUnit = { time: "s", bytes: byteName }[clock];

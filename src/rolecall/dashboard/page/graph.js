@@ -151,7 +151,7 @@ function drawLegend(loadName, busiest, widest) {
   const line = (style, width) => svg("path", { class: style, d: "M-9 0H9", "stroke-width": width });
   byId("graph-legend").replaceChildren(
     legendItem(loadName, [svg("circle", { class: "disc", r: 6 }), drawLoad(0.35, 6)]),
-    legendItem(busiest ? `${format.bytes(busiest)} sent` : "related", line("link", busiest ? widest : 1), 24),
+    legendItem(busiest ? `busiest link: ${format.bytes(busiest)}, both ways` : "related", line("link", busiest ? widest : 1), 24),
     legendItem("move", line("move", 2), 20),
     legendItem("lost", mark("lost", 0, 0)),
     legendItem("role failed", mark("failed", 0, 0)),

@@ -22,7 +22,7 @@ export function drawHeader(run, runs) {
     ["nodes", format.number(run.nodes)],
     ["round", run.round == null ? null : format.number(run.round)],
     [run.engine === "sim" ? "virtual time" : "time", format.seconds(run.end_s)],
-    ["traffic", format.bytes(run.bytes || null)],
+    [run.resumed_s ? "traffic since the resume" : "traffic", format.bytes(run.bytes || null)],
   ];
   byId("facts").replaceChildren(...definitions(facts));
   byId("run-choice").hidden = runs.length < 2;

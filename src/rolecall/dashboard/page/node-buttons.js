@@ -35,7 +35,7 @@ export class NodeButtons {
   #place({ name, description, shape }) {
     const attributes = { class: "node-button", role: "button", tabindex: -1, "data-node": name };
     const button = this.#buttons.get(name) ?? this.layer.appendChild(svg(this.tag, attributes, svg("title")));
-    setAttributes(button, shape);
+    setAttributes(button, { ...shape, "aria-label": description });
     setText(button.firstChild, description);
     return button;
   }

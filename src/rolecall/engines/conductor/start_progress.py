@@ -33,7 +33,7 @@ class StartProgress:
         """Observe the records of the run."""
         if isinstance(record, StatusChange) and record.status == Status.READY.value:
             self._ready += 1
-            self._show(f"starting: {self._ready:,} of {self.roles:,} roles are ready")
+            self._show(f"starting: {self._ready:,} of the {self.roles:,} roles that start first are ready")
 
     def _show(self, text: str) -> None:
         if time.monotonic() - self._shown_s < EVERY_S:
