@@ -24,7 +24,8 @@ FRONT_MATTER = "---\nsearch:\n  boost: 0.01\n---\n\n"
 def on_config(config: MkDocsConfig) -> None:
     """Add the generated pages to the section Reference."""
     reference = next(section["Reference"] for section in config.nav if "Reference" in section)
-    reference += ["reference/commands.md", {"API": [f"reference/api/{module}.md" for module in sorted(MODULES)]}]
+    api = [{module.removeprefix("rolecall."): f"reference/api/{module}.md"} for module in sorted(MODULES)]
+    reference += ["reference/commands.md", {"API": api}]
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:

@@ -93,5 +93,5 @@ def test_the_deadline_and_the_quorum_of_a_tree_hold_for_its_tests(builder, role,
     )
     app = structs.replace(app, until=rc.config.StopAfter(100.0))
     assert rc.run_sync(app, engine="sim").last("test_failures") == 1
-    with pytest.raises(rc.errors.ApplicationFailed, match="3 of the 4 replies"):
+    with pytest.raises(rc.errors.ApplicationFailed, match="3 of the 4 required replies"):
         rc.run_sync(app, engine="sim", overrides=["quorum=1.0"])
