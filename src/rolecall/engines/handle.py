@@ -74,11 +74,11 @@ class ControlHandle:
         workers: Mapping[str, object] | None = None,
         lost: Mapping[str, str] | None = None,
     ) -> None:
-        self.lost = {} if lost is None else lost
+        self.lost: Mapping[str, str] = {} if lost is None else lost
         self.tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.app = app
         self.places = places
-        self.workers = {} if workers is None else workers
+        self.workers: Mapping[str, object] = {} if workers is None else workers
         self.expected = expected
         """The nodes that the application has, of which some may join later."""
         self._clock, self._home = clock, home

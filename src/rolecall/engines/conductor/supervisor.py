@@ -64,7 +64,7 @@ class Supervisor:
         self.restart_node: Callable[[str], Awaitable[None]] | None = None
         """Starts a lost node again, where the engine can."""
         self.outages: dict[RoleId, Outage] = {}
-        self.awaited_count = 0
+        self.awaited_count: int = 0
         """How many outages there have been that the run had to wait for."""
         self._restarts = Counter[RoleId]()
         self._failed_hosts = Counter[str]()
