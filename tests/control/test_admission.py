@@ -76,7 +76,7 @@ async def test_that_of_another_node_does_not(certs: Path) -> None:
                 await client.stop()
     [(who, why)] = refused
     assert who.startswith("127.0.0.1:")
-    assert "only those of conductor and manager" in why
+    assert "use that of conductor or manager" in why
 
 
 async def test_a_certificate_does_without_a_secret_only_where_there_is_none(certs: Path) -> None:

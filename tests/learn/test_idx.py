@@ -63,8 +63,8 @@ class TestDamaged:
         assert "is truncated: [2, 28, 28] values take 1,568 bytes, but 1,560 are left" in self.message(
             tmp_path, self.whole[:-8]
         )
-        assert "is truncated: the dimensions take 12 bytes, 2 are there" in self.message(tmp_path, self.whole[:6])
-        assert "is truncated: the magic number take 4 bytes, 0 are there" in self.message(tmp_path, b"")
+        assert "is truncated: the dimensions take 12 bytes, but 2 are left" in self.message(tmp_path, self.whole[:6])
+        assert "is truncated: the magic number take 4 bytes, but 0 are left" in self.message(tmp_path, b"")
 
     def test_truncated_gzip(self, tmp_path: Path) -> None:
         noise = idx_bytes(np.random.default_rng(0).integers(0, 256, (9, 28, 28), np.uint8))

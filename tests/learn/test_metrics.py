@@ -47,7 +47,7 @@ def test_scores_are_those_of_all_samples_together() -> None:
 @pytest.mark.parametrize(
     ("metrics", "problem"),
     [
-        ({f"m{number}": 0.0 for number in range(257)}, "it has 257 metrics, and 256 at most"),
+        ({f"m{number}": 0.0 for number in range(257)}, "it has 257 metrics, but the limit is 256"),
         ({"a" * 101: 0.0}, "a metric is named 'aaa.*, expected printable text of 1 to 100 characters"),
         ({"\x1b[2J": 0.0}, r"a metric is named '\\x1b\[2J'"),
         ({"": 0.0}, "a metric is named ''"),

@@ -141,7 +141,7 @@ def test_a_function_that_trains_another_module_is_told_so() -> None:
             optimizer.step()
 
     model = TorchModel(module, train=epoch)
-    with pytest.raises(CallerError, match=r"train= has changed no parameter .* make the optimizer there"):
+    with pytest.raises(CallerError, match=r"train= has changed no parameter .* create the optimizer there"):
         model.fit(model.parameters(), blobs())
 
 

@@ -121,7 +121,7 @@ def test_a_metric_called_accuracy_is_the_accuracy() -> None:
 @pytest.mark.parametrize(
     ("metrics", "problem"),
     [
-        ({"f1": MulticlassF1Score}, r"metric 'f1' is a class. Give an object of it, such as MulticlassF1Score\(\)"),
+        ({"f1": MulticlassF1Score}, r"metric 'f1' is a class. Give an instance, such as MulticlassF1Score\(\)"),
         ({"f1": 3}, r"metric 'f1' is a int. Give a function of outputs and targets, or an object with update\(\)"),
         ({"loss": macro_f1}, r"a metric is called 'loss'. Give it as `loss=`"),
         ({"a\n": macro_f1}, r"metrics: a metric is named 'a\\n'"),
