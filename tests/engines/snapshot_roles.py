@@ -114,6 +114,9 @@ class Generated(rc.Role):
     def __init__(self, variant: int, rounds: int = ROUNDS, pause_s: float = 0.0) -> None:
         self.variant, self.rounds, self.pause_s = variant, rounds, pause_s
 
+    def advance_built(self) -> Any:
+        return advance(self.built)
+
     async def main(self) -> None:
         self.log(begins=self.state.round)
         while self.state.round < self.rounds:
@@ -126,7 +129,7 @@ class Generated(rc.Role):
                     torch.manual_seed(self.variant)
                     own = make_value(rng, 2, is_built=False)
                 self.grown = [own, make_learner(rng, self.net, with_lambda=False), self.built.items]
-            seen = repr([advance(self.built), advance(self.grown), advance(lazy), self.net[0].weight.tolist()])
+            seen = repr([self.advance_built(), advance(self.grown), advance(lazy), self.net[0].weight.tolist()])
             self.state = Progress(self.state.round + 1, [*self.state.seen, seen])
 
 
@@ -199,3 +202,182 @@ class Tuning(rc.Role):
                 self.things = {"parser": argparse.Namespace()}
             sums = repr((self.net[1].bias.item(), self.net[0].weight.sum().item()))
             self.state = Progress(self.state.round + 1, [*self.state.seen, sums])
+
+
+class Prepared(Crashing):
+    """Changes its generated elements in `setup()`, and works on them through attributes that it binds there."""
+
+    async def setup(self) -> None:
+        self.is_restarted = self.state.round > 0 or type(self) is Prepared
+        with torch.random.fork_rng():
+            torch.manual_seed(self.variant)
+            self.built.items[1:] = [make_value(random.Random(self.variant + 100), 2, is_built=False)]
+        advance(self.built)
+        self.bound = list(self.built.items)
+
+    def advance_built(self) -> Any:
+        return advance(self.bound), advance(self.built)
+
+
+class PreparedCrashing(Prepared):
+    pass
+
+
+def make_sgd(lr: float = 1.0) -> torch.optim.Optimizer:
+    return torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr, momentum=0.5)
+
+
+def make_memory(count: int = 0, step: int = 1) -> dict[str, Any]:
+    return {"count": count, "step": step}
+
+
+class Scripted(rc.Role):
+    """Records what `work` returns in each round, and may fail once."""
+
+    state = rc.State(Progress)
+
+    def __init__(self, rounds: int, crash_at: int | None = None, leak: str = "") -> None:
+        self.rounds, self.crash_at, self.leak = rounds, crash_at, leak
+
+    def work(self) -> Any:
+        raise NotImplementedError
+
+    async def main(self) -> None:
+        first = self.state.round
+        while self.state.round < self.rounds:
+            await self.safe_point()
+            await anyio.sleep(1)
+            result = repr(self.work())
+            if self.state.round == self.crash_at != first:
+                raise RuntimeError("crash")
+            self.state = Progress(self.state.round + 1, [*self.state.seen, result])
+
+
+class Normalizing(Scripted):
+    data: dict[str, Any] = rc.element(default=lambda: {"x": np.full(2, 255.0)})
+    table: np.ndarray = rc.element(default=lambda: np.ones(2))
+    scale: float = rc.element(default=lambda: 3.0)
+
+    async def setup(self) -> None:
+        self.data["x"] = self.data["x"] / 255
+        self.table *= 2
+        self.scale *= 2
+        self.head = self.table[:1]
+
+    def work(self) -> Any:
+        self.head += 1
+        return self.data["x"].tolist(), self.table.tolist(), self.scale
+
+
+class Initializing(Scripted):
+    net: nn.Module = rc.element(default=make_net)
+
+    async def setup(self) -> None:
+        nn.init.constant_(self.net[0].weight, 0.5)
+        self.optimizer = torch.optim.SGD(self.net.parameters(), 0.1)
+
+    def work(self) -> Any:
+        self.optimizer.zero_grad()
+        loss = (self.net(torch.arange(8.0).reshape(4, 2)) - 1).square().mean()
+        loss.backward()
+        self.optimizer.step()
+        return loss.item()
+
+
+class Wrapping(Initializing):
+    async def setup(self) -> None:
+        self.net = nn.Sequential(*self.net, nn.Linear(1, 1))
+        await super().setup()
+
+
+class Stepping(Scripted):
+    optimizer: torch.optim.Optimizer = rc.element(default=make_sgd)
+
+    def work(self) -> Any:
+        [group] = self.optimizer.param_groups
+        group["params"][0].grad = torch.ones(1)
+        self.optimizer.step()
+        return group["lr"], group["params"][0].item()
+
+
+class Scheduling(Stepping):
+    async def setup(self) -> None:
+        self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
+        self.optimizer.step()  # there are no gradients yet; torch warns about a schedule that steps first
+        for _ in range(self.state.round):
+            self.schedule.step()
+
+    def work(self) -> Any:
+        result = super().work()
+        self.schedule.step()
+        return result
+
+
+class Replaying(Scripted):
+    source: random.Random = rc.element(default=lambda: random.Random(0))
+
+    def snapshot(self) -> int:
+        return self.state.round
+
+    def restore(self, snapshot: int) -> None:
+        for _ in range(snapshot):
+            self.source.random()
+
+    def work(self) -> Any:
+        return self.source.random()
+
+
+class Counting(Scripted):
+    memory: dict[str, Any] = rc.element(default=make_memory)
+
+    def work(self) -> Any:
+        self.memory["count"] += self.memory["step"]
+        return self.memory["count"]
+
+
+class Reading(Counting):
+    async def setup(self) -> None:
+        self.memory.setdefault("extra", 0)
+        self.offset = self.memory["count"] - self.state.round
+
+    def work(self) -> Any:
+        return super().work(), self.offset
+
+
+class Guarded(Counting):
+    async def setup(self) -> None:
+        if self.state.round == 0:
+            self.memory["count"] = 7
+
+    def work(self) -> Any:
+        return self.memory["count"]
+
+
+def make_private() -> dict[str, Any]:
+    return {"x": np.frombuffer(b"PRIVATE!", np.uint8).copy(), "owner": "PRIVATE"}
+
+
+class Leaking(Counting):
+    data: dict[str, Any] = rc.element(default=make_private)
+    train_data: dict[str, Any] = rc.element(default=make_private)
+
+    def work(self) -> Any:
+        if self.leak == "reference":
+            self.memory["batch"] = self.data["x"][:7]
+        elif self.leak == "dataset":
+            self.memory["subset"] = torch.utils.data.TensorDataset(torch.tensor(self.data["x"]))
+        else:
+            getattr(self, self.leak)["epoch"] = self.state.round
+
+
+class Learner:
+    def __init__(self) -> None:
+        self.steps, self.lock = 0, threading.Lock()
+
+
+class Learning(Scripted):
+    learner: Learner = rc.element(default=Learner)
+    idle: Learner = rc.element(default=Learner)
+
+    def work(self) -> Any:
+        self.learner.steps += 1

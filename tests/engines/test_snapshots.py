@@ -51,16 +51,17 @@ def begins(history):
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_a_resumed_a_moved_and_a_restarted_role_continue_as_an_undisturbed_one(variant, tmp_path):
-    expected = seen(run(generated(variant)))
+@pytest.mark.parametrize(("name", "crashing"), [("Generated", "Crashing"), ("Prepared", "PreparedCrashing")])
+def test_a_resumed_a_moved_and_a_restarted_role_continue_as_an_undisturbed_one(name, crashing, variant, tmp_path):
+    expected = seen(run(generated(variant, 6, name)))
     assert len(set(expected)) == 6
-    run(generated(variant, 2), checkpoints=tmp_path)
-    run(generated(variant, 4), checkpoints=tmp_path, resume="last")
-    resumed = run(generated(variant), checkpoints=tmp_path, resume="last")
+    run(generated(variant, 2, name), checkpoints=tmp_path)
+    run(generated(variant, 4, name), checkpoints=tmp_path, resume="last")
+    resumed = run(generated(variant, 6, name), checkpoints=tmp_path, resume="last")
     assert (begins(resumed), seen(resumed)) == ([0, 2, 4], expected)
-    moved = run(generated(variant, start="b/mover.move"))
+    moved = run(generated(variant, 6, name, start="b/mover.move"))
     assert (begins(moved), seen(moved)) == ([0, 3], expected)
-    restarted = run(generated(variant, name="Crashing"))
+    restarted = run(generated(variant, name=crashing))
     assert (begins(restarted), seen(restarted)) == ([0, 3], expected)
 
 

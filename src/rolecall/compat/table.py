@@ -123,6 +123,7 @@ NAMES: Final[dict[str, Names]] = {
         | moved("testing", "Simulation")
     ),
     # Architectures
+    "rolecall.architectures.base.aggregators": moved(_BASE, "Tolerant"),
     "rolecall.architectures.allreduce": (
         moved(_BASE, "AllReduceAggregator", Part="PartialSum")
         | adapted("allreduce_app", "builders:allreduce_app", "rolecall.architectures.allreduce:app(aggregator=...)")

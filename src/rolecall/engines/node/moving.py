@@ -23,7 +23,7 @@ from rolecall.core.ids import RoleId
 from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.node.shipments import Pieces, Shipment, ShippedValue, segments_of
 from rolecall.runtime.hosting.context import Target
-from rolecall.runtime.hosting.elements import load_elements, restore_elements
+from rolecall.runtime.hosting.elements import load_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
@@ -263,12 +263,12 @@ class MovingAgent(NodeRole):
         arrival = self._arrival(role)
         instance, segments = self._made(arrival, role), await arrival.segments(state.sizes)
         snapshot = state.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state")
+        admitted: dict[str, Any] = {}
         if snapshot.elements is not None:
             names, app = snapshot.elements.names, self._require_app()
             await self._admit_names(role, names)
             admitted = await anyio.to_thread.run_sync(_import_all, names, role, app.import_from) if names else {}
-            await restore_elements(instance, instance.hosting.elements, snapshot.elements, admitted)
-        instance.restore(snapshot)
+        await instance.restore_moved(snapshot, admitted)
         instance.arrived, arrival.main_goes_on = True, state.main_goes_on
         self._former[role] = state.former
         if self._node.gate is not None:

@@ -21,7 +21,7 @@ from rolecall.engines.node.reports import DeployRequest, HostedRole, TypedValue
 from rolecall.engines.node.saving import SavingAgent
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.pinning import is_pinned
-from rolecall.runtime.hosting.role_host import RoleInstance
+from rolecall.runtime.hosting.role_host import RoleInstance, RoleSnapshot
 
 CANCEL_S: Final = 1.0
 """How long the threads of a role that is ended may take to notice, before nobody waits for them any more."""
@@ -175,11 +175,11 @@ class RestartingAgent(SavingAgent):
 
     @service(allow="manager", concurrent=True)
     async def roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
-        """Take living roles back to their snapshots; one without a snapshot gets the state that it started with."""
+        """Take living roles back to their snapshots; one without a snapshot becomes as it started."""
         for instance in self._roles:
             if instance.id in saved and saved[instance.id] is None and not instance.is_dormant:
-                instance.draws.clear()
-                if (state := instance.declared.state) is not None:
-                    state.write(instance.role, state.read(object.__new__(type(instance.role))))
+                declared = instance.declared.state
+                state = None if declared is None else declared.read(object.__new__(type(instance.role)))
+                await instance.roll_back(RoleSnapshot(state=state, extra=None))
         living = {instance.id for instance in self._roles}
         await self.restore_roles({role: value for role, value in saved.items() if value is not None and role in living})

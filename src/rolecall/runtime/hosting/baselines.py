@@ -1,4 +1,4 @@
-"""What an element was when it was built. A restored role builds it again, so snapshots need only what has changed."""
+"""What an element was after `setup()`. A restored role gets that far by itself, so snapshots need only changes."""
 
 from __future__ import annotations
 
@@ -8,15 +8,18 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from rolecall.runtime.hosting.anchors import find_anchors
 from rolecall.runtime.hosting.contents import (
     SCALARS,
     find_parts,
     is_module,
     is_optimizer,
+    is_plain_object,
     kind_of,
     list_optimized,
     read_content,
 )
+from rolecall.runtime.hosting.settings import BUILT, has_settings, read_settings
 from rolecall.runtime.hosting.snapshot_packing import SnapshotPacker
 from rolecall.wire.serialization.extensions import is_torch
 from rolecall.wire.serialization.inspection import fingerprint
@@ -29,7 +32,20 @@ LARGE_BYTES: Final = 1 << 16
 class Baseline:
     """The parts that an element was built with (see `find_parts`), and checksums of their contents."""
 
-    __slots__ = ("_checksums", "_digests", "_is_tracked", "_layouts", "_name", "_parts", "_type", "is_reported")
+    __slots__ = (
+        "_anchors",
+        "_checksums",
+        "_digests",
+        "_is_tracked",
+        "_layouts",
+        "_name",
+        "_parts",
+        "_type",
+        "is_prepared",
+        "is_reported",
+        "needs_setup",
+        "settings",
+    )
 
     def __init__(self, name: str, value: Any) -> None:
         parts = find_parts(name, value)
@@ -41,11 +57,41 @@ class Baseline:
         self._is_tracked = False
         self.is_reported = False
         """Whether the log has said that the element cannot be saved."""
+        self.is_prepared = False
+        """Whether `setup()` has changed the element."""
+        self.needs_setup = False
+        """Whether `setup()` has replaced the element or changed its layout, so that it loads contents only after it."""
+        self.settings: dict[str, Any] = {}
+        """What `read_settings` has returned for the element and its parts, by path."""
+        self._anchors: dict[str, Callable[[], Any]] = {}
+
+    def after_setup(self, value: Any) -> Baseline:
+        """Return this baseline, or a new one if the element has become another module, optimizer or the like."""
+        if kind_of(value) not in ("methods", "state") or self._name in self.list_parts(value):
+            if self._name in self._parts and self._name in self.list_parts(value):
+                self._parts[self._name] = _refer_to(value)
+            return self
+        baseline = Baseline(self._name, value)
+        baseline.needs_setup = True
+        return baseline
+
+    def set_anchors(self, value: Any) -> None:
+        """Record the objects in the element that `setup()` may have bound to attributes."""
+        found = find_anchors(self._name, value, set(map(id, self.list_parts(value).values())))
+        self._anchors = {path: _refer_to(anchor) for path, anchor in found.items()}
+
+    def list_anchors(self) -> dict[str, Any]:
+        """Return those of the objects from `set_anchors` that still exist, by path."""
+        return {path: anchor for path, held in self._anchors.items() if (anchor := held()) is not None}
 
     def track(self, value: Any, *, with_checksums: bool) -> None:
         """Record the present contents; without checksums, only those for which that costs nothing."""
         self._is_tracked = True
+        self._digests, self._checksums, self.settings = {}, {}, {}
+        if is_plain_object(value):
+            self._digests[self._name] = compute_plain_digest(value) if with_checksums else None
         if type(value) in SCALARS:
+            self.settings[self._name] = read_settings(value)
             self._digests[self._name] = type(value), value
             return
         parts = self.list_parts(value)
@@ -58,9 +104,25 @@ class Baseline:
                     content = read_part(path, part, paths)
                     self._checksums[path] = _compute_checksums(part, content)
                     self._digests[path] = _compute_digest(content, self._checksums[path])
+                    if has_settings(part):
+                        self.settings[path] = read_settings(content)
         if with_checksums and kind_of(value) == "whole":
             with suppress(Exception):
                 self._digests[self._name] = SnapshotPacker(value, paths).compute_digest()
+                self.settings[self._name] = read_settings(value)
+
+    def track_prepared(self, value: Any, *, with_checksums: bool) -> None:
+        """Record the contents again, since `setup()` has changed them."""
+        built = self.settings
+        self.track(value, with_checksums=with_checksums)
+        self.settings.update((path + BUILT, settings) for path, settings in built.items())
+
+    def has_plain_changes(self, value: Any) -> bool:
+        """Return whether the element is an object without content, and is known to have changed."""
+        if not is_plain_object(value):
+            return False
+        before = self._digests.get(self._name, b"none")
+        return self.is_reported or (before is not None and before != compute_plain_digest(value))
 
     def list_parts(self, value: Any) -> dict[str, Any]:
         """Return the parts of the element's present value whose contents a newly built element can load in place."""
@@ -99,6 +161,14 @@ class Baseline:
                 content["constant"][name] = checksum
                 del content["state"][name]
         return content
+
+
+def compute_plain_digest(value: Any) -> bytes:
+    """Return a checksum of the attributes of any object, without those that belong to this process."""
+    try:
+        return fingerprint(SnapshotPacker(value, {}).table)
+    except Exception:  # of the object, which then cannot be compared
+        return b""
 
 
 def name_objects(parts: Mapping[str, Any]) -> dict[int, str]:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import partial
-from types import NoneType
+from types import ModuleType, NoneType
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
@@ -17,6 +17,8 @@ import numpy as np
 
 from rolecall.core.annotations import function_hints
 from rolecall.core.errors import DataError
+from rolecall.core.randomness import is_packaged
+from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.extensions import is_torch
 from rolecall.wire.serialization.inspection import fingerprint
@@ -29,7 +31,7 @@ ContentKind: TypeAlias = Literal["whole", "methods", "state", "fingerprint"]
 torch, numpy or Python provide; or the `fingerprint()` of data, which every node reads by itself."""
 
 SCALARS: Final = (NoneType, bool, int, float, str, bytes)
-_SEARCHED_ITEMS: Final = 2_000
+SEARCHED_ITEMS: Final = 2_000
 """How many items of an element's containers are searched for parts."""
 _DATA: Final = (
     NoneType, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, deque, np.ndarray, np.generic,
@@ -46,14 +48,39 @@ def kind_of(value: Any) -> ContentKind | None:
         return "state"
     if callable(getattr(value, "fingerprint", None)):
         return "fingerprint"
-    is_record = is_dataclass(type(value)) and not _is_dataset(value)
+    is_record = is_dataclass(type(value)) and not is_dataset(value)
     return "whole" if isinstance(value, _DATA) or is_torch(value) or is_record else None
 
 
-def _is_dataset(value: Any) -> bool:
+def is_dataset(value: Any) -> bool:
     """Whether it is a data set of torch, or has the members of `rolecall.learn.Dataset`."""
     of_torch = getattr(sys.modules.get("torch.utils.data"), "Dataset", ())
     return isinstance(value, of_torch) or all(hasattr(value, name) for name in ("x", "y", "__len__"))
+
+
+def is_private(name: str, value: Any) -> bool:
+    """Return whether an element is raw data, which checkpoints never hold, by its name: `data` or `*_data`."""
+    return name.rpartition("_")[2] == "data" and type(value) not in SCALARS and kind_of(value) in ("whole", None)
+
+
+def is_plain_object(value: Any) -> bool:
+    """Return whether it is an object that may change, but has no content that a snapshot could hold."""
+    return kind_of(value) is None and not is_packaged(type(value)) and not is_dataset(value)
+
+
+def list_members(value: Any, most: int | None) -> dict[Any, Any]:
+    """Return the items or attributes of an object by key; none for a container with more than `most` items."""
+    if isinstance(value, dict | list | tuple):
+        if most is not None and len(value) > most:
+            return {}
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        return {key: item for key, item in items if type(key) in SCALARS}
+    if isinstance(value, np.random.Generator):
+        return {"bit_generator": value.bit_generator}
+    if isinstance(value, type | ModuleType | Role | Tensors) or is_torch(value) or is_dataset(value):
+        return {}
+    names = [field.name for field in fields(value)] if is_dataclass(value) else getattr(value, "__struct_fields__", ())
+    return {name: getattr(value, name, None) for name in names} | getattr(value, "__dict__", {})
 
 
 def is_module(value: Any) -> bool:
@@ -94,7 +121,7 @@ def find_parts(name: str, value: Any) -> dict[str, Any]:
     """
     found: dict[str, Any] = {}
     seen, todo = set[int](), deque([(name, value)])
-    while todo and len(seen) < _SEARCHED_ITEMS:
+    while todo and len(seen) < SEARCHED_ITEMS:
         path, item = todo.popleft()
         if type(item) in SCALARS or id(item) in seen:
             continue
@@ -109,7 +136,7 @@ def find_parts(name: str, value: Any) -> dict[str, Any]:
 
 def _list_items(path: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict | list | tuple):
-        if len(value) < _SEARCHED_ITEMS:
+        if len(value) < SEARCHED_ITEMS:
             items = value.items() if isinstance(value, dict) else enumerate(value)
             yield from ((f"{path}[{key!r}]", item) for key, item in items if type(key) in SCALARS)
     else:

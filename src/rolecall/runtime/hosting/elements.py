@@ -21,7 +21,7 @@ from rolecall.core.errors import ElementError, RolecallError, nearest, summary_o
 from rolecall.core.on_use import OnUse
 from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
 from rolecall.runtime.hosting.baselines import Baseline
-from rolecall.runtime.hosting.contents import kind_of
+from rolecall.runtime.hosting.contents import is_plain_object, is_private, kind_of
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
@@ -52,10 +52,12 @@ class ElementSource(msgspec.Struct, frozen=True, kw_only=True):
 class ElementOwner(RoleLifecycle):
     """A role with elements."""
 
-    __slots__ = ("baselines_",)
+    __slots__ = ("baselines_", "prepared_")
 
     baselines = OnUse(dict[str, Baseline])
-    """What its own elements were when they were built, except for those that were None or have no content."""
+    """What its own elements were when they were built and set up."""
+    prepared = OnUse(list[tuple[list[str], ElementContents]])
+    """For rollbacks: the elements that `setup()` has changed, with a copy of their contents after it."""
 
 
 class EncodedOption(msgspec.Struct, frozen=True):
@@ -139,39 +141,39 @@ async def restore_elements(
     for name in sorted(set(contents.elements).difference(elements.values)):
         instance.node.log("warning", instance.id, f"the saved element {name!r} is ignored: the role has none")
     _replace_elements(instance, await instance.node.computing.load(instance.id, elements.restore, (contents, admitted)))
+    for conflict in elements.conflicts:
+        instance.node.log("warning", instance.id, f"the element {conflict}")
 
 
-async def roll_back_elements(
-    instance: ElementOwner, sources: Mapping[str, ElementSource], contents: ElementContents | None
-) -> None:
-    """Give the elements of a working role the contents that they had in a snapshot.
+async def reset_elements(instance: ElementOwner, sources: Mapping[str, ElementSource]) -> None:
+    """Give the elements of a working role the contents that they had after `setup()`.
 
-    A snapshot has only changes, so it is applied to newly built elements first. Their contents are then loaded into
-    the role's own objects where possible, since its attributes may refer to those.
+    The contents are loaded into the role's own objects where possible, since its attributes may refer to those.
     """
-    for name in contents.elements if contents is not None else ():
-        if isinstance(held := vars(instance.role).get(name), _Lazy):
-            await held()
     live, load = loaded_elements(instance, sources), partial(instance.node.computing.load, instance.id)
-    touched = {name for each in (contents, live.capture_changes()) if each is not None for name in each.elements}
-    names = [name for name in live.own if name in touched and kind_of(live.values[name]) not in (None, "fingerprint")]
-    if not names:
-        return
+    prepared = {name for names, _ in instance.prepared for name in names}
+    names = [
+        name
+        for name in live.list_changed()
+        if name not in prepared
+        and kind_of(live.values[name]) not in (None, "fingerprint")
+        and not is_private(name, live.values[name])
+    ]
     values, baselines = dict(live.values), dict(live.baselines)
     for name in names:
         declared = instance.declared.elements[name]
         builder = _Builder(instance, declared, sources.get(name) or _default(instance, declared), skips_file=False)
         values[name], baselines[name] = await builder.build_tracked()
-    shared = live.values.keys() - live.own
-    rebuilt = RoleElements(live.role, live.role_class, values, baselines, shared)
-    if contents is not None:
-        values = {**values, **await load(rebuilt.restore, (contents, {}))}
-        rebuilt = RoleElements(live.role, live.role_class, values, baselines, shared)
-    if all(rebuilt.parts[name].keys() <= live.parts[name].keys() for name in names):
-        _replace_elements(instance, await load(live.copy_from, (rebuilt, names)))
-    else:
+        baselines[name].set_anchors(values[name])
+    rebuilt = RoleElements(live.role, live.role_class, values, baselines, live.values.keys() - live.own)
+    fitting = [name for name in names if rebuilt.parts[name].keys() <= live.parts[name].keys()]
+    if fitting != names:
         instance.baselines.update(baselines)
         _replace_elements(instance, {name: values[name] for name in names})
+    elif names:
+        _replace_elements(instance, await load(live.copy_from, (rebuilt, names)))
+    for _, contents in instance.prepared:
+        await restore_elements(instance, sources, contents, {})
 
 
 def _replace_elements(instance: ElementOwner, replaced: Mapping[str, Any]) -> None:
@@ -316,7 +318,7 @@ class _Builder:
         key, node = self._source.shared, self._instance.node
         if key is None:
             value = await self._build(self._seed)
-            if value is not None and kind_of(value) is not None:
+            if value is not None and (kind_of(value) is not None or is_plain_object(value)):
                 self._instance.baselines[self._declared.name] = self._track(value)
             return value
         if key not in node.shared_elements:

@@ -115,6 +115,10 @@ class RoleLifecycle(ABC):
         """Load elements, state and subscriptions, which `setup()` may use."""
 
     @abstractmethod
+    async def _complete(self) -> None:
+        """Restore what must not be there before `setup()`."""
+
+    @abstractmethod
     async def _save(self) -> None:
         """Save the elements, after `teardown()`."""
 
@@ -199,6 +203,7 @@ class RoleLifecycle(ABC):
                     await self.role.setup()
                 else:
                     await self.random("setup").running(self.role.setup)
+                await self._complete()
         except BaseException as error:
             failure = failure_of(error, f"{self.id}.setup")
             if failure is None:

@@ -35,12 +35,13 @@ from rolecall.runtime.hosting.elements import (
     LoadedOnce,
     load_elements,
     loaded_elements,
+    reset_elements,
     restore_elements,
-    roll_back_elements,
     save_elements,
 )
 from rolecall.runtime.hosting.group_calls import LateAnswers, LocalGroupCall
 from rolecall.runtime.hosting.relationships import Relations
+from rolecall.runtime.hosting.restoring import Restoration, may_prepare_elements
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
 from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
@@ -113,7 +114,18 @@ class _Mailboxes(dict[str, Mailbox]):
 class RoleInstance(ElementOwner):
     """One incarnation of a role on a node; implements `core.groups.Host` for it."""
 
-    __slots__ = ("_activation", "_groups", "_inboxes", "_topics", "arrived", "hosting", "late_", "relations", "started")
+    __slots__ = (
+        "_activation",
+        "_groups",
+        "_inboxes",
+        "_restoration",
+        "_topics",
+        "arrived",
+        "hosting",
+        "late_",
+        "relations",
+        "started",
+    )
 
     late = OnUse(LateAnswers)
 
@@ -126,6 +138,7 @@ class RoleInstance(ElementOwner):
         self.arrived = False
         """Whether the role has come from another node."""
         self._activation: LoadedOnce | None = None
+        self._restoration: Restoration | None = None
         self._groups: dict[str, Group[Any]] = {}
         self._topics: dict[str, LocalTopic[Any]] = {}
         self._inboxes: dict[str, LocalInbox[Any]] = {}
@@ -208,8 +221,11 @@ class RoleInstance(ElementOwner):
     async def load_elements(self) -> None:
         """Load the elements, after which the role is not dormant."""
         await load_elements(self, self.hosting.elements)
-        if self.hosting.snapshot is not None and self.hosting.snapshot.elements is not None:
-            await restore_elements(self, self.hosting.elements, self.hosting.snapshot.elements, {})
+        contents = None if self.hosting.snapshot is None else self.hosting.snapshot.elements
+        if may_prepare_elements(self):
+            self._restoration = Restoration(self, self.hosting.elements, contents, {})
+        elif contents is not None:
+            await restore_elements(self, self.hosting.elements, contents, {})
         self._activation = None
 
     async def activate(self) -> None:
@@ -240,10 +256,22 @@ class RoleInstance(ElementOwner):
             self.restore(self.hosting.snapshot)
         self.relations.subscribe({})
 
+    async def _complete(self) -> None:
+        restoration, self._restoration = self._restoration, None
+        if restoration is not None:
+            await restoration.finish()
+
+    async def restore_moved(self, snapshot: RoleSnapshot[Any, Any], admitted: Mapping[str, Any]) -> None:
+        """Restore a role that moves here; `admitted` is as for `restore_elements`."""
+        self._restoration = Restoration(self, self.hosting.elements, snapshot.elements, admitted)
+        await self._restoration.arrive()
+        self.restore(snapshot)
+
     def detach(self) -> None:
         """Forget the role object after its end: reference cycles would keep its models until a full collection."""
         self.role = Role()
         self.baselines.clear()
+        self.prepared.clear()
         self.late.take_all()
         for mailbox in self.mailboxes.values():
             mailbox.handler = self.role.main
@@ -313,6 +341,7 @@ class RoleInstance(ElementOwner):
                 await self._tear_down()
         self.role.__dict__ = {"_host": self}  # cycles would keep its models and data until the next full collection
         self.baselines.clear()
+        self.prepared.clear()
         self.cleared.set()
 
     def hold_events(self, subscriber: RoleId) -> None:
@@ -467,9 +496,13 @@ class RoleInstance(ElementOwner):
     async def roll_back(self, snapshot: RoleSnapshot[Any, Any]) -> None:
         """Return a role that has been started, and is idle, to a snapshot."""
         if not self.is_dormant:
-            await roll_back_elements(self, self.hosting.elements, snapshot.elements)
+            await reset_elements(self, self.hosting.elements)
         self.draws.clear()
         self.restore(snapshot)
+        if not self.is_dormant and snapshot.elements is not None:
+            await restore_elements(self, self.hosting.elements, snapshot.elements, {})
+        if snapshot.extra is None and self.role.snapshot() is not None:
+            self.node.log("warning", self.id, "what its `snapshot()` covers is not rolled back: that had returned None")
 
     def snapshot_with(self, contents: ElementContents | None) -> RoleSnapshot[Any, Any]:
         """Return a snapshot with element contents that have been captured already."""

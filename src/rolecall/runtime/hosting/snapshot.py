@@ -11,7 +11,7 @@ import copy
 import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
@@ -21,22 +21,35 @@ from rolecall.core.annotations import function_hints, type_name
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, DataError, DeclarationError, NotEncodable, RolecallError, summary_of
 from rolecall.core.ids import RoleId
+from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role
 from rolecall.core.tensor_buffers import Array
-from rolecall.runtime.hosting.baselines import UNCHANGED, Baseline, index_objects, name_objects, read_part
+from rolecall.runtime.hosting.anchors import AnchoredUnpacker, find_anchors
+from rolecall.runtime.hosting.baselines import (
+    UNCHANGED,
+    Baseline,
+    compute_plain_digest,
+    index_objects,
+    name_objects,
+    read_part,
+)
 from rolecall.runtime.hosting.contents import (
     SCALARS,
     annotated_type,
+    is_dataset,
     is_optimizer,
+    is_plain_object,
+    is_private,
     kind_of,
     list_optimized,
     load_content,
 )
+from rolecall.runtime.hosting.settings import BUILT, apply_settings, mark_rebuilt, read_settings
 from rolecall.runtime.hosting.snapshot_packing import LOCAL, PART, SnapshotPacker, find_trusted, is_trusted
 from rolecall.wire import Segment, WireLimits, decode, encode
-from rolecall.wire.serialization.extensions import keeping_torch
+from rolecall.wire.serialization.extensions import is_torch, keeping_torch
 from rolecall.wire.serialization.inspection import load_value, save_value
-from rolecall.wire.serialization.objects import NotPortable, ObjectUnpacker
+from rolecall.wire.serialization.objects import NotPortable
 
 S = TypeVar("S")
 E = TypeVar("E")
@@ -46,6 +59,7 @@ _BLOCK_BYTES: Final = 1 << 20
 """Smaller arrays are joined, because a message has a limited number of segments."""
 _ALIGNMENT: Final = 16
 _HINT: Final = "Give the element `snapshot()` and `restore()`"
+_DATA_HINT: Final = "Prepare it in `setup()`, and keep what changes later in another element"
 
 
 class ElementContents(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +71,9 @@ class ElementContents(msgspec.Struct, frozen=True, kw_only=True):
         names: the classes and functions in them that a node's import policy must allow.
         omitted: why some elements could not be captured, by name.
         local: objects that cannot be encoded; only a move within one process has any.
+        prepared: the elements that only `setup()` has changed; they are left out, except in a move.
+        needs_setup: whether the contents fit only elements that `setup()` has changed.
+        plain: in a move, the checksums of elements that have no content, to tell whether they are reset.
     """
 
     blocks: list[Array]
@@ -65,6 +82,9 @@ class ElementContents(msgspec.Struct, frozen=True, kw_only=True):
     names: list[str] = []
     omitted: dict[str, str] = {}
     local: list[Any] = []
+    prepared: list[str] = []
+    needs_setup: bool = False
+    plain: dict[str, bytes] = {}
 
 
 class RoleSnapshot(msgspec.Struct, Generic[S, E], frozen=True, kw_only=True):
@@ -93,10 +113,17 @@ class _PartContent(msgspec.Struct, frozen=True):
 
 
 class _Body(msgspec.Struct, frozen=True):
-    """The contents of parts by path, and the table of a dictionary of the elements that are replaced."""
+    """The contents of parts by path, and the table of a dictionary of the elements that are replaced.
+
+    `anchors` are the paths of the objects in that table, by index, that have been there since `setup()`. `settings` is
+    the table of the elements' `Baseline.settings`, which are compared with the present ones unless `has_moved`.
+    """
 
     parts: dict[str, _PartContent]
     values: list[Any]
+    anchors: dict[int, str] = {}
+    settings: list[Any] = []
+    has_moved: bool = False
 
 
 def save_snapshot(path: str | os.PathLike[str], snapshot: RoleSnapshot[Any, Any]) -> None:
@@ -152,6 +179,8 @@ class RoleElements:
         self.values = values
         self.baselines = baselines
         self.own = [name for name in values if name not in shared]
+        self.conflicts: list[str] = []
+        """The new settings that `restore` has found for values that the role had changed."""
 
     def capture_changes(self) -> ElementContents | None:
         """Return a copy of what has changed since the elements were built; what cannot be encoded is `omitted`."""
@@ -161,13 +190,42 @@ class RoleElements:
         """Return all contents for a move, sharing memory with them; raise `ConfigError` if one cannot be encoded."""
         return _Capture(self, "local move" if is_local else "move").run(self.own)
 
+    def capture_copy(self, names: Sequence[str]) -> ElementContents | None:
+        """Return a copy of all contents of some elements, for this process."""
+        return _Capture(self, "copy").run(names)
+
+    def list_changed(self) -> list[str]:
+        """Return the elements that differ from their baselines, including those that cannot be captured."""
+        return [name for name in self.own if _Capture(self, "changes").has_changed(name)]
+
+    def compute_digests(self) -> dict[str, bytes]:
+        """Return a checksum of the content of each element."""
+        paths, digests = name_objects(self.all_parts), {}
+        for name in self.own:
+            parts = {path: part for path, part in self.parts[name].items() if kind_of(part) in ("methods", "state")}
+            contents = [read_part(path, part, paths) for path, part in parts.items()]
+            digests[name] = SnapshotPacker([self.values[name], contents], paths).compute_digest()
+        return digests
+
+    def require_same_data(self, contents: ElementContents) -> None:
+        """Raise `DataError` if the data sets among the elements are not those of a role that moves here."""
+        parts = self.all_parts
+        for path, saved in self._decode(contents).parts.items():
+            if kind_of(parts.get(path)) == "fingerprint":
+                content = AnchoredUnpacker(saved.table, partial(find_trusted, role_class=self.role_class), {})
+                load_content(parts[path], content.value([0]), f"{self.role}.{path}")
+
+    def list_anchors(self) -> dict[str, Any]:
+        """Return the objects in the elements that have been there since `setup()`, by path."""
+        return {path: each for baseline in self.baselines.values() for path, each in baseline.list_anchors().items()}
+
     def capture_one(self, name: str) -> ElementContents | None:
         """Return the content of one element for its file; raise `ConfigError` if it cannot be encoded."""
         return _Capture(self, "file").run([name])
 
     def copy_from(self, other: RoleElements, names: Sequence[str]) -> dict[str, Any]:
         """Load the contents of another role's elements into these, and return the values that replace elements."""
-        contents = _Capture(other, "local move").run(names)
+        contents = _Capture(other, "copy").run(names)
         return {} if contents is None else self.restore(contents, {})
 
     def require_portable(self) -> None:
@@ -215,25 +273,46 @@ class RoleElements:
                 raise ValueError(f"it refers to the element {path}, which must be declared and loaded before it")
             return objects[path]
 
-        def unpack(table: list[Any], where: str) -> Any:
+        def unpack(table: list[Any], where: str, anchors: Mapping[int, Any]) -> Any:
             try:
-                return ObjectUnpacker(table, find).value([0])
+                return AnchoredUnpacker(table, find, anchors).value([0])
             except Exception as error:  # also of the classes in it
                 raise DataError(where, f"the snapshot cannot be restored: {summary_of(error)}") from error
 
+        settings = unpack(body.settings, f"{self.role}: settings", {}) if body.settings else {}
+        old = {} if body.has_moved else {path: each for own in settings.values() for path, each in own.items()}
         saved = {path: content for path, content in body.parts.items() if content.element in self.own}
         for path, content in saved.items():
             _require_class(parts.get(path, self.values.get(path)), content.of, f"{self.role}.{path}")
+        new = {name: read_settings(self.values[name]) for name in old if name in self.own and name not in saved}
+        built = {path: each for baseline in self.baselines.values() for path, each in baseline.settings.items()}
+        for path in old.keys() & saved.keys():
+            with suppress(Exception):  # of a `snapshot()` that works only once the element has been used
+                new[path] = read_settings(read_part(path, parts[path], {}))
+
+        def with_settings(path: str, content: Any) -> Any:
+            if path not in new:
+                return content
+            before = old[path]
+            if path + BUILT in built:
+                before = mark_rebuilt(before, new[path], old.get(path + BUILT, before), built[path + BUILT])
+            return apply_settings(content, before, new[path], path, self.conflicts)
+
         for path in sorted(saved, key=lambda path: is_optimizer(parts[path])):  # which need their modules' dtypes
             part, table, where = parts[path], saved[path].table, f"{self.role}.{path}"
             if saved[path].is_typed:
                 segments = [array.data for array in table]
-                _load_part(part, copy.deepcopy(decode(segments, annotated_type(part), limits=_ANY_SIZE)), where)
+                content = copy.deepcopy(decode(segments, annotated_type(part), limits=_ANY_SIZE))
             else:
-                _load_part(part, unpack(table, where), where)
+                content = unpack(table, where, {})
+            _load_part(part, with_settings(path, content), where)
         objects.update(index_objects(parts))
-        values = unpack(body.values, f"{self.role}: {', '.join(contents.elements)}")
-        return {name: value for name, value in values.items() if name in self.own}
+        present = self.list_anchors()
+        anchors = {index: present[path] for index, path in body.anchors.items() if path in present}
+        values = unpack(body.values, f"{self.role}: {', '.join(contents.elements)}", anchors)
+        for name in settings.keys() & self.baselines.keys() if body.has_moved else ():
+            self.baselines[name].settings = settings[name]
+        return {name: with_settings(name, value) for name, value in values.items() if name in self.own}
 
     def restore_one(self, name: str, contents: ElementContents) -> Any:
         """Return an element with what `capture_one` has returned for it, or for an element of another name."""
@@ -277,7 +356,11 @@ def _load_part(part: Any, content: Any, where: str) -> None:
 class _Capture:
     """One capture of a role's elements."""
 
-    def __init__(self, elements: RoleElements, purpose: Literal["changes", "move", "local move", "file"]) -> None:
+    def __init__(
+        self, elements: RoleElements, purpose: Literal["changes", "move", "local move", "copy", "file"]
+    ) -> None:
+        self._is_local = purpose in ("local move", "copy")
+        self._is_move = purpose in ("move", "local move")
         self._elements = elements
         self._purpose = purpose
         self._paths = name_objects(elements.all_parts)
@@ -300,22 +383,56 @@ class _Capture:
                 self._refuse(name, NotPortable(summary_of(error), "Let its `snapshot()` work at any time"))
         values = {name: value for name, value in values.items() if name not in self._omitted}
         parts = {path: content for path, content in parts.items() if content.element not in self._omitted}
-        if not values and not parts and not self._omitted:
+        elements, baselines = self._elements, self._elements.baselines
+        held = list(dict.fromkeys([*values, *(content.element for content in parts.values())]))
+        prepared = [name for name in names if name in baselines and baselines[name].is_prepared]
+        if self._is_move:
+            prepared = [name for name in prepared if not _Capture(elements, "changes").has_changed(name)]
+        else:
+            prepared = [n for n in prepared if self._purpose == "changes" and n not in (*held, *self._omitted)]
+        plain = [name for name in names if self._is_move and is_plain_object(elements.values[name])]
+        if not held and not self._omitted and not prepared and not plain:
             return None
         packer = SnapshotPacker(values, self._paths, self._local)
         self._names.update(packer.named)
         used = {path.rpartition("#")[0] for path in packer.used_parts} | packer.used_parts
         referred = [name for name, own in self._elements.parts.items() if used.intersection(own)]
-        segments = encode(_Body(parts, packer.table), where=f"{self._elements.role}: elements")
-        blocks, spans = _join_segments(segments, copies=self._purpose == "changes")
+        settings = {name: baselines[name].settings for name in held if name in baselines}
+        anchors = {} if self._purpose == "file" else elements.list_anchors()
+        body = _Body(
+            parts,
+            packer.table,
+            anchors={packer.seen[id(each)][0]: path for path, each in anchors.items() if id(each) in packer.seen},
+            settings=[] if self._purpose in ("copy", "file") else SnapshotPacker(settings, {}).table,
+            has_moved=self._is_move,
+        )
+        is_used_later = self._purpose == "local move" and bool(anchors or parts)  # after `teardown()` has run here
+        segments = encode(body, where=f"{elements.role}: elements")
+        copies = self._purpose in ("changes", "copy") or (is_used_later and _has_teardown(elements.role_class))
+        blocks, spans = _join_segments(segments, copies=copies)
         return ElementContents(
             blocks=blocks,
             spans=spans,
-            elements=list(dict.fromkeys([*values, *(content.element for content in parts.values()), *referred])),
-            names=[] if self._purpose == "local move" else sorted(self._names),
+            elements=list(dict.fromkeys([*held, *referred, *plain])),
+            names=[] if self._is_local else sorted(self._names),
             omitted=self._omitted,
-            local=self._local if self._purpose == "local move" else [],
+            local=self._local if self._is_local else [],
+            prepared=prepared,
+            needs_setup=self._is_move and any(baselines[name].needs_setup for name in names if name in baselines),
+            plain={name: compute_plain_digest(elements.values[name]) for name in plain},
         )
+
+    def has_changed(self, name: str) -> bool:
+        """Return whether an element differs from its baseline."""
+        value, parts = self._elements.values[name], self._elements.parts[name]
+        if name not in parts:
+            packer = None if type(value) in SCALARS else SnapshotPacker(value, self._paths)
+            if not self._is_unchanged(name, packer):
+                return True
+        try:
+            return bool(self._capture_parts(name))
+        except Exception:  # it has changed, and cannot be captured
+            return True
 
     def select_values(self, names: Sequence[str]) -> dict[str, Any]:
         """Return the elements that are stored as values instead of being loaded in place."""
@@ -326,8 +443,10 @@ class _Capture:
             changed = {name for name in values if not self._is_unchanged(name, packers.get(name))}
             _add_entangled(changed, values, packers)
             values = {name: value for name, value in values.items() if name in changed}
-        for name in values:
-            if name in packers and (problem := self._find_problem(packers[name])) is not None:
+        for name, value in values.items():
+            if self._purpose == "changes" and is_private(name, value):
+                self._refuse(name, NotPortable("it is raw data, which stays on its node", _DATA_HINT))
+            elif name in packers and (problem := self._find_problem(packers[name])) is not None:
                 self._refuse(name, problem)
         return values
 
@@ -339,7 +458,11 @@ class _Capture:
         found = {}
         for path, part in self._elements.parts[name].items():
             kind = kind_of(part)
-            if kind is None or (kind == "fingerprint" and self._purpose in ("changes", "file")):
+            if kind is None and self._purpose == "changes":
+                baseline = self._elements.baselines.get(name) or Baseline(name, None)
+                if baseline.has_plain_changes(part):
+                    raise NotPortable(f"it has changed, and snapshots do not hold a {type(part).__qualname__}")
+            if kind is None or (kind == "fingerprint" and not self._is_move):
                 continue
             if self._purpose == "changes":
                 content = self._elements.baselines[name].read_changes(path, part, self._paths)
@@ -362,8 +485,10 @@ class _Capture:
         return _PartContent(name, of, packer.table)
 
     def _find_problem(self, packer: SnapshotPacker) -> NotPortable | None:
-        if self._purpose == "local move":
+        if self._is_local:
             return None
+        if self._purpose == "changes" and any(self._is_raw_data(value) for _, value in packer.seen.values()):
+            return NotPortable("it holds raw data, which stays on its node", "Keep indices instead of samples in it")
         if packer.problems:
             return packer.problems[0]
         for name, value in packer.named.items() if self._purpose != "move" else ():  # there the other node decides
@@ -371,12 +496,44 @@ class _Capture:
                 return NotPortable(f"{name} is neither your own code nor a known data type")
         return None
 
+    @cached_property
+    def _private_memory(self) -> set[int]:
+        """What `_identify_memory` returns for the arrays in the role's data."""
+        arrays = []
+        for name, value in self._elements.values.items():
+            if is_private(name, value) or is_dataset(value):
+                members = getattr(value, "__dict__", value)
+                arrays += [each for each in find_anchors(name, members, ()).values() if _is_array(each)]
+        return set(map(_identify_memory, arrays)) - {0}
+
+    def _is_raw_data(self, value: Any) -> bool:
+        if id(value) in self._paths:  # only its path is stored
+            return False
+        return _identify_memory(value) in self._private_memory if _is_array(value) else is_dataset(value)
+
     def _refuse(self, name: str, problem: NotPortable) -> None:
         hint = problem.hint or _HINT
         if self._purpose != "changes":
             action = "saved" if self._purpose == "file" else "sent to another node"
             raise ConfigError(f"{self._elements.role}.{name}", f"its content cannot be {action}: {problem}", hint=hint)
         self._omitted[name] = f"{problem}. {hint}"
+
+
+def _has_teardown(role_class: type[Role]) -> bool:
+    return not is_packaged(role_class.teardown)
+
+
+def _is_array(value: Any) -> bool:
+    return isinstance(value, np.ndarray) or is_torch(value)
+
+
+def _identify_memory(array: Any) -> int:
+    """Return a number that is the same for an array or tensor and its views."""
+    while isinstance(array, np.ndarray) and _is_array(array.base):
+        array = array.base
+    if isinstance(array, np.ndarray):
+        return int(array.ctypes.data)
+    return 0 if array.is_sparse else int(array.untyped_storage().data_ptr())
 
 
 def _add_entangled(changed: set[str], values: Mapping[str, Any], packers: Mapping[str, SnapshotPacker]) -> None:
