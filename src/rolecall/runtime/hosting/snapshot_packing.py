@@ -98,7 +98,7 @@ class SnapshotPacker(ObjectPacker):
         return name
 
     def _keep_local(self, value: Any, problem: NotPortable) -> str:
-        self.problems.append(problem)
+        self.problems.append(NotPortable(str(problem), problem.hint))  # its traceback would keep elements in memory
         self.local.append(value)
         return f"{LOCAL}{len(self.local) - 1}"
 
