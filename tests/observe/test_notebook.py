@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import base64
+import math
 import sys
 from html.parser import HTMLParser
 
@@ -93,3 +94,29 @@ def test_rounds_on_an_axis_are_whole_numbers(rounds):
 def test_a_single_round_is_a_table_without_a_plot():
     page = render_history("one", metrics("loss", 1))
     assert ("<table>" in page, "<img" in page, "<pre>" in page) == (True, False, False)
+
+
+def test_a_peer_that_diverges_makes_the_mean_nan_and_is_noted():
+    losses = {1: (1.0, 1.0, 4.0), 2: (1.0, 1.0, 7.0), 3: (math.nan, 1.0, 1.0)}
+    logged = [
+        Metric(r, rc.RoleId(f"n{n}/peer"), {"round": r, "loss": loss})
+        for r, own in losses.items()
+        for n, loss in enumerate(own)
+    ]
+    series = Series(logged)
+    assert math.isnan(series.tested("loss")) and math.isnan(series.at(3)["loss"])
+    texts = Page(render_history("run", logged)).texts
+    assert texts[3:9] == ["1", "2", "2", "3", "3", "nan"]
+    assert "loss: 1 NaN or infinite, from round 3" in texts[9]
+    pytest.importorskip("matplotlib")
+    assert plot_series(series, title="").axes[0].get_title("right") == "1 NaN or infinite, from round 3"
+
+
+def test_the_table_has_the_rounds_of_all_metrics_and_no_other_clock():
+    logged = [*metrics("train_loss", 3), Metric(2, rc.RoleId("server/a"), {"round": 2, "accuracy": 0.5})]
+    logged.append(Metric(2, rc.RoleId("server/a"), {"step": 50, "norm": 1.0}))
+    texts = Page(render_history("run", logged)).texts
+    assert [text for text in texts[1:] if text][:10] == [
+        *("round", "accuracy", "train_loss"),
+        *("1", "0.125", "2", "0.5", "0.25", "3", "0.375"),
+    ]

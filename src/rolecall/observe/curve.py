@@ -3,7 +3,8 @@
 An application logs many metrics from many roles. The *primary metric* is accuracy, else loss, else one of these by a
 longer name (`client_accuracy`, `train_loss`), else the first number that was logged. If roles of several kinds log it
 (a coordinator the accuracy of the global model, every trainer that of its own), the curve is that of the kind with the
-fewest members; if several roles of that kind log it for the same round (the peers of gossip learning), their mean.
+fewest members; if several roles of that kind log it for the same round (the peers of gossip learning), their mean,
+which is NaN if any of them is.
 """
 
 from __future__ import annotations
@@ -51,12 +52,15 @@ class _Track:
         self.clock = clock
         self.roles: set[RoleId] = set()
         self.sums: dict[float, tuple[float, int]] = {}
+        self.has_number = False
+        """Whether anything but NaN was logged."""
         self._seen = 0
         self._stride = 1
         self._newest = 0.0
 
     def add(self, role: RoleId, x: float, value: float) -> None:
         self.roles.add(role)
+        self.has_number |= not math.isnan(value)
         if x not in self.sums:
             self._make_room(x)
         total, count = self.sums.get(x, (0.0, 0))
@@ -115,8 +119,18 @@ class Series:
         key = self._primary_key()
         if key is None:
             return []
-        names = [name for kind, name in self._tracks if kind == key[0]]
+        names = [name for (kind, name), track in self._tracks.items() if kind == key[0] and track.has_number]
         return sorted(names, key=_rank)
+
+    def names_on_clock(self) -> list[str]:
+        """Return those of `names()` that share the x axis of the primary metric."""
+        key = self._primary_key()
+        return [name for name in self.names() if key and self._tracks[key[0], name].clock == self._tracks[key].clock]
+
+    def describe_gaps(self, name: str) -> str:
+        """Return how many points of a metric cannot be drawn because they are not finite, or an empty string."""
+        gaps = [x for x, y in self.points(name) if not isfinite(y)]
+        return f"{len(gaps):,} NaN or infinite, from {self.clock} {gaps[0]:.10g}" if gaps else ""
 
     def reporters(self) -> int:
         """Return how many roles have logged the primary metric."""
@@ -148,7 +162,7 @@ class Series:
         return self.last(f"client_{measure}") if own is None else own
 
     def _primary_key(self) -> tuple[str, str] | None:
-        return min(self._tracks, key=self._place, default=None)
+        return min((key for key, track in self._tracks.items() if track.has_number), key=self._place, default=None)
 
     def _place(self, key: tuple[str, str]) -> tuple[int, int]:
         rank = _rank(key[1])
@@ -166,7 +180,7 @@ def _rank(name: str) -> int:
 
 
 def _is_number(value: object) -> TypeGuard[float]:
-    return isinstance(value, (int, float)) and not isinstance(value, bool) and value == value
+    return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
 # ---------------------------------------------------------------------------------------------------------------- text
@@ -366,6 +380,7 @@ def plot_series(series: Series, *, title: str, needed_for: str = "a plot") -> Fi
     panels: list[Axes] = list(figure.subplots(len(curves), 1, sharex=True, squeeze=False)[:, 0])
     for axes, (name, points), colour in zip(panels, curves.items(), _LINE_COLOURS, strict=False):
         _draw(axes, points, name, colour)
+        axes.set_title(series.describe_gaps(name), loc="right", size=9)
     panels[-1].set_xlabel("seconds" if series.clock == "time_s" else series.clock)
     if all(x.is_integer() for points in curves.values() for x, _ in points):
         use_whole_ticks(panels[-1])
@@ -389,7 +404,7 @@ def save_png(figure: Figure, file: Path | BinaryIO, *, dpi: int) -> None:
 
 def _panels(series: Series) -> list[str]:
     """Return the names of the metrics to draw: the primary metric, then the loss or another metric."""
-    names = series.names()
+    names = series.names_on_clock()
     rest = sorted(names[1:], key=lambda name: name != "loss")
     return [*names[:1], *rest][:_PANELS]
 

@@ -27,14 +27,16 @@ def render_history(title: str, metrics: Iterable[Metric]) -> str:
     names = series.names()
     if not names:
         return render_block(render_text(title), render_text("No numeric metrics were logged."))
-    shown = names[:MAX_COLUMNS]
+    shown = series.names_on_clock()[:MAX_COLUMNS]
     columns = [dict(series.points(name)) for name in shown]
-    rows = [[f"{x:.10g}", *(_format_value(column.get(x)) for column in columns)] for x in columns[0]]
+    xs = sorted({x for column in columns for x in column})
+    rows = [[f"{x:.10g}", *(_format_value(column.get(x)) for column in columns)] for x in xs]
     if len(rows) > MAX_ROWS:
         rows[MAX_ROWS // 2 : -MAX_ROWS // 2] = [["…"] * len(rows[0])]
     parts = [render_text(title), render_table([series.clock, *shown], rows)]
-    if len(names) > MAX_COLUMNS:
-        parts.append(render_text(f"{len(names) - MAX_COLUMNS} more metrics are in records()."))
+    parts += [render_text(f"{name}: {gaps}.") for name in shown if (gaps := series.describe_gaps(name))]
+    if len(names) > len(shown):
+        parts.append(render_text(f"{len(names) - len(shown)} more metrics are in records()."))
     if max(map(len, columns)) < 2:  # a single point makes no curve
         return render_block(*parts)
     try:
