@@ -1,6 +1,6 @@
 """Measure what the dashboard costs a run of 100 nodes, and how long it takes to open a run of 10,000 clients.
 
-    python benchmarks/dashboard.py [cost|open] [--repeats 5] [--rounds 60]
+    python benchmarks/dashboard.py [cost|open] [--repeats 5] [--rounds 60] [--quick]
 
 `cost` times whole commands in alternating order: `rolecall run` without a trace, and `rolecall run --dashboard` with
 the page open in Chromium on the same machine. `open` times from the start of `rolecall dashboard` until the page is
@@ -149,6 +149,9 @@ def main() -> int:
     parser.add_argument("what", nargs="?", choices=("cost", "open"), help="by default both")
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=60, help="of the run of 100 nodes")
+    parser.add_argument("--quick", action="store_true", help="3 repeats of 20 rounds: about three minutes in all")
+    if parser.parse_args().quick:
+        parser.set_defaults(repeats=3, rounds=20)
     arguments = parser.parse_args()
     chromium = shutil.which("chromium") or sys.exit("chromium is not on the PATH")
     met = []

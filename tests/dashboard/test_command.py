@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from tempfile import TemporaryFile
 from urllib.parse import urlsplit
 
 import psutil
@@ -104,3 +105,16 @@ def test_without_aiohttp_the_extra_is_named_before_a_run_starts(tmp_path, capsys
         assert main(arguments) != 0
         assert "rolecall[dashboard]" in capsys.readouterr().err
     assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.timeout(120)
+def test_a_finished_run_is_served_without_importing_the_runtime(simulated):
+    command = [sys.executable, "-X", "importtime", "-m", "rolecall", "dashboard", simulated]
+    with TemporaryFile() as imports, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=imports) as process:
+        try:
+            url = process.stdout.readline().split()[1].decode()
+            assert {request(url, path)[0] for path in READS} == {200}
+        finally:
+            process.kill()
+        imports.seek(0)
+        assert not {b"numpy", b"grpclib", b"ruamel.yaml"} & set(imports.read().split())

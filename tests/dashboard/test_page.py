@@ -206,3 +206,24 @@ def test_damage_and_a_missing_token_give_messages(browser, tmp_path):
         with open_page(browser, url.partition("#")[0]) as page:
             expect(page.locator("#problems")).to_contain_text("The token is missing or wrong.")
             expect(page.locator("main")).to_be_hidden()
+
+
+def test_close_and_isolated_values_are_visible_and_runs_are_named_by_their_settings(browser, tmp_path):
+    runs = [tmp_path / str(seed) / "run" for seed in range(4)]
+    for seed, run in enumerate(runs):
+        run.mkdir(parents=True)
+        values = {n: 1000.1 + n / 1000 if n % 5 == 0 else None for n in range(1, 301)}
+        append_metrics(run, *({"role": "a/b", "time_s": n, "round": n, "loss": loss} for n, loss in values.items()))
+        (run / "summary.json").write_text(json.dumps({"status": "ok", "seed": seed % 2}))
+        (run / "run.json").write_text(json.dumps({"options": {"overrides": ["rounds=300", f"lr={seed // 2}"]}}))
+    keep_plots = """() => { const Plot = uPlot; window.plots = [];
+        uPlot = Object.assign(function (...all) { plots.push(new Plot(...all)); return plots.at(-1); }, Plot); }"""
+    with serve(*runs) as url, open_page(browser, url) as page:
+        expect(page.locator(".chart .legend li").first).to_have_text("run lr=0 seed 0: 1,000.4 at round 300")
+        page.evaluate(keep_plots)
+        page.get_by_label("Time", exact=True).check()
+        page.wait_for_function("() => plots[0]?.axes[1]._values?.length > 1")
+        ticks = page.evaluate("plots[0].axes[1]._values")
+        assert len(set(ticks)) == len(ticks)
+        assert page.evaluate("plots[0].series[1].points.filter(plots[0], 1, false).length") == 60
+        assert page.evaluate("plots[0].bands.length") == 1

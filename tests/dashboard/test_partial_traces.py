@@ -97,3 +97,16 @@ def test_a_graph_that_was_cut_off_has_only_its_real_servers(tmp_path, sources, h
     (tmp_path / "trace.jsonl").write_text(json.dumps({"format": 1, "nodes": nodes, "edges": edges}) + "\n")
     with serve(tmp_path) as url:
         assert [node["name"] for node in ask(url, "graph")["nodes"] if node["hub"]] == hubs
+
+
+def test_a_trace_directory_that_is_reused_shows_only_the_new_run(tmp_path):
+    def record(*ends_s):
+        recorder = TraceRecorder(tmp_path, expand(make_app()), "sim")
+        recorder.buffer.spans.extend(("client1", "client1/client", "computing", 0, end_s) for end_s in ends_s)
+        recorder.flush(is_last=True)
+
+    record(9)
+    with serve(tmp_path) as url:
+        assert ask(url)["end_s"] == 9
+        record(1, 2, 3)
+        assert (ask(url)["end_s"], len(ask(url)["problems"])) == (3, 1)

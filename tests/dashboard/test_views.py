@@ -10,7 +10,7 @@ from statistics import fmean
 import pytest
 
 from rolecall.observe.run_reader import RunReader
-from tests.dashboard.scenes import append_metrics, request, serve
+from tests.dashboard.scenes import append_metrics, request, run_to_end, serve, write_fedavg
 
 VIEWS = ("graph", "timeline", "curve?metric=accuracy", "curve?metric=train_loss&axis=bytes")
 
@@ -166,3 +166,28 @@ def test_a_wrong_request_gets_a_message(simulated, method, path, message):
         status, content = request(url, f"/api/runs/{path}", method)
     assert status == 400
     assert message in content["error"]
+
+
+def test_thinning_keeps_a_spike_in_the_band_and_a_diverged_peer_does_not_improve_the_mean(tmp_path):
+    spiky = ({"role": "a/b", "time_s": n, "round": n, "norm": 100 if n == 77 else 1} for n in range(1, 3001))
+    peers = ({"role": f"n{n}/peer", "time_s": 1, "round": 1, "loss": loss} for n, loss in enumerate((1, None, 2)))
+    append_metrics(tmp_path, *spiky, *peers)
+    with serve(tmp_path) as url:
+        norm, loss = ask(url, "curve?metric=norm"), ask(url, "curve?metric=loss")
+    assert (max(norm["high"]), norm["note"]) == (100, "Each point is the mean of 5.")
+    assert loss["y"] == [None]
+
+
+@pytest.mark.parametrize("is_deleted_first", [True, False])
+def test_a_directory_that_is_reused_shows_only_the_new_run(copied, tmp_path, is_deleted_first):
+    other = run_to_end(write_fedavg(tmp_path, name="other", clients=2, rounds=2))
+    (other / "summary.json").write_text('{"status": "failed", "error": "it broke"}')
+    with serve(copied) as url, serve(other) as fresh:
+        assert ask(url)["state"] == "finished"
+        if is_deleted_first:
+            shutil.rmtree(copied)
+            ask(url)
+        shutil.copytree(other, copied, dirs_exist_ok=True)
+        for key in ("name", "state", "nodes", "round", "end_s", "bytes", "problems"):
+            assert ask(url)[key] == ask(fresh)[key], key
+        assert all(ask(url, view) == ask(fresh, view) for view in VIEWS)

@@ -63,7 +63,6 @@ def dashboard(
 
     Example:  rolecall dashboard runs/*-fedavg
     """
-    from rolecall.runtime.hosting.event_loop import run_on_loop
 
     async def serve(server: DashboardServer) -> None:
         address = await anyio.to_thread.run_sync(_inherit_address if attached else DashboardAddress.open, port)
@@ -81,7 +80,7 @@ def dashboard(
 
         directories = list(dict.fromkeys(map(locate_run, runs or ["runs"])))
         with suppress(KeyboardInterrupt):
-            run_on_loop(serve, DashboardServer(directories))
+            anyio.run(serve, DashboardServer(directories))  # `run_on_loop` would import the runtime and numpy
 
 
 def _inherit_address(port: int) -> DashboardAddress:

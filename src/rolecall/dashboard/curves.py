@@ -40,6 +40,7 @@ class _Point:
     count: int = 0
     low: float = math.inf
     high: float = -math.inf
+    is_finite: bool = True
 
 
 @dataclass(slots=True)
@@ -60,6 +61,7 @@ class _Track:
         point.time_s = max(point.time_s, metric.time_s)
         if not abs(value) < _LARGEST:
             self.not_finite += 1
+            point.is_finite = False  # the mean of the others would hide that one role has diverged
             return
         point.total += value
         point.count += 1
@@ -68,7 +70,7 @@ class _Track:
 
     def mean_at(self, x: float) -> float | None:
         point = self.points.get(x)
-        return point.total / point.count if point is not None and point.count else None
+        return point.total / point.count if point is not None and point.is_finite else None
 
     def range_at(self, x: float) -> tuple[float, float] | None:
         point = self.points.get(x)
@@ -124,16 +126,24 @@ class CurveIndex:
                 return PlottedCurve(note="No traffic was recorded.")
         spread, band_at = self._band(name, line)
         curve = PlottedCurve(clock=line.clock if axis == "round" else axis, spread=spread)
-        if line.not_finite:
-            curve.note = f"Values that are NaN or infinite are not drawn: {line.not_finite:,}."
+        groups = _group(sorted(xs, key=lambda x: x if axis == "round" else line.points[x].time_s))
+        notes = []
         if axis == "bytes" and begin_s:
-            curve.note = f"Bytes are counted since the resume, and earlier rounds are not drawn. {curve.note}".strip()
+            notes.append("Bytes are counted since the resume, and earlier rounds are not drawn.")
+        if len(groups[0]) > 1:
+            notes.append(f"Each point is the mean of {len(groups[0]):,}.")
+            if not spread:  # so that a spike keeps its height
+                curve.spread = "lowest to highest value in each point"
+                band_at = line.range_at
+        if line.not_finite:
+            notes.append(f"Values that are NaN or infinite are not drawn: {line.not_finite:,}.")
+        curve.note = " ".join(notes)
 
         def position(x: float) -> float:
             time_s = line.points[x].time_s
             return x if axis == "round" else time_s if axis == "time" else bytes_at(time_s) or 0
 
-        for group in _group(sorted(xs, key=lambda x: x if axis == "round" else line.points[x].time_s)):
+        for group in groups:
             means = [mean for x in group if (mean := line.mean_at(x)) is not None]
             bands = [band for x in group if (band := band_at(x)) is not None]
             curve.x.append(position(group[-1]))

@@ -5,8 +5,11 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.records import Metric
@@ -47,13 +50,20 @@ def locate_run(given: str) -> Path:
     raise ConfigError(given, problem, hint="Start a run with `rolecall demo`, or name the directory of an earlier one")
 
 
+class _Overrides(msgspec.Struct, frozen=True):
+    overrides: list[str] = []
+
+
+class _RunFile(msgspec.Struct):
+    options: _Overrides = _Overrides()
+
+
 class WatchedRun:
     """What is known of one run. Its methods read files and are not thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.reader = RunReader(path)
-        self.load = LoadIndex(path)
         self.entry: RunEntry | None = None
         """How to reach the run while it is live."""
         self.traced_s = 0.0
@@ -63,6 +73,8 @@ class WatchedRun:
 
     def _reset_indexes(self) -> None:
         self.curves = CurveIndex()
+        self.load = LoadIndex(self.path)
+        self._overrides: list[str] | None = None
         self.metrics_of: defaultdict[str, list[Metric]] = defaultdict(list)
         self.round_ends: dict[int, float] = {}
         self.outcome_times: dict[tuple[int, str], float] = {}
@@ -73,13 +85,14 @@ class WatchedRun:
     def refresh(self, live: dict[str | None, RunEntry]) -> None:
         """Read what the run has written since the last call; `live` has the live runs by their directories."""
         self.entry = live.get(str(self.path))
-        has_changed = any([self.reader.refresh(), self.load.refresh()])
+        has_changed = self.reader.refresh()
+        if self.reader.metrics is not self._metrics:  # the file or the whole run was replaced
+            self._reset_indexes()
+        has_changed |= self.load.refresh()
         traced_s = self._find_traced_time()
         if has_changed or traced_s != self.traced_s:
             self._version += 1
         self.traced_s = traced_s
-        if self.reader.metrics is not self._metrics:  # the file was replaced
-            self._reset_indexes()
         for metric in self.reader.metrics[self._indexed :]:
             self._index(metric)
         self._indexed = len(self.reader.metrics)
@@ -144,6 +157,7 @@ class WatchedRun:
             "name": reader.name,
             "directory": self.path.name,
             "path": str(self.path),
+            "settings": self._list_settings(),
             "engine": reader.engine,
             "state": state,
             "steerable": self.entry is not None and reader.summary is None,
@@ -157,6 +171,15 @@ class WatchedRun:
             "loading": reader.has_more,
             "version": self._version,
         }
+
+    def _list_settings(self) -> list[str]:
+        """Return what tells runs of one application apart: the values of `--set`, and the seed."""
+        if self._overrides is None:
+            with suppress(OSError, ValueError, RecursionError):
+                manifest = msgspec.json.decode((self.path / "run.json").read_bytes(), type=_RunFile)
+                self._overrides = manifest.options.overrides
+        seed = (self.reader.summary or {}).get("seed")
+        return [*(self._overrides or ()), *([] if seed is None else [f"seed {seed}"])]
 
     def _state(self) -> str:
         if self.reader.summary is not None:

@@ -6,6 +6,7 @@ import codecs
 import os
 import re
 from bisect import bisect_right
+from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
@@ -34,6 +35,7 @@ READ_BYTES: Final = 16 << 20
 """How much of `metrics.jsonl` or `log.txt` one call reads."""
 _FILES: Final = (TRACE_FILE, "metrics.jsonl", "log.txt", "run.json", "summary.json")
 _PREFIX_BYTES: Final = 40  # of the trace: up to and including its generation
+_COMPARED_BYTES: Final = 4096  # two runs of one application begin alike, so the end of what was read is compared too
 _METRIC: Final = msgspec.json.Decoder(dict[str, bool | int | float | str | None])
 _BATCH: Final = msgspec.json.Decoder(TraceBatch)
 _DAMAGE: Final = (ValueError, KeyError, TypeError, OverflowError, RecursionError)
@@ -66,6 +68,7 @@ class _GrowingFile:
         self.has_more = False
         self.has_partial_line = False
         self._prefix = b""
+        self._last_read = b""
 
     def read(self, limit: int = -1) -> tuple[list[bytes], bool]:
         """Return the new complete lines, and whether the file was replaced, so that they start at its first line."""
@@ -74,9 +77,11 @@ class _GrowingFile:
             return [], False
         with self.path.open("rb") as file:
             prefix = file.read(_PREFIX_BYTES)
-            is_replaced = not prefix.startswith(self._prefix) or file.seek(0, 2) < self.offset
+            file.seek(self.offset - len(self._last_read))
+            is_replaced = not prefix.startswith(self._prefix) or file.read(len(self._last_read)) != self._last_read
             if is_replaced:
                 self.offset = self.lines_read = 0
+                self._last_read = b""
             self._prefix = prefix
             file.seek(self.offset)
             data = file.read(limit)
@@ -87,7 +92,9 @@ class _GrowingFile:
         if lines and not self.offset:
             lines[0] = lines[0].removeprefix(codecs.BOM_UTF8)
         self.has_partial_line = bool(rest)
-        self.offset += len(data) - len(rest)
+        size = len(data) - len(rest)
+        self.offset += size
+        self._last_read = data[max(0, size - _COMPARED_BYTES) : size] or self._last_read
         self.lines_read += len(lines)
         return lines, is_replaced
 
@@ -122,6 +129,10 @@ class RunReader:
         if not is_run:
             problem = "this is not a run directory" if self.path.exists() else "there is no such directory"
             raise DataError(path, problem, "Give a directory that `rolecall run` has written, such as one in runs/")
+        self._reset()
+
+    def _reset(self) -> None:
+        self._stamps: dict[str, tuple[int, int, int]] = {}
         self.name = self.path.resolve().name
         self.engine = ""
         self.summary: dict[str, Any] | None = None
@@ -223,7 +234,7 @@ class RunReader:
     def refresh(self) -> bool:
         """Read what has been added since the last call; return whether anything has changed."""
         before = self.problems
-        has_changed = False
+        has_changed = self._reset_if_reused()
         # The summary is written last and read first, so that the other files are complete once it is there.
         for read in (self._read_summary, self._read_trace, self._read_metrics, self._read_without_trace):
             try:
@@ -234,11 +245,28 @@ class RunReader:
         for file in (self._trace_file, self._metrics_file):
             if file.has_partial_line and self.summary is not None:
                 self._problems[f"end of {file.path}"] = f"The last line of {file.path.name} is incomplete."
+            else:
+                self._problems.pop(f"end of {file.path}", None)
         if has_changed:
             self._place_roles()
         return has_changed or self.problems != before
 
     # ------------------------------------------------------------------------------------------ files
+
+    def _reset_if_reused(self) -> bool:
+        """Start again if a file that a run writes once has changed; what was read of a deleted run is kept."""
+        stamps = {}
+        for name in _FILES:
+            with suppress(OSError):
+                status = (self.path / name).stat()
+                stamps[name] = status.st_ino, status.st_mtime_ns, status.st_size
+        if not stamps:
+            return False
+        is_reused = any(stamps.get(name) != stamp for name, stamp in self._stamps.items())
+        if is_reused:
+            self._reset()
+        self._stamps = {name: stamps[name] for name in ("run.json", "summary.json") if name in stamps}
+        return is_reused
 
     def _read_summary(self) -> bool:
         file = self.path / "summary.json"
@@ -259,6 +287,8 @@ class RunReader:
             self._trace = Trace()
             self._header = None
             self.trace_end_s = 0.0
+            self.end_s = max((metric.time_s for metric in self.metrics), default=0.0)
+            self._problems.pop(TRACE_FILE, None)
         for number, line in enumerate(lines, self._trace_file.lines_read - len(lines) + 1):
             try:
                 if number == 1:
@@ -294,6 +324,9 @@ class RunReader:
         lines, is_replaced = self._metrics_file.read(READ_BYTES)
         if is_replaced:
             self.metrics, self.rounds, self.reasons = [], {}, {}
+            self._roles = {}
+            self.end_s = self.trace_end_s
+            self._problems.pop("metrics.jsonl", None)
         for number, line in enumerate(lines, self._metrics_file.lines_read - len(lines) + 1):
             try:
                 metric = self._parse_metric(line)

@@ -6,6 +6,7 @@ import { legendItem } from "./symbols.js";
 
 const HEIGHT = 196;
 const LABEL_LENGTH = 25; // characters that fit along the vertical axis
+const MOST_BANDS = 3; // more would hide the lines
 const COLOURS = ["blue", "orange", "green", "purple", "red", "text", "link"];
 const DASHES = [[], [7, 4], [2, 3], [10, 3, 2, 3], [14, 4]];
 const FONT = "12px system-ui, sans-serif";
@@ -42,10 +43,11 @@ export class Chart {
     return this.#select.value;
   }
 
-  /** Takes one curve for each run, with the `label` of the run. */
-  draw(metric, curves, timeLabel) {
+  /** Takes one curve for each run, with the `label` of the run. Of many runs, only the chosen one has a band. */
+  draw(metric, curves, timeLabel, chosenRun) {
     const clock = curves.find((curve) => curve.x.length)?.clock;
-    const styled = curves.map((curve, index) => ({ ...curve, ...styleOf(index) }));
+    const hasBand = (index) => curves.length <= MOST_BANDS || index === chosenRun;
+    const styled = curves.map((curve, index) => ({ ...curve, ...styleOf(index), hasBand: hasBand(index) }));
     this.#curves = styled.filter((curve) => curve.clock === clock);
     setText(this.#note, metric ? notes(styled, clock) : "No metrics have been logged.");
     this.#area.hidden = !clock;
@@ -59,7 +61,8 @@ export class Chart {
     const xSize = clock === "bytes" ? byteSize : 1;
     const data = uPlot.join(this.#curves.map(({ x, y, low, high }) => [x.map((at) => at / xSize), y, low, high]));
     const width = this.#area.clientWidth;
-    const layout = JSON.stringify([xLabel, yLabel, width, this.#curves.map(({ label, colour }) => [label, colour])]);
+    const looks = this.#curves.map(({ label, colour, hasBand }) => [label, colour, hasBand]);
+    const layout = JSON.stringify([xLabel, yLabel, width, looks]);
     if (layout === this.#layout) this.#plot.setData(data);
     else {
       this.#plot?.destroy();
@@ -78,9 +81,11 @@ export class Chart {
       const [y, low, high] = data.slice(1 + 3 * run);
       const index = y.findLastIndex((value, at) => value !== undefined && at <= (cursor.idx ?? Infinity));
       const x = format.number(data[0][index]);
+      const drawn = y.filter((value) => value != null);
+      const text = (value) => format.number(value, drawn.length && (Math.max(...drawn) - Math.min(...drawn)) / 10);
       const where = this.#xUnit ? `${x} ${this.#xUnit}` : `${curve.clock} ${x}`;
-      const band = low[index] == null ? "" : ` (${format.number(low[index])} to ${format.number(high[index])})`;
-      const value = index < 0 ? "no value" : `${format.number(y[index])}${band} at ${where}`;
+      const band = low[index] == null ? "" : ` (${text(low[index])} to ${text(high[index])})`;
+      const value = index < 0 ? "no value" : `${text(y[index])}${band} at ${where}`;
       const style = { stroke: curve.colour, "stroke-width": 2, "stroke-dasharray": curve.dash.join(" ") };
       return legendItem(`${curve.label}: ${value}`, svg("path", { d: "M-13 0H13", ...style }), 26);
     });
@@ -109,7 +114,8 @@ function resolveColour(name) {
 const styleOf = (run) => ({ colour: resolveColour(COLOURS[run % COLOURS.length]), dash: DASHES[run % DASHES.length] });
 
 function notes(curves, clock) {
-  const bands = new Set(curves.filter((curve) => curve.spread).map((curve) => `Band: ${curve.spread}.`));
+  const title = curves.length > MOST_BANDS ? "Band, of the selected run" : "Band";
+  const bands = new Set(curves.filter((curve) => curve.spread && curve.hasBand).map((curve) => `${title}: ${curve.spread}.`));
   const remarks = curves.map((curve) => {
     const note = curve.clock && curve.clock !== clock ? `It counts in ${curve.clock}s. Plot it over time.` : curve.note;
     return note && (curves.length > 1 ? `${curve.label}: ${note}` : note);
@@ -117,10 +123,19 @@ function notes(curves, clock) {
   return [...bands, ...remarks].filter(Boolean).join("\n");
 }
 
+/** Returns the values that no line reaches, since they lie between gaps; or null if all points are shown anyway. */
+function findIsolated({ data }, series, areAllShown) {
+  if (areAllShown) return null;
+  const y = data[series];
+  const own = [...y.keys()].filter((index) => y[index] !== undefined); // the others are positions of other runs
+  const isolated = own.filter((index, at) => y[index] != null && y[own[at - 1]] == null && y[own[at + 1]] == null);
+  return isolated.length ? isolated : null;
+}
+
 function plotOptions(curves, xLabel, yLabel, isCount) {
   const grid = { stroke: resolveColour("grid"), width: 1 };
   const axis = { stroke: resolveColour("muted"), font: FONT, labelFont: FONT, labelSize: 18, grid, ticks: { show: false } };
-  const values = (plot, ticks) => ticks.map((tick) => format.number(Number(tick.toPrecision(10))));
+  const values = (plot, ticks) => ticks.map((tick) => format.number(Number(tick.toPrecision(14)), (ticks[1] - ticks[0]) / 10));
   const wholeSteps = [0, 1, 2, 3, 4, 5, 6, 7, 8].flatMap((power) => [1, 2, 5].map((step) => step * 10 ** power));
   const widthOfTicks = (plot, texts) => 12 + 7.5 * Math.max(3, ...(texts ?? []).map((text) => text.length));
   const edge = { width: 0, points: { show: false } };
@@ -128,7 +143,7 @@ function plotOptions(curves, xLabel, yLabel, isCount) {
     stroke: colour,
     width: 2,
     dash: dash.map((length) => length * devicePixelRatio),
-    points: { size: 5, space: 24, fill: colour },
+    points: { size: 5, space: 24, fill: colour, filter: findIsolated },
   });
   return {
     height: HEIGHT,
@@ -141,6 +156,8 @@ function plotOptions(curves, xLabel, yLabel, isCount) {
       { ...axis, label: yLabel, size: widthOfTicks, space: 26, values },
     ],
     series: [{}, ...curves.flatMap((curve) => [line(curve), { ...edge }, { ...edge }])],
-    bands: curves.map(({ colour }, run) => ({ series: [3 * run + 3, 3 * run + 2], fill: colour.replace(")", ", 0.16)") })),
+    bands: curves.flatMap(({ colour, hasBand }, run) => {
+      return hasBand ? [{ series: [3 * run + 3, 3 * run + 2], fill: colour.replace(")", ", 0.16)") }] : [];
+    }),
   };
 }

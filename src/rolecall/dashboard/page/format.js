@@ -4,10 +4,16 @@ const significant = (digits) => new Intl.NumberFormat("en-US", { maximumSignific
 const [THREE, FOUR, WHOLE] = [significant(3), significant(4), new Intl.NumberFormat("en-US")];
 const BYTE_UNITS = ["B", "kB", "MB", "GB", "TB"];
 
-export function number(value) {
+/** Has more than the usual digits if they are needed to show a difference of `resolution`. */
+export function number(value, resolution = 0) {
   if (value == null) return "NaN";
   const size = Math.abs(value);
-  if (size >= 1e9 || (size > 0 && size < 1e-4)) return value.toExponential(2);
+  const power = (of) => Math.floor(Math.log10(of));
+  const digits = size && resolution ? Math.min(15, power(size) - power(resolution) + 1) : 0;
+  if (size >= 1e9 || (size > 0 && size < 1e-4)) {
+    return digits > 3 ? Number(value.toPrecision(digits)).toExponential() : value.toExponential(2);
+  }
+  if (digits > 4 && resolution < 1) return significant(digits).format(value);
   return Number.isInteger(value) || size >= 1000 ? WHOLE.format(Math.round(value)) : FOUR.format(value);
 }
 

@@ -3,12 +3,17 @@
 import { byId, definitions, html, setOptions, setText } from "./dom.js";
 import * as format from "./format.js";
 
-const LABELS = [(run) => run.name, (run) => run.directory, (run) => run.path.split(/[\\/]/).slice(-2).join("/")];
+const LABELS = [
+  (run) => run.name,
+  (run, runs) => [run.name, ...run.settings.filter((one) => runs.some((other) => !other.settings.includes(one)))].join(" "),
+  (run) => run.directory,
+  (run) => run.path.split(/[\\/]/).slice(-2).join("/"),
+];
 
 /** Returns the shortest label that tells a run from the others. */
 export function labelOf(run, runs) {
-  const isUnique = (label) => runs.filter((other) => label(other) === label(run)).length === 1;
-  return LABELS.find(isUnique)?.(run) ?? run.path;
+  const isUnique = (label) => runs.filter((other) => label(other, runs) === label(run, runs)).length === 1;
+  return LABELS.find(isUnique)?.(run, runs) ?? run.path;
 }
 
 export function drawHeader(run, runs) {

@@ -49,8 +49,8 @@ function updateChart(chart) {
   const metric = chart.choose([...new Set(runs.flatMap((run) => run.metrics))]);
   const query = { metric, axis: byId("axis").querySelector(":checked").value };
   const load = async (run, index) => ({ ...(await get(`runs/${index}/curve`, query)), label: labelOf(run, runs) });
-  const draw = (curves) => chart.draw(metric, curves, timeLabel(runs));
-  const inputs = [query, runs.map((run) => run.version)];
+  const draw = (curves) => chart.draw(metric, curves, timeLabel(runs), view.run);
+  const inputs = [query, view.run, runs.map((run) => run.version)];
   return updatePanel(`chart ${chart.position}`, inputs, () => Promise.all(runs.map(load)), draw);
 }
 
