@@ -174,6 +174,7 @@ def test_a_file_a_codec_of_ones_own_and_the_best_of_a_sweep(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     Path("own_contender.py").write_text(OWN)
+    Path("msgspec.py").write_text("raise SystemExit(7)")  # a worker must not import it while it starts
     command = "compare mine=own_contender.py plain=fedavg --dataset digits --clients 2 --bytes 2e5 --seeds 1 --points 2"
     command += " --vary mine:upload=topk(0.1),own_contender:Mine --vary plain:lr=1e30,0.1 --best accuracy --target 0.2"
     done = rolecall(*command.split(), "--format", "jsonl", "--plot-summary", "summary.svg")
