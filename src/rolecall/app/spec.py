@@ -205,6 +205,8 @@ class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     - `snapshot_every`: the number of rounds from one snapshot of a role to the next.
     - `rejoin_s`: how long an attempt waits for a node that the run cannot start itself.
     - `hung_after_s`: a routine that passes no safe point for this long has failed.
+    - `setup_timeout_s`: an attempt has failed if its roles are not loaded, restored and set up within this time.
+    - `targets`: the nodes, or patterns of nodes, to which "reassign" and automatic offloading may move roles.
     """
 
     max_restarts: int = 5
@@ -214,6 +216,13 @@ class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     snapshot_every: int = 1
     rejoin_s: float = 60.0
     hung_after_s: float | None = None
+    setup_timeout_s: float = 600.0
+    targets: Annotated[str | list[str] | None, "a node, a pattern of nodes, or a list of them"] = None
+
+    @property
+    def target_patterns(self) -> Sequence[str] | None:
+        """`targets` as a sequence; None if it is not set."""
+        return [self.targets] if isinstance(self.targets, str) else self.targets
 
 
 class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -201,11 +201,14 @@ def check(app: App) -> None:
     least |= {("containers", "memory_mb"): 6, ("containers", "cpus"): 0.01, ("containers", "gpus"): 0}
     least |= {("recovery", name): 0 for name in ("max_restarts", "backoff_s", "max_backoff_s", "rejoin_s")}
     least |= {("recovery", "snapshot_every"): 1, ("recovery", "hung_after_s"): 0.01}
+    least |= {("recovery", "setup_timeout_s"): 0.01}
     for (part, name), at_least in least.items():
         value = getattr(getattr(app, part), name)
         if value is not None and not value >= at_least:
             raise app.source.error((part, name), f"found {value}, expected at least {at_least:g}")
     _check_nodes(app)
+    for pattern in app.recovery.target_patterns or ():
+        matching(pattern, app.nodes, "node", app.source, ("recovery", "targets"))
     for index, link in enumerate(app.paths):
         _check_link(app, link, ("paths", index))
     _Checks(app).run()

@@ -19,6 +19,7 @@ from rolecall.wire.transport.identity import TlsFiles, check_secret
 if TYPE_CHECKING:
     from rolecall.app.node_role import MovedRole, NodeRole
     from rolecall.app.spec import App
+    from rolecall.engines.recovery.targets import TargetRule
 
 
 class Places(Protocol):
@@ -35,6 +36,10 @@ class Places(Protocol):
     @property
     def later(self) -> Mapping[str, str | None]:
         """The nodes with `join: later`, and their engines."""
+
+    @property
+    def drained(self) -> set[str]:
+        """The nodes that were emptied by hand."""
 
     async def move(self, role: RoleId, to: str, source: str) -> MovedRole:
         """Move a role; a node that joins later is started for it."""
@@ -53,6 +58,7 @@ class ControlHandle:
         places: the placement of a run's roles; None for a node.
         workers: for each node in a worker process or container, that worker.
         lost: the nodes that are lost, and why.
+        targets: the rule for the nodes that may receive roles automatically; None for a node.
     """
 
     def __init__(
@@ -73,7 +79,9 @@ class ControlHandle:
         places: Places | None = None,
         workers: Mapping[str, object] | None = None,
         lost: Mapping[str, str] | None = None,
+        targets: TargetRule | None = None,
     ) -> None:
+        self.targets = targets
         self.lost: Mapping[str, str] = {} if lost is None else lost
         self.tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.app = app

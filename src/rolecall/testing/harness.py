@@ -15,12 +15,12 @@ import anyio
 from rolecall.app.importing import require_no_import
 from rolecall.app.spec import App, OnFailure
 from rolecall.app.structure import device_of, first_nodes
-from rolecall.core.errors import ConfigError, RolecallError
+from rolecall.core.errors import ApplicationFailed, ConfigError, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import catch_up
 from rolecall.core.records import Metric, Observer, Record
 from rolecall.core.role import Role
-from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.conductor.run_state import RunState, left_by
 from rolecall.engines.launchers.sim import ConductedWorld, WorldEngine
 from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 from rolecall.engines.placement.planner import add_placement
@@ -185,7 +185,13 @@ class Simulation:
             record.digests.append(self.digest)
             record.schedules.append(self.schedule)
         failure = None if self._task.cancelled() else self._task.exception()
-        return failure if isinstance(failure, Exception) else None
+        return self._with_history(failure) if isinstance(failure, Exception) else None
+
+    def _with_history(self, failure: Exception) -> Exception:
+        """Give a failure the results so far, as `rc.run` does."""
+        if isinstance(failure, ApplicationFailed) and (result := left_by(failure)) is not None:
+            failure.history = history_of(self._deployed.app, result, list(self.metrics), 0.0)
+        return failure
 
     def _violated(self, error: Exception) -> None:
         if self._violation is None:
@@ -255,12 +261,12 @@ class Simulation:
         """Wait for the end of the application, and return its history.
 
         Raises:
-            ApplicationFailed: a role or node failed; its error is the cause.
+            ApplicationFailed: a role or node failed; its error is the cause, and its `history` has the results so far.
         """
         await self._engine.over.wait()
         if self._engine.failure is not None:
             self._failure_told = True
-            raise self._engine.failure
+            raise self._with_history(self._engine.failure)
         return history_of(self._deployed.app, self._engine.result, list(self.metrics), 0.0)
 
     # ------------------------------------------------------------------------------------------ access

@@ -259,6 +259,8 @@ class Checkpointer:
             if self._run.routines and not (self._run.stopped and (done or self._round)):
                 return
             await self._hold_at(done)
+            if self._run.routines:
+                await self._call(Agent.end_pauses)
             with anyio.move_on_after(DRAIN_S) as scope:
                 await self._all_wait()
             self._round += done

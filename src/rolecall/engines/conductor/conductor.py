@@ -302,6 +302,6 @@ class Conductor:
             lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
             stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=run.app.nodes,
             home=self.places.home, begun=self._at_work, app=run.app, places=self.places, workers=run.process_of,
-            lost=self._lost,
+            lost=self._lost, targets=self.supervisor.targets,
         )  # fmt: skip
         return self._handle

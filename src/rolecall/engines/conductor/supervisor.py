@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import HostedRole
 from rolecall.engines.recovery.migration import RolePlaces
+from rolecall.engines.recovery.targets import TargetRule
 from rolecall.runtime.hosting.pinning import is_pinned
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class Supervisor:
         self._deployer, self._on_ready = deployer, on_ready
         self._settings = run.app.recovery
         self._started = started_roles(run)
+        self.targets = TargetRule(run.deployed)
         self.restart_node: Callable[[str], Awaitable[None]] | None = None
         """Starts a lost node again, where the engine can."""
         self.outages: dict[RoleId, Outage] = {}
@@ -120,7 +122,7 @@ class Supervisor:
         by_node: dict[str, list[Outage]] = {}
         for outage in self.outages.values():
             by_node.setdefault(outage.node, []).append(outage)
-        return {node for node, outages in by_node.items() if not self._choose_leaving(outages)}
+        return {node for node, outages in by_node.items() if not any(self._candidates(self._choose_leaving(outages)))}
 
     async def settle(self) -> None:
         """Wait until no role is out of service that the run has to wait for."""
@@ -170,28 +172,48 @@ class Supervisor:
             self._run.log("warning", node, text)
             await anyio.sleep(pause_s)
             try:
-                await self._attempt(node, outages)
+                await self._attempt(node, outages, is_retry=last_error is not None)
             except Exception as error:
                 last_error = error
                 self._run.log("warning", node, f"the restart has failed: {summary_of(error)}")
 
-    async def _attempt(self, node: str, outages: list[Outage]) -> None:
+    async def _attempt(self, node: str, outages: list[Outage], is_retry: bool) -> None:
         if outages[0].cause != "lost" and outages[0].role in self._started:
             with anyio.move_on_after(self._settings.rejoin_s):  # it may have failed for lack of these
                 for other in [other for other in self.outages.values() if other.cause == "lost"]:
                     await other.done.wait()
         is_back = outages[0].cause == "lost" and node in self._members.nodes
         leaving = [] if is_back else self._choose_leaving(self._open(outages))
-        if leaving and (target := await self._choose_target(node)) is not None:
+        if leaving and (target := await self._choose_target(leaving, is_retry)) is not None:
             await self._host(target, leaving)
+        elif leaving:
+            text = (
+                f"no other node may take {leaving[0].role}, so it is rerun. Add a spare node, or set recovery.targets"
+            )
+            self._run.warn_once(node, text)
         if not self._open(outages):
             return
         if node not in self._members.nodes:
             if self.restart_node is not None:
                 await self.restart_node(node)
             await self._members.wait_for_return(node, self._settings.rejoin_s)
-        await self._deployer.admitted(node, retry=True)
+        try:
+            with self._setup_limit(node):
+                await self._deployer.admitted(node, retry=True)
+        except TimeoutError:
+            await self._remove(node, self._open(outages), "its restart has timed out")
+            with contextlib.suppress(Exception), self._setup_limit(node):  # the next attempt needs a new admission
+                await self._deployer.admitted(node)
+            raise
         await self._host(node, outages)
+
+    @contextlib.contextmanager
+    def _setup_limit(self, node: str) -> Iterator[None]:
+        limit_s = self._settings.setup_timeout_s
+        with anyio.move_on_after(limit_s) as scope:
+            yield
+        if scope.cancelled_caught:
+            raise TimeoutError(f"node {node} has not set up its roles within {limit_s:g} s (recovery.setup_timeout_s)")
 
     def _is_pinned(self, role: RoleId) -> bool:
         return role in self._pinned or is_pinned(self._run.roles[role].role_class)
@@ -203,21 +225,42 @@ class Supervisor:
         has_peer = any(self._is_pinned(each.role) and self._run.has_main(each.role) for each in outages)
         return [] if has_peer and not any(each.role in self._started for each in free) else free
 
-    async def _choose_target(self, source: str) -> str | None:
+    def _candidates(self, leaving: list[Outage], is_retry: bool = False) -> Iterator[str]:
+        """Yield the nodes that may take some roles of one node, whether or not they are running.
+
+        Only after a failed attempt do pinned roles leave, and do roles go to a node that others have left, or home
+        against the targets.
+        """
+        roles = [outage.role for outage in leaving]
+        if not roles or (not is_retry and any(map(self.targets.is_held, roles))):
+            return
+        for node in self._run.app.nodes:
+            if node == leaving[0].node or node in self._members.lost or (node in self._places.vacated and not is_retry):
+                continue
+            if all((is_retry and node == role.home) or not self.targets.why_excluded(role, node) for role in roles):
+                yield node
+
+    async def _choose_target(self, leaving: list[Outage], is_retry: bool) -> str | None:
         """Return a spare node, which is started if need be; else the living node with the fewest roles, if any."""
         places, app = self._places, self._run.app
-        for spare in [] if places.join is None else list(places.later):
+        allowed = list(self._candidates(leaving, is_retry))
+        for spare in [] if places.join is None else [node for node in allowed if node in places.later]:
             if not app.roles.get(spare) and spare not in self._members.nodes and spare not in self._run.lost_nodes:
                 try:
                     await places.require_node(spare)
                     return spare
                 except RolecallError as error:
                     self._run.log("warning", spare, f"it cannot be started as a spare node: {summary_of(error)}")
-        if not places.roles.keys() - {source}:
-            places.open_dormant(next((node for node in app.nodes if node != source), source))
+        for node in allowed if places.roles.keys().isdisjoint(allowed) else ():
+            places.open_dormant(node)
+            if node in places.roles:
+                break
         busy = {outage.node for outage in self.outages.values()}
-        nodes = [node for node in app.nodes if node in places.roles and node != source]
-        return min(nodes, key=lambda n: (self._failed_hosts[n], n in busy, len(places.roles[n])), default=None)
+        return min(
+            (node for node in allowed if node in places.roles),
+            key=lambda n: (self._failed_hosts[n], n in places.vacated, n in busy, len(places.roles[n])),
+            default=None,
+        )
 
     async def _host(self, node: str, outages: list[Outage]) -> None:
         """Restore roles on a living node, except those that a returning node has been given meanwhile."""
@@ -228,13 +271,14 @@ class Supervisor:
         self._places.roles[node].update(dict.fromkeys(roles))
         try:
             hosted = []
-            for role in roles:
-                spec = self._run.specification_of(role, node)
-                relationships = self._run.deployed.relationships[role.home][role.name]
-                hosted.append(await self._members.ask(node, Agent.host_again, role, spec, relationships))
-            await self._deployer.restore(node, roles)
-            await self._members.connections.announce(node, roles)
-            await self._members.ask(node, Agent.start_again, roles)
+            with self._setup_limit(node):
+                for role in roles:
+                    spec = self._run.specification_of(role, node)
+                    relationships = self._run.deployed.relationships[role.home][role.name]
+                    hosted.append(await self._members.ask(node, Agent.host_again, role, spec, relationships))
+                await self._deployer.restore(node, roles)
+                await self._members.connections.announce(node, roles)
+                await self._members.ask(node, Agent.start_again, roles)
         except Exception:
             self._failed_hosts[node] += 1
             await self._remove(node, outages, "its restart has failed")
@@ -244,6 +288,6 @@ class Supervisor:
     async def _remove(self, node: str, outages: list[Outage], why: str) -> None:
         """End what is left of some roles on a node."""
         for outage in outages:
-            with contextlib.suppress(RolecallError):  # the node is lost
+            with contextlib.suppress(RolecallError, TimeoutError), self._setup_limit(node):  # it is lost or stuck
                 await self._members.ask(node, Agent.end_role, outage.role, why)
             self._places.roles.get(node, {}).pop(outage.role, None)

@@ -143,6 +143,12 @@ class SavingAgent(MovingAgent):
         return dict(self._node.gate.begun)
 
     @service(allow="manager")
+    async def end_pauses(self) -> None:
+        """Resume all paused roles, so that the routines of a stopped run reach its last checkpoint."""
+        for instance in self._roles:
+            instance.end_pause()
+
+    @service(allow="manager")
     async def go_on(self, rounds: int, after_round: int | None = None) -> None:
         """Let all routines go on together, for so many rounds."""
         if self._node.gate is not None:

@@ -15,7 +15,7 @@ from rolecall.app.spec import App
 from rolecall.app.structure import device_of
 from rolecall.core.context import deadline
 from rolecall.core.errors import summary_of, traceback_of
-from rolecall.core.ids import RoleId, matches
+from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, MetricValue
 from rolecall.engines.handle import ControlHandle, OnControl
 from rolecall.engines.placement.cluster import ClusterLoad, PlannedMove
@@ -64,6 +64,10 @@ class PlacementPlanner:
     def __init__(self, handle: ControlHandle, settings: Offloading, sink: LoadSink | None) -> None:
         assert handle.app is not None
         assert handle.places is not None
+        assert handle.targets is not None
+        self._targets = handle.targets
+        self._targets.offload_targets = None if settings.targets == ("*",) else settings.targets
+        self._targets.offload_pinned = settings.pinned
         self._handle = handle
         self._app = handle.app
         self._places = handle.places
@@ -121,6 +125,7 @@ class PlacementPlanner:
             log(self._handle, "info", f"moved {role} to {to}; it was paused for {moved.pause_s:.3f} s")
             self._record(role, moved_from=source, moved_to=to, reason=reason, pause_s=moved.pause_s)
             self._begin_cooldown(role, avoided=source)
+            self._places.drained.discard(source)  # it may receive roles again once it has recovered
             self._sampler.restart(source)
             self._sampler.restart(to)
         finally:
@@ -153,15 +158,17 @@ class PlacementPlanner:
         return ClusterLoad(nodes, spares, why_excluded=self._why_excluded, report=self._report)
 
     def _pin(self, load: RoleLoad) -> RoleLoad:
-        if any(matches(pattern, load.role) for pattern in self._settings.pinned):
+        if self._targets.is_held(load.role):
             return msgspec.structs.replace(load, pinned="it is pinned")
         if self._handle.time_s < self._rests_until_s.get(load.role, 0.0):
             return msgspec.structs.replace(load, pinned=load.pinned or "it is cooling down")
         return load
 
     def _why_excluded(self, role: RoleId, node: str) -> str:
-        if not any(matches(pattern, node) for pattern in self._settings.targets):
-            return "the node is not among the targets"
+        if why := self._targets.why_excluded(role, node, for_planner=True):
+            return why
+        if node in self._places.drained:
+            return "the node has been drained"
         if self._handle.time_s < self._avoids_until_s.get((role, node), 0.0):
             return "the role has recently left that node, or failed to reach it"
         return ""

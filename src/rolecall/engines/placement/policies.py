@@ -113,7 +113,7 @@ class Thresholds(OffloadPolicy):
     def _choose_target(
         self, cluster: ClusterLoad, source: NodeLoad, roles: list[RoleLoad], speedup: float
     ) -> NodeLoad | None:
-        """Return the healthy target with the shortest expected computations, preferring one that is running."""
+        """Return the healthy target with the shortest expected computations, among those of the best `_rank`."""
         healthy = [
             node
             for node in cluster.targets(*roles)
@@ -123,16 +123,22 @@ class Thresholds(OffloadPolicy):
             and node.time_relative_to(source) * speedup <= 1
         ]
         return min(
-            healthy, key=lambda node: (not node.started, node.time_relative_to(source) * (1 + node.busy)), default=None
+            healthy, key=lambda node: (_rank(node), node.time_relative_to(source) * (1 + node.busy)), default=None
         )
+
+
+def _rank(target: NodeLoad) -> tuple[bool, bool]:
+    """Order targets: an idle node, then a spare that has to be started, then a node with roles."""
+    return bool(target.roles), not target.started
 
 
 class LeastLoaded(OffloadPolicy):
     """Balances the load: moves one role at a time from a busy node to the node that would then be least busy.
 
     Args:
-        high: only nodes whose `busy` fraction exceeds this give roles away.
-        margin: after the move, both nodes must be less busy by this much than the source is now.
+        high: a node gives roles away if its `busy` fraction exceeds this, or if its `pressure` exceeds `margin`.
+        margin: after the move, the load of both nodes must be this much below that of the source now. The load is
+            the larger of `busy` and `pressure`.
         window_s: the period over which the load is averaged.
     """
 
@@ -142,21 +148,40 @@ class LeastLoaded(OffloadPolicy):
         self.window_s = require_number("LeastLoaded", "window_s", window_s, 0)
 
     def plan(self, cluster: ClusterLoad) -> Iterator[PlannedMove]:
-        for source in sorted(cluster.nodes.values(), key=lambda node: -node.busy):
-            if source.busy <= self.high:
-                return
+        for source in sorted(cluster.nodes.values(), key=lambda node: -_load_of(node)):
+            if source.busy <= self.high and source.pressure <= self.margin:
+                continue
+            load = _load_of(source)
             options = [
-                (max(source.busy - _busy_with(role, source, source), after), not target.started, after, role, target)
+                (max(_load_without(role, source), after), _rank(target), after, role, target)
                 for role in cluster.movable(source)
                 for target in cluster.targets(role)
-                for after in [target.busy + _busy_with(role, source, target)]
+                for after in [_load_with(role, source, target)]
             ]
-            options = [option for option in options if option[0] <= source.busy - self.margin]
+            options = [option for option in options if option[0] <= load - self.margin]
             if options:
                 _, _, after, role, target = min(options, key=lambda option: option[:3])
-                reason = f"{source.node} is {source.busy:.0%} busy, and {target.node} will be {after:.0%} busy"
+                reason = f"{source.node} is {load:.0%} busy, and {target.node} will be {after:.0%} busy"
                 yield PlannedMove(role.role, target.node, reason)
                 return
+
+
+def _load_of(node: NodeLoad) -> float:
+    """Return the larger of `busy` and `pressure`: one starved role leaves most cores of a node idle."""
+    return max(node.busy, node.pressure)
+
+
+def _load_without(role: RoleLoad, source: NodeLoad) -> float:
+    return max(source.busy - _busy_with(role, source, source), source.pressure - _pressure_with(role, source, source))
+
+
+def _load_with(role: RoleLoad, source: NodeLoad, target: NodeLoad) -> float:
+    return max(target.busy + _busy_with(role, source, target), target.pressure + _pressure_with(role, source, target))
+
+
+def _pressure_with(role: RoleLoad, source: NodeLoad, node: NodeLoad) -> float:
+    """Return the fraction of time for which a role of `source` would wait for a CPU on a node."""
+    return role.cpu * source.speed / node.speed * (node.slowdown - 1)
 
 
 def _busy_with(role: RoleLoad, source: NodeLoad, node: NodeLoad) -> float:
@@ -185,20 +210,25 @@ class ShortestRound(OffloadPolicy):
         slowest = _find_slowest(work, places)
         computing = sum(time for time, _ in slowest.values())
         whole = max(computing, 1.0)  # times are fractions of the window, and the rest of it is communication
-        options: list[tuple[float, bool, list[RoleLoad], NodeLoad, NodeLoad]] = []
+        options: list[tuple[float, tuple[bool, bool], list[RoleLoad], NodeLoad, NodeLoad]] = []
         for source in {places[role].node: places[role] for _, role in slowest.values()}.values():
             movable = [role for role in cluster.movable(source) if role.cpu > 0]
             for roles in [*([role] for role in movable), *([movable] if len(movable) > 1 else [])]:
-                targets = sorted(cluster.targets(*roles), key=lambda node: (node.slowdown / node.speed, node.busy))
+                targets = sorted(cluster.targets(*roles), key=_promise)
                 for target in targets[:_TARGETS_TRIED]:
                     after = _find_slowest(work, places | {role.role: target for role in roles})
                     saved = (computing - sum(time for time, _ in after.values())) / whole
-                    options.append((round(saved, 2), target.started, roles, source, target))
+                    options.append((round(saved, 2), _rank(target), roles, source, target))
         if options:
-            saved, _, roles, source, target = max(options, key=lambda option: option[:2])
+            saved, _, roles, source, target = min(options, key=lambda option: (-option[0], option[1]))
             if saved >= self.gain:
                 reason = f"rounds are expected to be {saved:.0%} shorter on {target.node} than on {source.node}"
                 yield from (PlannedMove(role.role, target.node, reason) for role in roles)
+
+
+def _promise(target: NodeLoad) -> tuple[float, tuple[bool, bool], float]:
+    """Order targets by their speed, so that only the first few need an estimate."""
+    return target.slowdown / target.speed, _rank(target), target.busy
 
 
 def _find_slowest(work: Mapping[RoleId, float], places: Mapping[RoleId, NodeLoad]) -> dict[str, tuple[float, RoleId]]:

@@ -28,7 +28,8 @@ class Offloading:
     Args:
         policy: decides what moves; `Thresholds()` by default.
         pinned: patterns of roles that the planner never moves, such as `"server/*"`.
-        targets: patterns of the nodes that may receive roles; all by default.
+        targets: patterns of the nodes that may receive roles; by default those of `Recovery.targets`, or all. Both
+            `pinned` and `targets` also restrict the failure policy "reassign".
         cooldown_s: how long a role stays after a move. The time doubles with each further move of that role, and the
             role does not return to a node that it has left for ten times as long.
         dry_run: log the moves without making them.

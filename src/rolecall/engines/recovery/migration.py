@@ -52,6 +52,10 @@ class RolePlaces:
         """Opens a node if it is dormant."""
         self.later: dict[str, str | None] = {}
         """The nodes that may join later, with the engines that the application gives them."""
+        self.vacated: set[str] = set()
+        """The nodes that a role has moved away from, and none has moved to since."""
+        self.drained: set[str] = set()
+        """Those of them that were emptied by hand, and so may be switched off."""
         self._lost: dict[str, list[RoleId]] = {}
         """The roles from other nodes that were lost with a node."""
         self._coming: dict[str, list[RoleId]] = {}
@@ -184,6 +188,11 @@ class RolePlaces:
         began_s = anyio.current_time() - left.paused_s
         self.roles.get(source, {}).pop(role, None)
         self.roles.setdefault(to, {})[role] = None
+        self.vacated.add(source)
+        if not self.roles.get(source):
+            self.drained.add(source)
+        self.vacated.discard(to)
+        self.drained.discard(to)
         if role in self.mains:
             self.mains[role] = to
         concerned = {source, to, *left.partners}

@@ -278,6 +278,8 @@ class RoleLifecycle(ABC):
             if self._is(Status.PAUSING):
                 self._go_on()
             raise
+        if self._is(Status.READY):
+            raise LifecycleError(f"{self.id} cannot pause: the run is being stopped.")
         if not self._is(Status.PAUSING):
             raise self.lost_error("none")
         self._enter(Status.PAUSED)
@@ -296,6 +298,11 @@ class RoleLifecycle(ABC):
             status = "moving" if self.leaving else self.status.value
             raise LifecycleError(f"{self.id} cannot resume: it is {status}.")
         self._go_on()
+
+    def end_pause(self) -> None:
+        """Take work again if the role is paused or pausing, unless that is for a move."""
+        if self.status in (Status.PAUSING, Status.PAUSED) and not self.leaving:
+            self._go_on()
 
     def _go_on(self) -> None:
         self._enter(Status.RESUMING)

@@ -1,0 +1,164 @@
+"""Where "reassign" and the planner may put a role, and the time limit of a restart."""
+
+from __future__ import annotations
+
+import anyio
+import pytest
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.core.records import LogLine
+from rolecall.engines.placement import Offloading
+from rolecall.sim import Crash
+from tests.engines.failing_roles import Counter, counters, driven
+from tests.engines.placement_roles import Worker, workers
+
+pytestmark = pytest.mark.simulation
+MODEL = rc.ElementSpec("rolecall.learn.models:LogisticRegression")
+PRIVATE = {"privacy": "central(1.0, delta=1e-3)"}
+
+
+def federation(spare=False, rounds=3, **options):
+    app = fedavg.app(MODEL, "digits", clients=3, rounds=rounds, seed=1, **options)
+    nodes = dict.fromkeys(app.nodes, rc.NodeSpec(device="edge"))
+    if spare:
+        nodes["spare"] = rc.NodeSpec(device="edge", join="later")
+    return structs.replace(app, nodes=nodes, heartbeat_timeout_s=3)
+
+
+async def finished(sim):
+    with anyio.fail_after(3_000):
+        return await sim.finished()
+
+
+async def crash_after_a_round(sim, node, **options):
+    await sim.until(lambda: any(metric.values.get("round") == 2 for metric in sim.metrics))
+    sim.now(Crash(node, **options))
+    return {(failure.action, failure.to) for failure in (await finished(sim)).failures}
+
+
+def moved_to(sim):
+    return {metric.values["moved_to"] for metric in sim.metrics if "moved_to" in metric.values}
+
+
+async def drain(sim, role, source, to):
+    await sim.proxy(f"{source}/node", rc.NodeRole).move(rc.RoleId(role), to)
+
+
+@pytest.mark.parametrize(
+    ("options", "targets", "expected"),
+    [
+        (PRIVATE, None, ("rerun", "server")),
+        ({"secure": "secagg"}, None, ("rerun", "server")),
+        ({**PRIVATE, "spare": True}, None, ("reassign", "spare")),
+        (PRIVATE, "client2", ("reassign", "client2")),
+        ({"privacy": "none"}, None, ("reassign", "client1")),
+        ({"spare": True}, ["client3"], ("reassign", "client3")),
+        ({}, [], ("rerun", "server")),
+    ],
+)
+async def test_reassign_respects_targets_and_keeps_a_trusted_server_off_the_clients(options, targets, expected):
+    async with rc.simulation(rc.with_policy(federation(**options), "reassign", targets=targets)) as sim:
+        assert await crash_after_a_round(sim, "server") == {expected}
+
+
+@pytest.mark.parametrize("offload", ["thresholds,pinned=head/*", "thresholds,targets=head"])
+async def test_reassign_respects_the_settings_of_offloading(offload):
+    async with rc.simulation(driven(), on_failure="reassign", offload=offload) as sim:
+        assert await crash_after_a_round(sim, "head") == {("rerun", "head")}
+
+
+async def test_a_target_that_matches_no_node_is_refused():
+    with pytest.raises(rc.errors.ConfigError, match=r"recovery\.targets.*haed"):
+        await rc.run(rc.with_policy(driven(), "reassign", targets="haed"), engine="sim")
+
+
+@pytest.mark.parametrize(
+    ("targets", "down_s", "expected"),
+    [(None, None, ("reassign", "w1")), ("spare", None, ("rerun", "spare")), ("spare", 900, ("reassign", "head"))],
+)
+async def test_a_drained_node_is_the_last_resort(targets, down_s, expected):
+    app = rc.with_policy(driven(rounds=40, spare=rc.NodeSpec(join="later")), "reassign", targets=targets)
+    app = structs.replace(app, heartbeat_timeout_s=3)
+    async with rc.simulation(app) as sim:
+        await drain(sim, "head/driver", "head", "spare")
+        assert await crash_after_a_round(sim, "spare", for_s=down_s) == {expected}
+
+
+async def test_reassign_avoids_the_node_that_the_planner_has_evacuated():
+    app = rc.with_policy(federation(spare=True, rounds=8), "reassign")
+    async with rc.simulation(app, offload="thresholds,window_s=2,high=0.1,targets=spare") as sim:
+        sim.at(0).slow("server", 20)
+        await sim.until(lambda: sum("moved_to" in metric.values for metric in sim.metrics) == 3)
+        assert await crash_after_a_round(sim, "spare") == {("rerun", "spare")}
+
+
+@pytest.mark.parametrize(
+    ("options", "offload", "targets", "expected"),
+    [
+        (PRIVATE, "thresholds", None, set()),
+        (PRIVATE, "thresholds,targets=client2", None, {"client2"}),
+        (PRIVATE, "thresholds", "client3", {"client3"}),
+        ({"spare": True}, "thresholds", None, {"spare"}),
+        ({"spare": True}, "shortest-round", None, {"spare"}),
+        ({"spare": True}, "least-loaded", None, {"spare"}),
+    ],
+)
+async def test_the_planner_prefers_a_spare_and_keeps_a_trusted_server_off_the_clients(
+    options, offload, targets, expected
+):
+    app = rc.with_policy(federation(rounds=6, **options), "fail", targets=targets)
+    async with rc.simulation(app, offload=f"{offload},window_s=4") as sim:
+        sim.at(0).slow("server", 20)
+        await finished(sim)
+    assert moved_to(sim) == expected
+
+
+async def test_the_planner_moves_nothing_to_a_drained_node():
+    roles = {"a/w": rc.RoleSpec(Worker), "b/w": rc.RoleSpec(Worker, {"rest_s": 9})}
+    async with rc.simulation(workers(roles, **dict.fromkeys("abc", "sensor")), offload=Offloading()) as sim:
+        await drain(sim, "b/w", "b", "c")
+        sim.at(sim.time_s).slow("a", 20)
+        await anyio.sleep(60)
+    assert moved_to(sim) == {"c"}
+
+
+class BlockedInSetup(Counter):
+    setups = 0
+    blocked = ()
+
+    async def setup(self):
+        if self.id.home == "a":
+            BlockedInSetup.setups += 1
+            if self.setups in self.blocked:
+                await anyio.sleep_forever()
+
+
+@pytest.mark.parametrize("conductor", ["outside", "node"])
+@pytest.mark.parametrize("policy", ["rerun", "reassign"])
+async def test_a_restart_that_blocks_counts_as_failed(policy, conductor, monkeypatch):
+    monkeypatch.setattr(BlockedInSetup, "setups", 0)
+    monkeypatch.setattr(BlockedInSetup, "blocked", (2,))
+    app, records = rc.with_policy(counters(BlockedInSetup, step_s=1), policy), []
+    async with rc.simulation(app, conductor=conductor, observers=[records.append]) as sim:
+        sim.at(sim.time_s + 2.5).crash("a", how="reset")
+        history = await finished(sim)
+    assert history.states["a/counter"].total == 21
+    assert [failure.restarts for failure in history.failures] == [2]
+    assert any("600 s (recovery.setup_timeout_s)" in each.text for each in records if isinstance(each, LogLine))
+
+
+@pytest.mark.parametrize("policy", ["rerun", "reassign"])
+async def test_restarts_that_always_block_end_the_run_with_its_history(policy, monkeypatch):
+    monkeypatch.setattr(BlockedInSetup, "setups", 0)
+    monkeypatch.setattr(BlockedInSetup, "blocked", range(2, 99))
+    app = rc.with_policy(counters(BlockedInSetup, step_s=1), policy, max_restarts=2, setup_timeout_s=5)
+    async with rc.simulation(app) as sim:
+        sim.at(sim.time_s + 2.5).crash("a", how="reset")
+        with pytest.raises(rc.errors.ApplicationFailed) as caught:
+            await finished(sim)
+    assert "recovery.setup_timeout_s" in caught.value.__notes__[0]
+    assert BlockedInSetup.setups == 3
+    assert caught.value.history.status == "failed"
+    assert caught.value.history.curve("total", role="a/counter") == [(1, 1), (2, 3)]
