@@ -40,6 +40,7 @@ EXAMPLES: list[RolecallError] = [
     errors.InvalidName("'a b' cannot name a node"),
     errors.ExitCalled.by(SystemExit(1), "a/b.main"),
     errors.RoleMoved("a/b", "it is on another node now", "none"),
+    rc.errors.TooFewClients("2 of 10 clients are left."),
 ]
 
 
