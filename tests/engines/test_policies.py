@@ -332,7 +332,7 @@ def test_the_command_lists_lost_nodes_and_what_was_done(tmp_path, monkeypatch):
 async def test_a_run_with_a_deadline_ends_although_a_main_routine_hangs(conductor):
     async with rc.simulation(counters(does="hang", deadline_s=2), conductor=conductor) as sim:
         history = await finished(sim)
-        assert 60 <= sim.time_s <= 80
+        assert 60 <= sim.time_s <= 100
     assert done(history) == [("a/counter", "hung", "resign", None)] and not history.lost_nodes
 
 

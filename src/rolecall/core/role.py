@@ -6,7 +6,7 @@ import copy
 import logging
 from abc import ABCMeta
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeVar, TypeVarTuple, overload
 
 import msgspec
 
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 S = TypeVar("S", bound=msgspec.Struct)
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+RESTARTING: Final = ("rerun", "reassign")
+"""The failure policies that restart a role."""
 
 
 class _Unhosted:

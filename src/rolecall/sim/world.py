@@ -79,6 +79,8 @@ class World:
         """Called with the name of a node that has crashed."""
         self.on_restarted: Callable[[str, list[RoleInstance]], None] = lambda node, roles: None
         """Called with the roles of a restarted node once they are ready."""
+        self.on_link: Callable[[str, str, str | None], None] = lambda node, peer, why_lost: None
+        """Called with a node and its peer when they are linked, and with the reason when that link is lost."""
         self.on_event: list[Callable[[], None]] = []
         """Called after each event."""
         self.sent_bytes = self.sent_messages = 0
@@ -273,10 +275,12 @@ class World:
     def _linked(self, node: SimulatedNode, peer: str) -> None:
         if node.alive:
             self.note(node.name, "linked", peer=peer)
+            self.on_link(node.name, peer, None)
 
     def _lost(self, node: SimulatedNode, peer: str, why: str) -> None:
         if node.alive and not self._closing:
             self.note(node.name, "lost", peer=peer, why=why)
+            self.on_link(node.name, peer, why)
 
     def watch(self, watcher: Watcher) -> None:
         """Call `watcher` with each frame, when a node is about to send it and when another has received it.

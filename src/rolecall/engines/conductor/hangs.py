@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 import anyio
 
+from rolecall.core.ids import RoleId
+from rolecall.core.records import DEPLOYMENT, Metric, Record
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.node.activity import NodeActivity
 from rolecall.engines.node.agent import Agent
+from rolecall.runtime.hosting.waits import RoleWait
 
 LEAST_S: Final = 60.0
 FACTOR: Final = 10
-"""Without a setting, a routine hangs after so many deadlines and so many of the longest rounds, and after `LEAST_S`."""
+"""Without a setting, a standstill must last so many deadlines, so many of the longest rounds, and `LEAST_S`."""
 LOOKS: Final = 4
 """How often the nodes are asked within the time after which a routine hangs."""
 
@@ -22,7 +26,8 @@ class HangDetector:
     """Asks the nodes how long their routines have been idle.
 
     `running` returns the node of each routine at work, by a name such as `node1/worker.main`. `on_hung` is called with
-    such a name, the reason, and whether the other routines have finished.
+    such a name, the reason, and whether the other routines have finished. `is_saving` says whether a routine waits for
+    snapshots.
     """
 
     def __init__(
@@ -31,25 +36,29 @@ class HangDetector:
         members: Membership,
         running: Callable[[], Mapping[str, str]],
         on_hung: Callable[[str, str, bool], None],
+        is_saving: Callable[[], bool],
     ) -> None:
         self._run, self._members, self._running, self._on_hung = run, members, running, on_hung
+        self._is_saving = is_saving
+        self._has_logged = False
 
     async def run(self) -> None:
-        """Watch by the application's setting; without one, only at the end of a run with a deadline."""
+        """Watch by the application's setting; without one, only for a standstill of a run with a deadline."""
         if (limit_s := self._run.app.recovery.hung_after_s) is not None:
             await self._watch_always(limit_s)
-        elif self._run.app.until == "all-returned" and (deadline_s := self._longest_deadline()):
-            await self._run.any_returned.wait()
-            await self._watch_the_last(max(LEAST_S, FACTOR * deadline_s))
+        elif self._run.app.until == "all-returned" and self._run.deadline_s:
+            self._run.observers.append(self._note_record)
+            await self._watch_for_standstill(max(LEAST_S, FACTOR * self._run.deadline_s))
 
-    def _longest_deadline(self) -> float:
-        given = (role.options.get("deadline_s") for role in self._run.deployed.samples())
-        return max((seconds for seconds in given if isinstance(seconds, int | float)), default=0.0)
+    def _note_record(self, record: Record) -> None:
+        self._has_logged = self._has_logged or isinstance(record, Metric)
 
     async def _watch_always(self, limit_s: float) -> None:
         seen_s: dict[str, float] = {}  # of routines that have passed no safe point yet
         while True:
             await anyio.sleep(limit_s / LOOKS)
+            if self._is_saving():
+                continue
             idle, _ = await self._look(limit_s / LOOKS)
             now_s = anyio.current_time()
             seen_s = {name: seen_s.get(name, now_s) for name, seconds in idle.items() if seconds is None}
@@ -57,19 +66,59 @@ class HangDetector:
             # One at a time: the others may only be waiting for it.
             if times and times[name := max(times, key=times.__getitem__)] >= limit_s:
                 seen_s.pop(name, None)
-                self._on_hung(name, f"{_describe(times[name])} (recovery.hung_after_s)", False)
+                found, _ = await self._members.call(Agent.activity, limit_s, deadline_s=limit_s / LOOKS)
+                if self._blame(name, times[name], found.values(), " (recovery.hung_after_s)", is_last=False):
+                    await anyio.sleep(limit_s)  # for the routine to finish its round without them
 
-    async def _watch_the_last(self, least_s: float) -> None:
+    async def _watch_for_standstill(self, least_s: float) -> None:
+        """End one routine at a time once no role of the run has been at work for `least_s`."""
+        pause_s = least_s / LOOKS
+        quiet_s = uncounted_s = 0.0
+        steps: dict[str, int] = {}
         while True:
-            await anyio.sleep(least_s / LOOKS)
-            if not all(name.endswith(".main") for name in self._running()):
+            self._has_logged = False
+            await anyio.sleep(pause_s)
+            if self._has_logged or self._run.recovering or self._is_saving():  # no node needs to be asked
+                quiet_s = uncounted_s = 0.0
                 continue
-            idle, longest_s = await self._look(least_s / LOOKS)
-            times = {name: seconds or 0.0 for name, seconds in idle.items()}
-            if times and min(times.values()) >= max(least_s, FACTOR * longest_s):
-                name = max(times, key=times.__getitem__)
-                hint = "If it is only slow, set recovery.hung_after_s"
-                self._on_hung(name, f"{_describe(times[name])}, and the others have finished. {hint}", True)
+            found, silent = await self._members.call(Agent.activity, pause_s, deadline_s=pause_s)
+            before, steps = steps, {node: activity.steps for node, activity in found.items()}
+            uncounted_s = uncounted_s + pause_s if steps == before else 0.0
+            is_busy = bool(silent) or any(activity.is_busy for activity in found.values())
+            quiet_s = 0.0 if is_busy or steps != before else quiet_s + pause_s
+            if is_busy and uncounted_s >= FACTOR * least_s:
+                text = f"no round has ended for over {FACTOR * least_s:.0f} s, but a role is still at work"
+                self._run.warn_once(DEPLOYMENT, f"{text}. To limit that, set recovery.hung_after_s")
+            if quiet_s >= least_s:
+                await self._end_one(quiet_s, found.values(), pause_s)
+
+    async def _end_one(self, quiet_s: float, found: Collection[NodeActivity], deadline_s: float) -> None:
+        """End the routine that has been idle longest, if possible one that is not waiting for others."""
+        idle, longest_s = await self._look(deadline_s)
+        if not idle or quiet_s < FACTOR * longest_s or self._has_logged:
+            return
+        waiting = {role for each in found for role in (*each.held, *(wait.role for wait in each.waits))}
+        name = max(idle, key=lambda each: (each.rpartition(".")[0] not in waiting, idle[each] or quiet_s))
+        is_last = self._run.any_returned.is_set() and all(each.endswith(".main") for each in self._running())
+        others = "the others have finished" if is_last else "no role is at work"
+        hint = "If it is only slow, set recovery.hung_after_s"
+        self._blame(name, max(quiet_s, idle[name] or 0.0), found, f", and {others}. {hint}", is_last=is_last)
+
+    def _blame(self, name: str, idle_s: float, found: Collection[NodeActivity], more: str, *, is_last: bool) -> bool:
+        """End the roles that an idle routine is waiting for, or else its own; return whether it was others."""
+        if name not in (running := self._running()):
+            return False
+        routines = {RoleId(each.rpartition(".")[0]): each for each in running}
+        at_work = dict.fromkeys(routines, True) | {role: does for each in found for role, does in each.handling.items()}
+        waits = [wait for each in found for wait in each.waits if wait.waited_s >= idle_s / 2]
+        culprits = [role for role in _follow_waits(RoleId(name.rpartition(".")[0]), waits) if role in at_work]
+        culprits = [role for role in culprits if at_work[role]] or culprits  # not all waits are recorded
+        for role in culprits:
+            why = f"its node answers, but {name} has been idle for {idle_s:.0f} s, waiting for it{more}"
+            self._on_hung(routines.get(role, f"{role}.a call"), why, is_last and role in routines)
+        if not culprits:
+            self._on_hung(name, _describe(idle_s) + more, is_last)
+        return bool(culprits)
 
     async def _look(self, deadline_s: float) -> tuple[dict[str, float | None], float]:
         """Return how long each routine of a node that answers has been idle, and the longest round of any."""
@@ -77,6 +126,19 @@ class HangDetector:
         running = [(name, answers[node].get(name)) for name, node in self._running().items() if node in answers]
         longest_s = max((times.longest_s for answer in answers.values() for times in answer.values()), default=0.0)
         return {name: None if times is None else times.idle_s for name, times in running}, longest_s
+
+
+def _follow_waits(first: RoleId, waits: Collection[RoleWait]) -> list[RoleId]:
+    """Return the roles on living nodes that a role waits for, directly or through others, and that wait for none."""
+    awaited: dict[RoleId, list[RoleId]] = {}
+    for wait in waits:
+        awaited.setdefault(wait.role, []).extend(who for who, condition in wait.members.items() if condition == "alive")
+    reached, todo = {first}, [first]
+    while todo:
+        new = set(awaited.get(todo.pop(), ())) - reached
+        reached |= new
+        todo += new
+    return sorted(reached - awaited.keys() - {first})
 
 
 def _describe(idle_s: float) -> str:

@@ -71,7 +71,8 @@ class Routines:
             name = call.call if seen[call.call] == 1 else f"{call.call}#{seen[call.call]}"
             tasks.start_soon(self._run_call, number, call, name, name=f"start {name}")
         await self._members.call(Agent.start_mains, nodes=dict.fromkeys(self._mains.values()))
-        tasks.start_soon(HangDetector(self._run, self._members, self._list_running, self._end_hung).run)
+        hangs = HangDetector(self._run, self._members, self._list_running, self._end_hung, self.snapshots.is_waiting)
+        tasks.start_soon(hangs.run)
 
     def close(self) -> None:
         """Start and restart nothing any more."""
@@ -96,18 +97,31 @@ class Routines:
                 await outage.done.wait()
                 if not outage.restored:
                     return
+                await self._wait_for_the_lost()
                 await self.snapshots.rewind(call.call, self._places.home(role), outage.restored)
         finally:
             self._run.routine_ended(returned=returned)
+
+    async def _wait_for_the_lost(self) -> None:
+        """Wait a while for the roles of lost nodes, without which a restarted start call may fail again."""
+        settings = self._run.app.recovery
+        if lost := [outage for outage in self.supervisor.outages.values() if outage.cause == "lost"]:
+            with anyio.move_on_after(settings.rejoin_s):
+                for outage in lost:
+                    await outage.done.wait()
+                await anyio.sleep(settings.backoff_s)  # for its node to hear of them
 
     async def _call_once(self, number: int, call: Call, name: str) -> bool:
         """Make a start call on the node of its role, and keep the result under a name; return whether it returned."""
         role, node = RoleId(call.role), ""
         self._calls[number] = call
         try:
-            node = self._places.node_of(role)
-            arguments = None if node == role.home else self._run.arguments_of(number)
-            value = await self._members.agent(node).call_started(number, arguments)
+            value = None
+            while value is None:  # it has moved
+                await self._places.wait_for_move(role)
+                node = self._places.node_of(role)
+                arguments = None if node == role.home else self._run.arguments_of(number)
+                value = await self._members.agent(node).call_started(number, arguments)
             declared = declarations(self._run.roles[role].role_class)
             hint = declared.channels[call.channel].signature(declared.role_class).result
             self._result.returned[name] = value.of_type(hint, name)

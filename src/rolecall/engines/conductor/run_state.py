@@ -218,6 +218,12 @@ class RunState:
         """The roles whose main routines depend on each other's rounds."""
         return self.deployed.roles_where(lambda found: found.lockstep and found.main is not Role.main)
 
+    @cached_property
+    def deadline_s(self) -> float:
+        """The longest option `deadline_s` of any role, or 0."""
+        given = (role.options.get("deadline_s") for role in self.deployed.samples())
+        return max((seconds for seconds in given if isinstance(seconds, int | float)), default=0.0)
+
     def has_main(self, role: RoleId) -> bool:
         """Return whether a role of the application has a main routine."""
         return self.roles[role].role_class.main is not Role.main

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final
@@ -22,9 +23,10 @@ from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.recovery.accounts import charge_lost_rounds
 from rolecall.engines.recovery.migration import RolePlaces
+from rolecall.runtime.hosting.waits import NAMED
 
 WAIT_S: Final = 2.0
-"""How long a start call waits for the snapshots of other nodes; a node that takes longer is not asked until it has."""
+"""The least time that a start call waits for the snapshots of other nodes, in a run with a deadline."""
 PERIOD_S: Final = 10.0
 """The time between two snapshots of a node that no safe point covers."""
 
@@ -46,12 +48,17 @@ class SnapshotKeeper:
         resumed = None if run.checkpoints is None else run.checkpoints.resumed
         self._resumed = {} if resumed is None else resumed.roles
         self._saved: _Saved = {}
-        self._together: dict[RoleId, set[RoleId]] = {}
-        """For a role with a routine, the roles whose snapshots were taken at its last safe point."""
+        self._behind: set[RoleId] = set()
+        """The roles whose snapshots are not of the last safe point of the start call that drives them."""
+        self._intervals = Counter[RoleId]()
+        """For a role with a routine, how often it was due for a snapshot, from the one that is kept on."""
         self._rounds: dict[str, int] = {}
         """For each routine, the rounds of the run before its snapshot, as checkpoints count them."""
         self._covered: set[RoleId] = set()
-        self._asked: dict[str, asyncio.Task[_Saved | None]] = {}
+        self._asked: dict[asyncio.Task[_Saved | None], str] = {}
+        self._late: set[str] = set()
+        """The nodes whose snapshots have missed a safe point; they are not asked again until these have arrived."""
+        self._waits = 0
 
     def release(self) -> None:
         """Drop the snapshots, which the engine's reference cycles would keep after the run."""
@@ -61,15 +68,22 @@ class SnapshotKeeper:
         """Return whether a snapshot of a role has been taken in this run."""
         return role in self._saved
 
+    def is_waiting(self) -> bool:
+        """Return whether a start call waits for the snapshots of other nodes."""
+        return self._waits > 0
+
     def take_for_restart(self, roles: Iterable[RoleId]) -> dict[RoleId, TypedValue]:
         """Return the snapshots of some roles; their privacy accounts are charged for the rounds that are lost."""
         found = {}
         for role in roles:
-            if role not in self._saved and role in self._resumed:
-                found[role] = self._resumed[role]
-            elif (saved := self._saved.get(role)) is not None and role in self._run.roles:
+            saved = self._saved.get(role, self._resumed.get(role))
+            intervals = self._intervals.pop(role, int(role in self._saved))
+            if intervals and role in self._run.roles:
                 role_class, rounds = self._run.roles[role].role_class, self._run.app.recovery.snapshot_every
-                found[role] = self._saved[role] = charge_lost_rounds(saved, role, role_class, rounds)
+                if (charged := charge_lost_rounds(saved, role, role_class, intervals * rounds)) is not saved:
+                    saved = self._saved[role] = charged
+            if saved is not None:
+                found[role] = saved
         return found
 
     # ------------------------------------------------------------------------------------------ taking
@@ -78,16 +92,17 @@ class SnapshotKeeper:
         """Take the snapshots for a routine on a node, which is between two rounds; return False if it is lost."""
         role = RoleId(routine.rpartition(".")[0])
         is_start_call = role in self._started and routine != f"{role}.main"
+        self._intervals[role] += 1
         driven = self._driven_nodes(node) if is_start_call else []
         if not self._run.policies.restarts(role):
             driven = [other for other in driven if self._has_restarting(other)]
             if not driven and not self._has_restarting(node):
                 return True
         before = 0 if self._checkpointer is None else self._checkpointer.round
-        others = {other: self._ask(other) for other in driven if other not in self._asked}
+        others = {other: self._ask(other) for other in driven if other not in self._late}
         own = await self._fetch(node)
         if others:
-            await asyncio.wait(others.values(), timeout=WAIT_S)
+            await self._wait_for(others)
         if own is None:
             return node in self._members.nodes
         if is_start_call:
@@ -96,13 +111,36 @@ class SnapshotKeeper:
         if role not in self._places.roles.get(node, ()):  # it is being restarted from the snapshots before
             return False
         for task in others.values():
-            own |= (task.result() or {}) if task.done() and not task.cancelled() else {}
+            own |= _result_of(task)
         self._saved |= own
-        self._together[role] = set(own)
+        self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
+        self._behind.difference_update(own)
+        self._intervals[role] = 1
         self._covered.update(own)
         self._rounds[routine] = before + rounds
         self._run.repeats.commit(own)
         return True
+
+    async def _wait_for(self, asked: dict[str, asyncio.Task[_Saved | None]]) -> None:
+        """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""
+        limit_s = max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
+        self._waits += 1
+        try:
+            await asyncio.wait(asked.values(), timeout=limit_s)
+        finally:
+            self._waits -= 1
+        for node, task in asked.items():
+            if not task.done():
+                self._late.add(node)
+                task.add_done_callback(partial(self._keep_late, node))
+                text = f"its snapshot has not arrived within {limit_s:g} s, so the roles of {node} cannot be rolled"
+                self._run.warn_once(node, f"{text} back with this round. If that recurs, raise deadline_s")
+
+    def _keep_late(self, node: str, task: asyncio.Task[_Saved | None]) -> None:
+        """Keep a late snapshot for the restart of its own role; it may include a part of the next round."""
+        self._late.discard(node)
+        self._saved |= (found := _result_of(task))
+        self._behind.update(found)
 
     async def run(self) -> None:
         """Take snapshots from time to time of the nodes that no safe point covers."""
@@ -110,17 +148,17 @@ class SnapshotKeeper:
         try:
             while True:
                 await anyio.sleep(PERIOD_S)
+                asked = set(self._asked.values())
                 for node, roles in list(self._places.roles.items()):
                     is_due = not self._covered.issuperset(roles) and anew.isdisjoint(roles)
-                    if is_due and node not in self._asked and self._has_restarting(node):
+                    if is_due and node not in asked and self._has_restarting(node):
                         self._ask(node).add_done_callback(self._keep_uncovered)
         finally:
-            for task in list(self._asked.values()):
+            for task in list(self._asked):
                 task.cancel()
 
     def _keep_uncovered(self, task: asyncio.Task[_Saved | None]) -> None:
-        found = {} if task.cancelled() else task.result() or {}
-        self._saved |= {role: saved for role, saved in found.items() if role not in self._covered}
+        self._saved |= {role: saved for role, saved in _result_of(task).items() if role not in self._covered}
 
     def _is_resumable(self, role: str, channel: str) -> bool:
         hosting = self._run.roles.get(RoleId(role))
@@ -135,8 +173,9 @@ class SnapshotKeeper:
         return [node for node, there in roles if node not in busy and there and self._started.keys().isdisjoint(there)]
 
     def _ask(self, node: str) -> asyncio.Task[_Saved | None]:
-        task = self._asked[node] = asyncio.create_task(self._fetch(node), name=f"snapshots of {node}")
-        task.add_done_callback(lambda _: self._asked.pop(node))
+        task = asyncio.create_task(self._fetch(node), name=f"snapshots of {node}")
+        self._asked[task] = node
+        task.add_done_callback(self._asked.pop)
         return task
 
     async def _fetch(self, node: str) -> _Saved | None:
@@ -157,11 +196,20 @@ class SnapshotKeeper:
     async def rewind(self, routine: str, node: str, restored: Collection[RoleId]) -> None:
         """Prepare for a start call on a node to repeat its rounds; the roles `restored` are at their snapshots.
 
-        The roles that it drives are rolled back, unless other routines use them, too.
+        The roles that it drives are rolled back, unless other routines use them, too; the log names those that are not.
         """
         role = RoleId(routine.rpartition(".")[0])
-        if len(calls(self._run.app)) == 1 and not self._places.mains:
-            living = self._together.get(role, set()).difference(restored, self._run.recovering)
+        nodes = [node, *self._driven_nodes(node)]
+        driven = {each for other in nodes for each in self._places.roles.get(other, ())} - {role}
+        living = driven.difference(restored, self._run.recovering)
+        if len(calls(self._run.app)) > 1 or self._places.mains:
+            self._warn_of_rollback(role, living, "other routines may use them")
+        elif routine not in self._rounds:
+            self._warn_of_rollback(role, living, "no snapshot was taken at a safe point of the call")
+        else:
+            behind = {each for each in driven if not self._is_in_step(each)}
+            self._warn_of_rollback(role, behind, "they have no snapshot from the start of the round")
+            living -= behind
             saved = self.take_for_restart(sorted(living))
             plan = {
                 other: ({each: saved.get(each) for each in roles if each in living},)
@@ -178,3 +226,19 @@ class SnapshotKeeper:
         self._run.repeats.rewind([each for each in self._run.repeats.roles if each not in self._places.mains])
         if self._checkpointer is not None:
             await self._checkpointer.continue_counting(node, routine, self._rounds.get(routine))
+
+    def _is_in_step(self, role: RoleId) -> bool:
+        """Return whether a role can return to the last safe point; one whose node was opened since had not begun."""
+        if role in self._covered or role in self._saved:
+            return role in self._covered and role not in self._behind
+        return role not in self._behind and role in self._run.roles and self._run.roles[role].may_be_dormant
+
+    def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
+        if left:
+            names = ", ".join(sorted(left)[:NAMED]) + (f" and {len(left) - NAMED} more" if len(left) > NAMED else "")
+            text = f"the rollback is not consistent: {names} may differ from an undisturbed run, because {why}"
+            self._run.log("warning", role, text)
+
+
+def _result_of(task: asyncio.Task[_Saved | None]) -> _Saved:
+    return (task.result() or {}) if task.done() and not task.cancelled() else {}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from rolecall.core.errors import RolecallError, summary_of
+from rolecall.core.errors import QuorumMissed, RolecallError, RoleLost, summary_of
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.deploying import Deployer
 from rolecall.engines.conductor.membership import Membership
@@ -42,6 +42,11 @@ class Outage:
     """Whether the run must not end meanwhile."""
     restored: list[RoleId] = field(default_factory=list)
     done: anyio.Event = field(default_factory=anyio.Event)
+
+    @property
+    def is_secondary(self) -> bool:
+        """Whether the role has failed for lack of other roles, which another node would not cure."""
+        return self.cause == "error" and isinstance(self.failure.__cause__, RoleLost | QuorumMissed)
 
 
 class Supervisor:
@@ -221,7 +226,7 @@ class Supervisor:
     def _choose_leaving(self, outages: list[Outage]) -> list[Outage]:
         """Return the roles that go to another node; the helpers of a tied role with a main routine stay with it."""
         free = [each for each in outages if not self._is_pinned(each.role)]
-        free = [each for each in free if self._run.policies.of(each.role) == "reassign"]
+        free = [each for each in free if self._run.policies.of(each.role) == "reassign" and not each.is_secondary]
         has_peer = any(self._is_pinned(each.role) and self._run.has_main(each.role) for each in outages)
         return [] if has_peer and not any(each.role in self._started for each in free) else free
 

@@ -14,7 +14,7 @@ import msgspec
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.portable import portable
 from rolecall.app.resolution import Deployment
-from rolecall.app.structure import device_of, first_nodes, network_of
+from rolecall.app.structure import calls, device_of, first_nodes, network_of
 from rolecall.core.channels import service
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
@@ -24,13 +24,15 @@ from rolecall.engines.conductor.run_state import RunResult, RunState, failure_of
 from rolecall.engines.handle import OnControl, require_joiner
 from rolecall.engines.launchers.linked import LinkedNodes
 from rolecall.engines.launchers.local import LocalAgent, LocalEngine
+from rolecall.engines.launchers.partitions import PartitionWatcher
+from rolecall.engines.node.activity import NodeActivity
 from rolecall.engines.node.agent import Agent, managed_by
 from rolecall.engines.node.reports import DeployRequest
 from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.failures import of_a_task
-from rolecall.sim.faults.faults import Crash, Fault, Injector, Pause
+from rolecall.sim.faults.faults import Crash, Cut, Fault, Heal, Injector, Isolate, Partition, Pause
 from rolecall.sim.faults.schedule import Schedule
 from rolecall.sim.log import EventLog
 from rolecall.sim.loop.loop import VirtualLoop, simulate, virtual_loop
@@ -53,6 +55,13 @@ class SimulatedAgent(LocalAgent):
 
     simulated: SimulatedNode
     address_of: Callable[[str], str]
+    is_suspended = False
+    """Whether the node is paused without an end, so that nothing that its roles wait for will come."""
+
+    @service(allow="manager", concurrent=True)
+    async def activity(self, least_s: float) -> NodeActivity:
+        found = await super().activity(least_s)
+        return msgspec.structs.replace(found, is_busy=False) if self.is_suspended else found
 
     @service(allow="manager", concurrent=True)
     async def rebind(self, role: RoleId, to: str) -> None:
@@ -91,6 +100,9 @@ class WorldEngine(LocalEngine):
         super().__init__(run, on_control)
         self._transport, self._network, self._hold = transport, network, hold
         self._faults = faults or Schedule()
+        self._partitions: PartitionWatcher | None = None
+        self._ended: set[str] = set()
+        """The nodes that are restarted when their partition heals."""
         self.log = log or EventLog()
         self.ready, self.over = anyio.Event(), anyio.Event()
 
@@ -106,6 +118,8 @@ class WorldEngine(LocalEngine):
     def _begin(self) -> None:
         """Let the faults happen from now on."""
         self.injector = Injector(self.world, self.world.loop, self._fault)
+        central = {RoleId(call.role).home for call in calls(self._app)}
+        self._partitions = PartitionWatcher(self.world, central, self._time_out, self._healed)
         self._conductor.supervisor.restart_node = self._restart
         self._faults.check(self.nodes)
         for timed in self._faults.faults:
@@ -113,6 +127,8 @@ class WorldEngine(LocalEngine):
         self.ready.set()
 
     async def _end(self) -> None:
+        for node, why in self._partitions.unlinked.items() if self._partitions is not None else ():
+            self._list_as_lost(node, why)
         self.ready.set()
         self.over.set()
         if self._hold is not None:
@@ -214,28 +230,64 @@ class WorldEngine(LocalEngine):
         self.world.note("", "fault", what=what, fault=str(fault))
         if what == "begin":
             self._notice(fault)
+        if self._partitions is not None and isinstance(fault, Cut | Isolate | Partition | Heal):
+            self.world.loop.at(self.world.loop.now_s(), None, self._partitions.update)  # once it has taken effect
 
     def _notice(self, fault: Fault) -> None:
         """Do what a conductor would that had links to the nodes."""
         if isinstance(fault, Crash):
             self.world.announce_crash(fault.node, 0 if fault.how == "reset" else self.world.limits.heartbeat_timeout_s)
-        elif isinstance(fault, Pause) and self._run.policies.any_restarts:
+        elif isinstance(fault, Pause):
             self._watch_pause(fault)
+        elif self._partitions is not None:
+            self._partitions.begin(fault)
 
     def _watch_pause(self, pause: Pause) -> None:
-        """End a node that is paused past the heartbeat timeout, as the engine `processes` does."""
+        """Lose a node that is paused past the heartbeat timeout; with a policy it is ended, as on `processes`."""
         loop, timeout_s, node = self.world.loop, self.world.limits.heartbeat_timeout_s, self.world.node(pause.node)
 
         def end() -> None:
             if node.alive:
-                self._conductor.lose(node.name, f"nothing was heard from it for {timeout_s:g} s")
-                self.world.crash(node.name)
+                cast(SimulatedAgent, node.runtime.native.role).is_suspended = pause.for_s is None
+                self._lose_silent(node.name, is_ended=self._run.policies.any_restarts)
 
-        if pause.for_s is None or pause.for_s > timeout_s:
+        if timeout_s and (pause.for_s is None or pause.for_s > timeout_s):
             loop.at(loop.now_s() + timeout_s, None, end)
 
+    def _time_out(self, node: str) -> None:
+        if self.world.node(node).alive:
+            roles = self._conductor.places.roles.get(node, ())
+            self._lose_silent(node, is_ended=any(map(self._run.policies.restarts, roles)))
+            if not self.world.node(node).alive:
+                self._ended.add(node)
+
+    def _lose_silent(self, node: str, *, is_ended: bool) -> None:
+        """List a node as lost; unless it `is_ended`, it lives on, and the others find out by themselves."""
+        if self.over.is_set():
+            return
+        why = f"nothing was heard from it for {self.world.limits.heartbeat_timeout_s:g} s"
+        if is_ended:
+            self._conductor.lose(node, why)
+            self.world.crash(node)
+        else:
+            self._list_as_lost(node, why)
+
+    def _list_as_lost(self, node: str, why: str) -> None:
+        if node not in self._run.lost_nodes:
+            self._run.lost_nodes[node] = why
+            self._run.log("error", node, f"the node is lost: {why}")
+
+    def _healed(self, node: str) -> None:
+        """Let a node that was ended while it was cut off join again, as a standing node would."""
+        if node in self._ended and not self.over.is_set():
+            self._ended.remove(node)
+            self.injector.restart(node)
+
     async def _restart(self, node: str) -> None:
-        self.injector.restart(node)
+        if self._partitions is not None and self._partitions.is_overdue(node):
+            self._ended.add(node)
+        else:
+            self.injector.restart(node)
 
     def _crashed(self, node: str) -> None:
         self._conductor.lose(node, "it has crashed")

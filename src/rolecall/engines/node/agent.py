@@ -26,6 +26,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.randomness import seed_for, seed_process
 from rolecall.core.records import Status
 from rolecall.core.role import Role
+from rolecall.engines.node.activity import ActivityAgent
 from rolecall.engines.node.relaying import RelayedFrames, Relays
 from rolecall.engines.node.reports import (
     ACTIVATION,
@@ -40,7 +41,6 @@ from rolecall.engines.node.reports import (
     TypedValue,
     packed,
 )
-from rolecall.engines.node.restarting import RestartingAgent
 from rolecall.engines.node.tracing import start_tracing, stop_tracing
 from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.runtime.hosting.context import NodeOptions, Target
@@ -91,7 +91,7 @@ class ConductorApi(Role):
         """Carry frames from the caller to another node; return when that has them."""
 
 
-class Agent(RestartingAgent, MonitoredNode):
+class Agent(ActivityAgent, MonitoredNode):
     """Manages a node for a conductor, which is in its relationship `manager`; `policy` is the node's for imports."""
 
     def __init__(self, conductor: RoleId, policy: ImportPolicy) -> None:
@@ -337,10 +337,11 @@ class Agent(RestartingAgent, MonitoredNode):
         self.report(RoutineEnded(role, phase, failure, self._policy_of(role)))
 
     @task(allow="manager", concurrent=True)
-    async def call_started(self, number: int, given: dict[str, Any] | None = None) -> TypedValue:
+    async def call_started(self, number: int, given: dict[str, Any] | None = None) -> TypedValue | None:
         """Make one of the application's start calls, in the name of this node, and return its result.
 
         Its arguments are `given` if its role belongs to another node, which alone has been sent their objects.
+        Returns None if the role has moved: the call is then made on its new node, so that this one is not needed.
         """
         app = self._require_app()
         call = calls(app)[number]
@@ -348,8 +349,15 @@ class Agent(RestartingAgent, MonitoredNode):
             await self._check({"start": [{"call": f"{self.id}.start", "with": given}]}, f"start {call.call}")
         arguments = imported(call.with_ if given is None else given, f"start {call.call}", tuple(app.import_from))
         mailbox = self._node.directory.mailbox(RoleId(call.role), call.channel)
+        instance = self._instance(RoleId(call.role))
         handle = await start_task(self._runtime, mailbox, (), arguments)
-        return self.handed_over(await handle.result(), mailbox.signature.result, call.call)
+        try:
+            result = await handle.result()
+        except LifecycleError:
+            if instance.status is Status.MOVED:
+                return None
+            raise
+        return self.handed_over(result, mailbox.signature.result, call.call)
 
     # ------------------------------------------------------------------------------------------ ending
 

@@ -15,6 +15,7 @@ from rolecall.app import importing
 from rolecall.app.node_role import NodeRole
 from rolecall.app.resolution import Deployment, one_more
 from rolecall.app.spec import App, RoleSpec
+from rolecall.app.structure import calls
 from rolecall.core.channels import service
 from rolecall.core.context import caller
 from rolecall.core.declarations import Declarations, declarations
@@ -173,6 +174,10 @@ class MovingAgent(NodeRole):
         """Release a role, which is on the other node from now on."""
         instance = self._instance(role)
         partners = self._partners(role)
+        start_calls = {call.call for call in calls(self._require_app())}
+        for invocation in list(self._runtime.started):  # the conductor makes them again on the other node
+            if invocation.target.role == role and invocation.label in start_calls:
+                invocation.cancel()
         self._left[role] = instance, instance.release(to)
         instance.late.follow = partial(self._answered_late, instance)
         self._node.spawn(instance.clear_out, f"clear out {role}")

@@ -1,13 +1,12 @@
 """States that resuming must not rewind, such as the privacy that a run has spent.
 
-Such a state has a method `resume(rewound_rounds, later_metrics)`, and the class attribute `is_account = True`. It is
-taken from the newest checkpoint of the directory, whichever checkpoint the run resumes from.
+Such a state has the methods `resume(rewound_rounds, later_metrics)` and `charge(rounds)`, and the class attribute
+`is_account = True`. It is taken from the newest checkpoint of the directory, whichever one the run resumes from.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -18,11 +17,11 @@ from rolecall.core.declarations import declarations
 from rolecall.core.errors import DataError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric
-from rolecall.core.role import Role
+from rolecall.core.role import RESTARTING, Role
 from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, is_after, read_checkpoint
 from rolecall.observe.run_directory import read_metrics
-from rolecall.runtime.hosting.role_host import snapshot_type
+from rolecall.runtime.hosting.role_host import RoleSnapshot, snapshot_type
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +34,8 @@ def carry_accounts(resumed: Checkpoint, source: Path, newer: Sequence[Path], dep
         return resumed
     files = (resumed if file == source else _read(file) for file in newer if file.exists())
     newest = next((found for found in files if found is not None and classes.keys() <= found.roles.keys()), resumed)
-    unsaved = [metric for metric in _read_logged(source.parent) if is_after(metric, newest.round)]
+    logged = _read_logged(source.parent)
+    unsaved = [metric for metric in logged if is_after(metric, newest.round)]
     roles = dict(resumed.roles)
     for role, role_class in classes.items():
         hint, where = snapshot_type(role_class), f"{role}: state"
@@ -43,20 +43,40 @@ def carry_accounts(resumed: Checkpoint, source: Path, newer: Sequence[Path], dep
         for name in _list_accounts(role_class):
             account = getattr(later.state, name)
             account.resume(newest.round - resumed.round, [metric for metric in unsaved if metric.role == role])
+            account.charge(_count_restarts(logged, role, newest.round) * deployed.app.recovery.snapshot_every)
             setattr(snapshot.state, name, account)
         roles[role] = TypedValue.encoded(snapshot, hint, where)
     return structs.replace(resumed, roles=roles)
 
 
-def charge_lost_rounds(saved: TypedValue, role: RoleId, role_class: type[Role], rounds: int) -> TypedValue:
-    """Return the snapshot of a role that is restarted, with so many rounds that it may have made since as spent."""
-    if not (names := _list_accounts(role_class)):
+def charge_lost_rounds(
+    saved: TypedValue | None, role: RoleId, role_class: type[Role], rounds: int
+) -> TypedValue | None:
+    """Return the snapshot of a role that is restarted, with so many rounds that it may have made since as spent.
+
+    A role without a snapshot gets one of its initial state, if it has an account.
+    """
+    state = declarations(role_class).state
+    if state is None or not (names := _list_accounts(role_class)):
         return saved
     hint, where = snapshot_type(role_class), f"{role}: state"
-    snapshot = saved.of_type(hint, where)
+    if saved is None:
+        snapshot = RoleSnapshot(state=state.read(object.__new__(role_class)), extra=None)
+    else:
+        snapshot = saved.of_type(hint, where)
     for name in names:
-        getattr(snapshot.state, name).resume(0, [Metric(0.0, role, {"epsilon": math.nan})] * rounds)
+        getattr(snapshot.state, name).charge(rounds)
     return TypedValue.encoded(snapshot, hint, where)
+
+
+def _count_restarts(logged: Sequence[Metric], role: RoleId, round: int) -> int:
+    """Return how often a role was restarted after a round; the rounds that it repeated are logged only once."""
+    count = 0
+    for metric in logged:
+        if metric.role == role and "epsilon" in metric.values and not is_after(metric, round):
+            count = 0
+        count += metric.values.get("failed") == role and metric.values.get("action") in RESTARTING
+    return count
 
 
 def _list_accounts(role_class: type[Role]) -> list[str]:

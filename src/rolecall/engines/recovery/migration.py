@@ -138,6 +138,12 @@ class RolePlaces:
         finally:
             self._under_way -= Counter([to])
 
+    async def wait_for_move(self, role: RoleId) -> None:
+        """Return when a role is not on its way to another node."""
+        if role in self._moving:
+            async with self._moving[role]:
+                pass
+
     async def require_node(self, to: str) -> None:
         """Start a node that joins later; raise `ConfigError` where there is no such node."""
         self.open_dormant(to)

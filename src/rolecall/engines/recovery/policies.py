@@ -7,9 +7,8 @@ from typing import Final
 
 from rolecall.app.resolution import Deployment
 from rolecall.core.ids import RoleId
-from rolecall.core.role import Role
+from rolecall.core.role import RESTARTING, Role
 
-RESTARTING: Final = ("rerun", "reassign")
 RESIGNING: Final = ("resign", "continue")
 
 

@@ -48,6 +48,7 @@ class PrivacyLedger(msgspec.Struct):
         lost, local_lost_cost: of the rounds that a crashed run made after its last checkpoint.
         unsaved_rounds: how many of those its directory shows; None once they and `lost_rounds` are in the account.
         rewound_rounds: counted rounds that a resume from an earlier checkpoint has discarded.
+        restarted_rounds: rounds that restarts have lost, until they are in the account.
     """
 
     is_account: ClassVar[bool] = True
@@ -59,11 +60,16 @@ class PrivacyLedger(msgspec.Struct):
     local_last_cost: float = 0.0
     unsaved_rounds: int | None = 0
     rewound_rounds: int = 0
+    restarted_rounds: int = 0
 
     def resume(self, rewound_rounds: int, later_metrics: Iterable[Metric]) -> None:
         """Continue the account from a checkpoint so many rounds before its own, after which the metrics were logged."""
         self.rewound_rounds += rewound_rounds
         self.unsaved_rounds = (self.unsaved_rounds or 0) + sum("epsilon" in metric.values for metric in later_metrics)
+
+    def charge(self, rounds: int) -> None:
+        """Count rounds that a restart has lost, in addition to those of a resume."""
+        self.restarted_rounds += rounds
 
     def add_central_round(self, privacy: CentralDP, sampling: ClientSampling) -> None:
         """Count a round, however many clients were selected or failed."""
@@ -87,9 +93,11 @@ class PrivacyLedger(msgspec.Struct):
                 self.local_costs[client] = self.local_costs.get(client, 0.0) + cost
 
     def _take_lost_rounds(self, privacy: CentralDP | LocalDP) -> int:
-        """Return the lost rounds in the first round after a start or resume, and 0 in later ones."""
+        """Return the lost rounds in the first round after a start, resume or restart, and 0 in later ones."""
         count = 0 if self.unsaved_rounds is None else max(self.unsaved_rounds, privacy.lost_rounds)
+        count += self.restarted_rounds
         self.unsaved_rounds = None
+        self.restarted_rounds = 0
         return count
 
     def compute_epsilon(self, privacy: CentralDP | LocalDP, rounds: int) -> float:

@@ -89,9 +89,33 @@ class NodeContext(ABC):
     """The half of a node that its roles use: directory, options, clock, tasks, log and dead letters."""
 
     __slots__ = (
-        "_computing", "_last_call_id", "_tasks", "_thread", "auditor", "began_s", "cache", "checker", "computing",
-        "dead_letter_count", "dead_letters", "directory", "errors", "gate", "incarnation", "logger", "loop", "name",
-        "observers", "on_safe_point", "opened_s", "options", "round_watcher", "shared_elements", "tracer", "waits_",
+        "_computing",
+        "_last_call_id",
+        "_tasks",
+        "_thread",
+        "auditor",
+        "began_s",
+        "cache",
+        "checker",
+        "computations",
+        "computing",
+        "dead_letter_count",
+        "dead_letters",
+        "directory",
+        "errors",
+        "gate",
+        "incarnation",
+        "logger",
+        "loop",
+        "name",
+        "observers",
+        "on_safe_point",
+        "opened_s",
+        "options",
+        "round_watcher",
+        "shared_elements",
+        "tracer",
+        "waits_",
     )  # fmt: skip
 
     computing: ComputeBackend
@@ -123,6 +147,8 @@ class NodeContext(ABC):
         self.began_s = self.opened_s if began_s is None else began_s
         self._tasks = anyio.create_task_group()
         self._last_call_id = 0
+        self.computations = 0
+        """How often its roles have called `compute`."""
         self.shared_elements: dict[str, Any] = {}
         self.cache = cache or RunCache()
         self.errors: dict[str, int] = {}

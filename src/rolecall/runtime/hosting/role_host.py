@@ -442,6 +442,7 @@ class RoleInstance(ElementOwner):
         where = f"{self.id}: compute({getattr(function, '__name__', type(function).__name__)})"
         if inspect.iscoroutinefunction(function):
             raise CallerError(f"{where}: it is a coroutine function, which needs no thread. Await it instead.")
+        self.node.computations += 1
         return await self.node.computing.run(self.id, contained(function, where), args, cost)
 
     def draw(self, purpose: str, step: int | None) -> np.random.Generator:

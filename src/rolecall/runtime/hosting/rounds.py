@@ -38,6 +38,8 @@ class RoundGate:
         """How many rounds each routine has begun since all went on together."""
         self.round: int | None = None
         """After how many rounds of the run that was, if this node took part."""
+        self.waiting: set[str] = set()
+        """The routines that wait at a safe point now."""
         self._news = anyio.Event()
 
     def holds(self, routine: str) -> bool:
@@ -47,7 +49,11 @@ class RoundGate:
     async def changed(self, routine: str) -> None:
         """Say that a routine waits; return when it may look again whether it still has to."""
         self._waits(routine, self.begun.get(routine, 0))
-        await self._news.wait()
+        self.waiting.add(routine)
+        try:
+            await self._news.wait()
+        finally:
+            self.waiting.discard(routine)
 
     def begin(self, routine: str) -> None:
         """Count a round that begins now."""

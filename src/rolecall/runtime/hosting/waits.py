@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, TypeAlias
 
@@ -53,16 +54,17 @@ class RoleWait(msgspec.Struct, frozen=True):
 class OpenWait:
     """A context manager that records one wait of a role; the callables are used only when somebody asks."""
 
-    __slots__ = ("began_s", "host", "missing", "round", "warned_s", "what")
+    __slots__ = ("began_s", "ends_s", "host", "missing", "round", "warned_s", "what")
 
     def __init__(
         self, host: Any, what: str, round: int | Callable[[], int | None] | None,
-        missing: Callable[[], Iterable[RoleId]],
+        missing: Callable[[], Iterable[RoleId]], ends_s: float = inf,
     ) -> None:  # fmt: skip
         self.host = host
         self.what = what
         self.round = round
         self.missing = missing
+        self.ends_s = ends_s
         self.began_s = 0.0
         self.warned_s = 0.0
 
@@ -98,6 +100,10 @@ class NodeWaits:
     def current(self) -> list[RoleWait]:
         """Return the waits that are open now, the oldest first."""
         return [report for wait in self._open if (report := wait.report()).members]
+
+    def has_deadline_after(self, time_s: float) -> bool:
+        """Return whether a wait has a deadline that is later than a time of the event loop."""
+        return any(time_s < wait.ends_s < inf for wait in self._open)
 
     def begin(self, wait: OpenWait) -> None:
         """Add a wait."""

@@ -15,6 +15,7 @@ import anyio
 
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
+from rolecall.core.role import RESTARTING
 from rolecall.runtime.messaging.directory import LocalNode
 from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.transport.identity import LinkRefused, NodeIdentity, Unreachable
@@ -24,7 +25,6 @@ WINDOW_TIMEOUTS: Final = 10
 LEAST_WINDOW_S: Final = 60.0
 FIRST_PAUSE_S: Final = 0.05
 LONGEST_PAUSE_S: Final = 2.0
-_RECOVERING_POLICIES: Final = ("rerun", "reassign")
 
 
 class _Bindings(Protocol):
@@ -69,7 +69,7 @@ class Relinker:
         """Return whether a role of a node can make use of peers that return."""
         instances: list[Any] = list(node.directory)
         return not node.directory.closing and any(
-            instance.hosting.on_failure in _RECOVERING_POLICIES or getattr(instance.role, "reconnects", False) is True
+            instance.hosting.on_failure in RESTARTING or getattr(instance.role, "reconnects", False) is True
             for instance in instances
         )
 

@@ -1,0 +1,54 @@
+"""The agents' part in finding hung roles: it says whether anything on its node is still at work."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import anyio
+import msgspec
+
+from rolecall.core.channels import service
+from rolecall.core.ids import RoleId
+from rolecall.core.records import Status
+from rolecall.engines.node.restarting import RestartingAgent
+from rolecall.runtime.hosting.activity import ActivityProbe, is_occupied
+from rolecall.runtime.hosting.waits import RoleWait
+
+_HELD = (Status.STARTING, Status.PAUSING, Status.PAUSED)
+
+
+class NodeActivity(msgspec.Struct, frozen=True):
+    """What the roles of a node are doing.
+
+    Attributes:
+        is_busy: whether one computes, or waits for something that will come.
+        steps: a number that grows with each safe point and each computation.
+        held: the roles that wait for a checkpoint.
+        waits: whom roles wait for.
+        handling: the roles that are handling a call, and whether each is occupied with more than waiting for messages.
+    """
+
+    is_busy: bool
+    steps: int
+    held: list[RoleId]
+    waits: list[RoleWait]
+    handling: dict[RoleId, bool]
+
+
+class ActivityAgent(RestartingAgent):
+    """Reports the activity of its roles."""
+
+    @cached_property
+    def _probe(self) -> ActivityProbe:
+        return ActivityProbe()
+
+    @service(allow="manager", concurrent=True)
+    async def activity(self, least_s: float) -> NodeActivity:
+        """Return what the roles are doing; a wait of a packaged role is work if its deadline is beyond `least_s`."""
+        node, roles = self._node, self._roles
+        is_busy = self._probe.is_any_busy(roles, least_s) or any(instance.status in _HELD for instance in roles)
+        is_busy = is_busy or node.waits.has_deadline_after(anyio.current_time() + least_s)
+        held = [RoleId(routine.rpartition(".")[0]) for routine in (() if node.gate is None else node.gate.waiting)]
+        steps = node.computations + sum(progress.rounds for progress in self._progress.values())
+        handling = {instance.id: is_occupied(instance) for instance in roles if instance.running}
+        return NodeActivity(is_busy, steps, held, node.waits.current(), handling)

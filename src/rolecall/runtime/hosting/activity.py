@@ -1,0 +1,102 @@
+"""Tells a role that is at work from one that waits for nothing, by what its tasks await.
+
+Neither asyncio nor anyio has a public way to ask that. A wait that is not recognised counts as work, because ending a
+healthy role is worse than waiting for a hung one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from math import inf
+from types import FrameType
+from typing import Any, Final
+from weakref import WeakSet
+
+ENDLESS_S: Final = 7 * 86_400.0
+"""A sleep, a timeout or a modelled computation that is longer than this is taken to have no end."""
+
+_LIBRARIES: Final = ("asyncio.", "anyio.", "contextlib", "rolecall.core.", "rolecall.runtime.", "rolecall.sim.")
+_PASSIVE: Final = ("asyncio.locks", "asyncio.queues", "rolecall.")
+"""The modules whose waits end only when another task acts."""
+_IN_THREAD: Final = "run_sync_in_worker_thread"
+_DURATIONS: Final = {("asyncio.tasks", "sleep"): "delay", ("rolecall.sim.models.devices", "_work"): "took_s"}
+"""The functions that wait for a known time, and the variable that holds it."""
+
+
+class ActivityProbe:
+    """Looks at the tasks of the roles of one node, from time to time."""
+
+    def __init__(self) -> None:
+        self._awaited = WeakSet[Any]()
+        """The futures that the user's code awaited at the last look."""
+
+    def is_any_busy(self, instances: Iterable[Any], least_s: float) -> bool:
+        """Return whether a role computes or waits for something that will come, or the user's code has advanced.
+
+        Packaged roles poll and retry for as long as others hang, so only their waits above `least_s` count.
+        """
+        before, self._awaited = self._awaited, WeakSet[Any]()
+        now_s = asyncio.get_running_loop().time()
+        scopes = [instance._tasks.cancel_scope for instance in instances if instance._tasks is not None]
+        try:
+            tasks = [(task, end_s - now_s) for scope in scopes for task, end_s in _list_tasks(scope, inf)]
+            found = [self._is_busy(task, timeout_s, least_s) for task, timeout_s in tasks]
+        except (AttributeError, KeyError):  # another release of asyncio or anyio
+            return True
+        return any(found) or not self._awaited <= before
+
+    def _is_busy(self, task: Any, timeout_s: float, least_s: float) -> bool:
+        frames, waiter = list(_list_frames(task)), task._fut_waiter
+        if not frames:
+            return False
+        modules = [str(frame.f_globals.get("__name__")) for frame in frames]
+        owner = next((module for module in reversed(modules) if not module.startswith(_LIBRARIES)), "rolecall.")
+        if not owner.startswith("rolecall."):
+            if waiter is None:
+                return True
+            self._awaited.add(waiter)
+            least_s = 0.0
+        if least_s < timeout_s < ENDLESS_S or any(frame.f_code.co_name == "wait_for_members" for frame in frames):
+            return True
+        module, function = modules[-1], frames[-1].f_code.co_name
+        if (variable := _DURATIONS.get((module, function))) is not None:
+            return (least_s if function == "sleep" else 0.0) < frames[-1].f_locals[variable] < ENDLESS_S
+        if children := [waiter] if isinstance(waiter, asyncio.Task) else getattr(waiter, "_children", ()):
+            found = [not isinstance(each, asyncio.Task) or self._is_busy(each, inf, least_s) for each in children]
+            return any(found)
+        if waiter is None or module.startswith(_PASSIVE) or (function == "__aexit__" and module.startswith("anyio.")):
+            return False
+        if module == owner:  # a bare future; one that an executor will resolve has a second callback
+            return len(waiter._callbacks or ()) > 1
+        return function == _IN_THREAD or not owner.startswith("rolecall.")
+
+
+def is_occupied(instance: Any) -> bool:
+    """Return whether a role is in a computation, a sleep or the user's code, and so not only waiting for messages."""
+    with suppress(AttributeError):
+        for task, _ in _list_tasks(instance._tasks.cancel_scope, inf):
+            for frame in list(_list_frames(task))[-2:]:
+                module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
+                if (module, function) in _DURATIONS or function == _IN_THREAD:
+                    return True
+                if not module.startswith((*_LIBRARIES, "rolecall.")):
+                    return True
+    return False
+
+
+def _list_tasks(scope: Any, end_s: float) -> Iterator[tuple[Any, float]]:
+    """Yield the tasks within a cancel scope, each with the time at which it is cancelled."""
+    end_s = min(end_s, scope.deadline)
+    yield from ((task, end_s) for task in scope._tasks)
+    for child in scope._child_scopes:
+        yield from _list_tasks(child, end_s)
+
+
+def _list_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    """Yield the frames of a suspended task, the outermost first."""
+    coroutine: Any = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = coroutine.cr_await
