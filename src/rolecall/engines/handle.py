@@ -19,7 +19,7 @@ from rolecall.wire.transport.identity import TlsFiles, check_secret
 if TYPE_CHECKING:
     from rolecall.app.node_role import MovedRole, NodeRole
     from rolecall.app.spec import App
-    from rolecall.engines.recovery.targets import TargetRule
+    from rolecall.engines.targets import TargetRule
 
 
 class Places(Protocol):

@@ -19,7 +19,7 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import HostedRole
 from rolecall.engines.recovery.migration import RolePlaces
-from rolecall.engines.recovery.targets import TargetRule
+from rolecall.engines.targets import TargetRule
 from rolecall.runtime.hosting.pinning import is_pinned
 
 if TYPE_CHECKING:
