@@ -62,7 +62,8 @@ class PartitionWatcher:
         elif isinstance(fault, Isolate | Partition):
             rest = self._world.nodes.keys() - set(fault.nodes)
             if not rest and isinstance(fault, Partition):
-                rest = set(max(fault.groups, key=lambda nodes: (len(nodes), any(n in self._central for n in nodes))))
+                groups = [set(group) for group in fault.groups]
+                rest = max(groups, key=lambda nodes: (len(nodes), not nodes.isdisjoint(self._central)))
         else:
             rest = set()
         return [node for node in fault.nodes if rest and node not in rest and node in self._world.nodes], rest

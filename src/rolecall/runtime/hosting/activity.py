@@ -62,7 +62,7 @@ class ActivityProbe:
             return True
         module, function = modules[-1], frames[-1].f_code.co_name
         if (variable := _DURATIONS.get((module, function))) is not None:
-            return (least_s if function == "sleep" else 0.0) < frames[-1].f_locals[variable] < ENDLESS_S
+            return (least_s if function == "sleep" else 0.0) < float(frames[-1].f_locals[variable]) < ENDLESS_S
         if children := [waiter] if isinstance(waiter, asyncio.Task) else getattr(waiter, "_children", ()):
             found = [not isinstance(each, asyncio.Task) or self._is_busy(each, inf, least_s) for each in children]
             return any(found)
