@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import anyio
 import pytest
 from msgspec import structs
@@ -14,7 +16,6 @@ from rolecall.sim import Crash
 from tests.engines.failing_roles import Counter, counters, driven
 from tests.engines.placement_roles import Worker, workers
 
-pytestmark = pytest.mark.simulation
 MODEL = rc.ElementSpec("rolecall.learn.models:LogisticRegression")
 PRIVATE = {"privacy": "central(1.0, delta=1e-3)"}
 
@@ -58,12 +59,14 @@ async def drain(sim, role, source, to):
         ({}, [], ("rerun", "server")),
     ],
 )
+@pytest.mark.simulation
 async def test_reassign_respects_targets_and_keeps_a_trusted_server_off_the_clients(options, targets, expected):
     async with rc.simulation(rc.with_policy(federation(**options), "reassign", targets=targets)) as sim:
         assert await crash_after_a_round(sim, "server") == {expected}
 
 
 @pytest.mark.parametrize("offload", ["thresholds,pinned=head/*", "thresholds,targets=head"])
+@pytest.mark.simulation
 async def test_reassign_respects_the_settings_of_offloading(offload):
     async with rc.simulation(driven(), on_failure="reassign", offload=offload) as sim:
         assert await crash_after_a_round(sim, "head") == {("rerun", "head")}
@@ -78,6 +81,7 @@ async def test_a_target_that_matches_no_node_is_refused():
     ("targets", "down_s", "expected"),
     [(None, None, ("reassign", "w1")), ("spare", None, ("rerun", "spare")), ("spare", 900, ("reassign", "head"))],
 )
+@pytest.mark.simulation
 async def test_a_drained_node_is_the_last_resort(targets, down_s, expected):
     app = rc.with_policy(driven(rounds=40, spare=rc.NodeSpec(join="later")), "reassign", targets=targets)
     app = structs.replace(app, heartbeat_timeout_s=3)
@@ -86,6 +90,7 @@ async def test_a_drained_node_is_the_last_resort(targets, down_s, expected):
         assert await crash_after_a_round(sim, "spare", for_s=down_s) == {expected}
 
 
+@pytest.mark.simulation
 async def test_reassign_avoids_the_node_that_the_planner_has_evacuated():
     app = rc.with_policy(federation(spare=True, rounds=8), "reassign")
     async with rc.simulation(app, offload="thresholds,window_s=2,high=0.1,targets=spare") as sim:
@@ -105,6 +110,7 @@ async def test_reassign_avoids_the_node_that_the_planner_has_evacuated():
         ({"spare": True}, "least-loaded", None, {"spare"}),
     ],
 )
+@pytest.mark.simulation
 async def test_the_planner_prefers_a_spare_and_keeps_a_trusted_server_off_the_clients(
     options, offload, targets, expected
 ):
@@ -115,6 +121,7 @@ async def test_the_planner_prefers_a_spare_and_keeps_a_trusted_server_off_the_cl
     assert moved_to(sim) == expected
 
 
+@pytest.mark.simulation
 async def test_the_planner_moves_nothing_to_a_drained_node():
     roles = {"a/w": rc.RoleSpec(Worker), "b/w": rc.RoleSpec(Worker, {"rest_s": 9})}
     async with rc.simulation(workers(roles, **dict.fromkeys("abc", "sensor")), offload=Offloading()) as sim:
@@ -137,6 +144,7 @@ class BlockedInSetup(Counter):
 
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 @pytest.mark.parametrize("policy", ["rerun", "reassign"])
+@pytest.mark.simulation
 async def test_a_restart_that_blocks_counts_as_failed(policy, conductor, monkeypatch):
     monkeypatch.setattr(BlockedInSetup, "setups", 0)
     monkeypatch.setattr(BlockedInSetup, "blocked", (2,))
@@ -150,6 +158,7 @@ async def test_a_restart_that_blocks_counts_as_failed(policy, conductor, monkeyp
 
 
 @pytest.mark.parametrize("policy", ["rerun", "reassign"])
+@pytest.mark.simulation
 async def test_restarts_that_always_block_end_the_run_with_its_history(policy, monkeypatch):
     monkeypatch.setattr(BlockedInSetup, "setups", 0)
     monkeypatch.setattr(BlockedInSetup, "blocked", range(2, 99))
@@ -162,3 +171,28 @@ async def test_restarts_that_always_block_end_the_run_with_its_history(policy, m
     assert BlockedInSetup.setups == 3
     assert caught.value.history.status == "failed"
     assert caught.value.history.curve("total", role="a/counter") == [(1, 1), (2, 3)]
+
+
+class StuckInThread(Counter):
+    setups = 0
+    release = threading.Event()
+    gave_up = False
+
+    async def setup(self):
+        if self.id.home == "a":
+            StuckInThread.setups += 1
+            if self.setups == 2:
+                await self.compute(self.block)
+            elif self.setups > 2:
+                self.release.set()
+
+    def block(self):
+        StuckInThread.gave_up = not self.release.wait(30)
+
+
+@pytest.mark.may_block
+async def test_the_next_attempt_does_not_wait_for_a_stuck_thread(tmp_path):
+    app = counters(StuckInThread, does="raise", marks=str(tmp_path))
+    history = await rc.run(rc.with_policy(app, "rerun", backoff_s=0.02, setup_timeout_s=1), engine="local")
+    assert history.states["a/counter"].total == 21
+    assert StuckInThread.release.is_set() and not StuckInThread.gave_up

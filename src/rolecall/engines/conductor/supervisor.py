@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
 
@@ -24,6 +25,8 @@ from rolecall.runtime.hosting.pinning import is_pinned
 
 if TYPE_CHECKING:
     from anyio.abc import TaskGroup
+
+T = TypeVar("T")
 
 
 @dataclass(eq=False)
@@ -203,22 +206,26 @@ class Supervisor:
                 await self.restart_node(node)
             await self._members.wait_for_return(node, self._settings.rejoin_s)
         try:
-            with self._setup_limit(node):
-                await self._deployer.admitted(node, retry=True)
+            await self._within_limit(node, self._deployer.admitted(node, retry=True))
         except TimeoutError:
             await self._remove(node, self._open(outages), "its restart has timed out")
-            with contextlib.suppress(Exception), self._setup_limit(node):  # the next attempt needs a new admission
-                await self._deployer.admitted(node)
+            with contextlib.suppress(Exception):  # it fails now, and the next attempt needs a new admission
+                await self._within_limit(node, self._deployer.admitted(node))
             raise
         await self._host(node, outages)
 
-    @contextlib.contextmanager
-    def _setup_limit(self, node: str) -> Iterator[None]:
+    async def _within_limit(self, node: str, work: Coroutine[Any, Any, T]) -> T:
+        """Await a step of a restart, or raise `TimeoutError`. A cancel scope would wait for a thread that is stuck."""
         limit_s = self._settings.setup_timeout_s
-        with anyio.move_on_after(limit_s) as scope:
-            yield
-        if scope.cancelled_caught:
+        task = asyncio.create_task(work, name=f"restart on {node}")
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody reads a late error
+        try:
+            done, _ = await asyncio.wait([task], timeout=limit_s)
+        finally:
+            task.cancel()
+        if not done:
             raise TimeoutError(f"node {node} has not set up its roles within {limit_s:g} s (recovery.setup_timeout_s)")
+        return task.result()
 
     def _is_pinned(self, role: RoleId) -> bool:
         return role in self._pinned or is_pinned(self._run.roles[role].role_class)
@@ -275,24 +282,27 @@ class Supervisor:
         _ = self._members.agent(node)
         self._places.roles[node].update(dict.fromkeys(roles))
         try:
-            hosted = []
-            with self._setup_limit(node):
-                for role in roles:
-                    spec = self._run.specification_of(role, node)
-                    relationships = self._run.deployed.relationships[role.home][role.name]
-                    hosted.append(await self._members.ask(node, Agent.host_again, role, spec, relationships))
-                await self._deployer.restore(node, roles)
-                await self._members.connections.announce(node, roles)
-                await self._members.ask(node, Agent.start_again, roles)
+            hosted = await self._within_limit(node, self._set_up(node, roles))
         except Exception:
             self._failed_hosts[node] += 1
             await self._remove(node, outages, "its restart has failed")
             raise
         await self._on_ready(node, hosted)
 
+    async def _set_up(self, node: str, roles: list[RoleId]) -> list[HostedRole]:
+        hosted = []
+        for role in roles:
+            spec = self._run.specification_of(role, node)
+            relationships = self._run.deployed.relationships[role.home][role.name]
+            hosted.append(await self._members.ask(node, Agent.host_again, role, spec, relationships))
+        await self._deployer.restore(node, roles)
+        await self._members.connections.announce(node, roles)
+        await self._members.ask(node, Agent.start_again, roles)
+        return hosted
+
     async def _remove(self, node: str, outages: list[Outage], why: str) -> None:
         """End what is left of some roles on a node."""
         for outage in outages:
-            with contextlib.suppress(RolecallError, TimeoutError), self._setup_limit(node):  # it is lost or stuck
-                await self._members.ask(node, Agent.end_role, outage.role, why)
+            with contextlib.suppress(RolecallError, TimeoutError):  # the node is lost or stuck
+                await self._within_limit(node, self._members.ask(node, Agent.end_role, outage.role, why))
             self._places.roles.get(node, {}).pop(outage.role, None)
