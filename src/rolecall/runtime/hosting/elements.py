@@ -190,13 +190,17 @@ async def save_elements(instance: ElementOwner, sources: Mapping[str, ElementSou
     if not paths:
         return
     elements = loaded_elements(instance, sources)
+
+    def write(path: str, name: str, _value: object) -> None:
+        save_element(path, elements, name, instance.node.options.files)
+
     with anyio.CancelScope(shield=True):  # the time limit of `teardown()` must not skip a file
         for name, path in paths.items():
             if name not in elements.values:  # a lazy element that was never used is unchanged
                 continue
             try:
-                write = partial(save_element, path, elements, name, instance.node.options.files)
-                await instance.node.computing.save(instance.id, write, ())
+                # A simulated disk is charged for the last argument.
+                await instance.node.computing.save(instance.id, write, (path, name, elements.values[name]))
             except Exception as error:
                 instance.node.dead_letter("element", instance.id, name, error)
 
