@@ -56,7 +56,7 @@ def merged(request, monkeypatch):
 def test_a_peer_holds_fewer_than_three_models(live, merged, adapt_first):
     app = dpsgd.app(make_net(), SHARDS[:16], topology="ring", rounds=4, lr=1e-6, adapt_first=adapt_first)
     rc.run_sync(with_threads(app, 2), seed=1)
-    assert 16 <= max(live) <= 2.5 * 16 + 4  # a peer that is a round ahead has three; two threads mix, with two each
+    assert 16 <= max(live) < 3 * 16  # a peer that is a round ahead has three, and the threads decide how many are
 
 
 class FirstRoundIsBest(dpsgd.DPSGDNode):
