@@ -97,7 +97,7 @@ def test_another_model_or_optimizer_is_refused_before_anything_starts(tmp_path: 
     rc.run_sync(app(optimized("adam")), checkpoints=tmp_path)
     for model, problem in (
         (rc.ElementSpec(factory=wider), "another model"),
-        (optimized("sgd", momentum=0.9), "another optimizer"),
+        (optimized("sgd", momentum=0.9), "different optimizer"),
     ):
         with pytest.raises(ConfigError, match=f"resume.*{problem}"):
             rc.run_sync(app(model), resume=tmp_path)
