@@ -93,7 +93,7 @@ def test_a_large_file_is_refused_as_yaml_and_read_as_json(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("part", "message"), [('"a": 1, "a": 2', "'a' is twice"), ('"a": ' + "[" * 50 + "]" * 50, "40 deep")]
+    ("part", "message"), [('"a": 1, "a": 2', "'a' appears twice"), ('"a": ' + "[" * 50 + "]" * 50, "40 deep")]
 )
 def test_large_json_has_the_limits_of_yaml(tmp_path, part, message):
     (tmp_path / "app.json").write_text('{"name": "x", "parameters": {"pad": "' + "x" * 300_000 + f'", {part}}}}}')

@@ -166,7 +166,7 @@ def test_matrix_factorization_learns_and_reports_its_own_metrics(tmp_path):
     assert history.last("rmse", role="node1/worker") == pytest.approx(rmse, rel=1e-5) and rmse < 1
     hits = np.mean(np.round(np.clip(predicted, 0.5, 5) * 2) / 2 == test.y)
     assert history.last("accuracy", role="node1/worker") == pytest.approx(hits)
-    with pytest.raises(CallerError, match=r"has 5 movies.*Make it with movies="):
+    with pytest.raises(CallerError, match=r"has 5 movies.*Set movies="):
         MatrixFactorization(6, 5).check(train)
 
 

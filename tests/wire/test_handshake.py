@@ -169,7 +169,7 @@ def test_no_mutated_hello_does_harm(data: st.DataObject) -> None:
     ],
 )
 def test_names_and_words_are_what_they_should_be(peer: NodeIdentity) -> None:
-    with pytest.raises(Malformed, match="no handshake"):
+    with pytest.raises(Malformed, match="Invalid handshake"):
         sides()[1].greeted(travel(DiallingHandshake(peer, SECRET, "").hello()))
 
 
