@@ -18,6 +18,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import psutil
+import pytest
 
 from rolecall.cli import main
 from rolecall.control.client import connect_to_entry
@@ -91,7 +92,9 @@ def run_to_end(file, engine="sim"):
         assert code == 0, last
         return Path(last["run_dir"])
 
-    return in_thread(run)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delitem(sys.modules, "opacus", raising=False)  # other tests import it, and it withholds the label counts
+        return in_thread(run)
 
 
 def in_thread(function, *arguments):
