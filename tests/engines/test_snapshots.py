@@ -122,10 +122,3 @@ def test_a_failed_save_fails_the_run(engine, tmp_path):
     with pytest.raises(rc.errors.ApplicationFailed, match=r"a/role failed in saving its element 'things'") as failed:
         rc.run_sync(tuning(1, "foreign", things=things), engine=engine)
     assert failed.value.history.states["a/role"].round == 1
-
-
-def test_a_resumed_run_keeps_its_overrides(tmp_path):
-    app = one_role("Tuning", {"rounds": "${rounds}", "changes": "${changes}"}, parameters={"rounds": 1, "changes": ""})
-    run(app, checkpoints=tmp_path, overrides=["changes=frozen", "rounds=2"])
-    run(app, resume=tmp_path, overrides=["rounds=3"])
-    assert seen(run(app, resume=tmp_path, overrides=["rounds=4"])) == seen(run(tuning(4, "frozen")))

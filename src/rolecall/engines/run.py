@@ -31,8 +31,8 @@ from rolecall.core.tracebacks import shorten_traceback
 from rolecall.engines.conductor.run_state import RunResult, RunState, leaving, left_by
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
-from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, to_resume
-from rolecall.engines.recovery.resuming import carry_settings, restore_frozen
+from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
+from rolecall.engines.recovery.resuming import restore_frozen
 from rolecall.observe.failures import causes
 from rolecall.observe.trace_recorder import record_trace
 from rolecall.observe.trackers import tracked
@@ -90,7 +90,7 @@ async def run(
             a Docker swarm; `nodes`, on nodes started with `rolecall node`. A node of the application may name any
             engine but `sim` for itself.
         seed: replaces the seed of the application, or of the resumed run.
-        overrides: parameters to override, such as `"rounds=3"`. A resumed run keeps the earlier ones.
+        overrides: parameters to override, such as `"rounds=3"`. Give them again when you resume.
         observers: called with every record (metrics, changes of status, dead letters, log lines) as it arrives. An
             observer's error is logged and does not affect the others; after ten errors it is no longer called.
         verify_messages: encode and decode every message, as between nodes, and check that nothing changes after it was
@@ -129,9 +129,8 @@ async def run(
     require_engine(engine)
     if resume is not None:
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
-    overrides = [overrides] if isinstance(overrides, str) else list(overrides)
-    if resume is not None and not isinstance(app, Deployment):
-        seed, overrides = await anyio.to_thread.run_sync(carry_settings, app, resume, checkpoints, seed, overrides)
+    if resume is not None and seed is None and not isinstance(app, Deployment):
+        seed = await anyio.to_thread.run_sync(seed_of, resume, checkpoints)
     if isinstance(app, Deployment) and seed is None and heartbeat_timeout_s is None and not (overrides or on_failure):
         deployed = app
     else:
@@ -140,7 +139,6 @@ async def run(
     kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     is_script = deployed is not app  # commands prepare their applications
     if kept is not None:
-        kept.overrides = list(overrides)
         deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
     engine, options = _engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:

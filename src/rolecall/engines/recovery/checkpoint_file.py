@@ -60,7 +60,6 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         frozen: the checksums of the model's entries that no state has; None in format 1.
         legends: how the data of one role of each name numbered their features and classes.
         criterion: what the scores are of, see `EarlyStopping.criterion`; None without early stopping.
-        overrides: the `overrides=` of the run.
     """
 
     application: str
@@ -76,7 +75,6 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     frozen: dict[str, int] | None = None
     legends: dict[RoleId, Legend] = {}
     criterion: str | None = None
-    overrides: list[str] = []
 
     def metrics(self) -> list[Metric]:
         """Return what was logged up to this checkpoint, by time."""

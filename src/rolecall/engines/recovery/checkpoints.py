@@ -85,8 +85,6 @@ class Checkpoints:
         """The round that this run has written to `best-model.safetensors`."""
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
-        self.overrides = resumed.overrides if resumed is not None else []
-        """The `overrides=` of the run, which a resumed run keeps."""
         self._is_source_best = False
 
     @property
@@ -173,13 +171,7 @@ class Checkpoints:
             before = self.last()
             roles = {**(before.roles if before is not None else {}), **roles}
         return msgspec.structs.replace(
-            checkpoint,
-            roles=roles,
-            best=best,
-            data=self._data,
-            parameters=self._parameters,
-            frozen=self.frozen,
-            overrides=self.overrides,
+            checkpoint, roles=roles, best=best, data=self._data, parameters=self._parameters, frozen=self.frozen
         )
 
     def _begin(self) -> Path | None:

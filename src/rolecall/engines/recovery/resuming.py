@@ -1,24 +1,21 @@
 """What a resumed run does where its program differs from that of the checkpoint.
 
-The seed and the overrides carry over, frozen weights are restored, features and classes must keep their numbers, and
-the best round is chosen by the present metric.
+Frozen weights are restored, features and classes must keep their numbers, and the best round is chosen by the present
+metric.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from msgspec import structs
 
-from rolecall.app.files import load
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import replace_elements
-from rolecall.app.spec import App, ElementSpec
-from rolecall.app.values import overridden
+from rolecall.app.spec import ElementSpec
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
@@ -29,8 +26,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, ScoredRound
 from rolecall.engines.node.models import HeldModel, round_of
 from rolecall.engines.node.reports import Legend
-from rolecall.engines.recovery.checkpoint_file import read_checkpoint
-from rolecall.engines.recovery.checkpoints import Checkpoints, find_checkpoint
+from rolecall.engines.recovery.checkpoints import Checkpoints
 from rolecall.observe.curve import Series
 from rolecall.runtime.hosting.elements import built
 
@@ -44,31 +40,6 @@ logger = logging.getLogger(__name__)
 
 def _list_some(names: list[str]) -> str:
     return ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-
-
-def carry_settings(
-    app: App | str | Path, resume: str | Path, directory: str | Path | None, seed: int | None, overrides: Sequence[str]
-) -> tuple[int, list[str]]:
-    """Return the seed and the overrides of a resumed run: those of its checkpoint, unless given again; blocks.
-
-    Raises:
-        ConfigError: there is no such checkpoint.
-        DataError: it is damaged.
-    """
-    checkpoint = read_checkpoint(find_checkpoint(resume, directory))
-    given = {override.partition("=")[0].strip() for override in overrides}
-    earlier = [override for override in checkpoint.overrides if override.partition("=")[0].strip() not in given]
-    kept = []
-    if earlier and not (loaded := app if isinstance(app, App) else load(app)).is_expanded:
-        for override in earlier:
-            try:
-                overridden(loaded.parameters, [override])
-                kept.append(override)
-            except ConfigError as error:
-                logger.warning("resume: an earlier override no longer applies: %s", error)
-    if kept:
-        logger.info("resume: keeping the overrides %s", ", ".join(kept))
-    return checkpoint.seed if seed is None else seed, [*kept, *overrides]
 
 
 # ------------------------------------------------------------------------------------------------------ frozen weights
