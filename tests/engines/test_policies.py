@@ -297,7 +297,7 @@ async def test_fedavg_on_processes_survives_kill_9_of_its_coordinator(seed, tmp_
 @pytest.mark.simulation
 async def test_a_repeated_round_is_charged_to_the_privacy_account():
     async def epsilon(rounds, crash):
-        privacy = CentralDP()
+        privacy = CentralDP(noise_seed=1)
         app = fedavg.app(MODEL, "digits", clients=3, rounds=rounds, privacy=privacy)
         async with rc.simulation(app, on_failure="rerun") as sim:
             if crash:

@@ -224,6 +224,7 @@ async def test_a_snapshot_that_misses_the_deadline_is_named_and_so_is_the_rollba
 
 @pytest.mark.simulation
 async def test_a_late_snapshot_is_kept_for_the_restart_of_its_own_role(monkeypatch):
+    monkeypatch.undo()  # --sim-check runs the test twice
     async with rc.simulation(hurried("", 1), on_failure="rerun") as sim:
         await sim.until(has_logged(sim, "head/driver", 2))
         delay_snapshots(monkeypatch, 2.015)  # the snapshot after round 2 is late
@@ -295,7 +296,8 @@ async def test_any_training_data_ties_a_role_to_its_node(name, hint, element, ac
 
 
 def private(rounds, **privacy):
-    return fedavg.app(MODEL, "digits", clients=2, rounds=rounds, privacy=CentralDP(**privacy), devices="edge")
+    privacy = CentralDP(noise_seed=1, **privacy)
+    return fedavg.app(MODEL, "digits", clients=2, rounds=rounds, privacy=privacy, devices="edge")
 
 
 async def spend(app, crash_in=None):
@@ -309,6 +311,7 @@ async def spend(app, crash_in=None):
 @pytest.mark.simulation
 @pytest.mark.parametrize(("failing", "lost"), [({2, 3}, 3), ({1, 2, 3}, 3), ({2}, 1)])
 async def test_all_rounds_since_the_last_snapshot_are_charged(failing, lost, monkeypatch):
+    monkeypatch.undo()  # --sim-check runs the test twice
     expected = await spend(private(4 + lost))
     fetch, asked = snapshots.SnapshotKeeper._fetch, []
 

@@ -17,7 +17,7 @@ from tests.engines.failing_roles import Counter, counters, driven
 from tests.engines.placement_roles import Worker, workers
 
 MODEL = rc.ElementSpec("rolecall.learn.models:LogisticRegression")
-PRIVATE = {"privacy": "central(1.0, delta=1e-3)"}
+PRIVATE = {"privacy": "central(1.0, delta=1e-3, noise_seed=1)"}
 
 
 def federation(spare=False, rounds=3, **options):
