@@ -186,7 +186,7 @@ class RunState:
                 yield number, packed.table, {*{self.process_of.get(node, node): node for node in wanting}.values()}
 
     def specification_of(self, role: RoleId, node: str) -> dict[str, Any] | None:
-        """Return a role as plain data, for a node that does not have it in its part of the application."""
+        """Serialize a role's specification for a node whose deployment does not include the role."""
         return self.application["roles"][role.home][role.name] if self.application and node != role.home else None
 
     def arguments_of(self, number: int) -> dict[str, Any] | None:

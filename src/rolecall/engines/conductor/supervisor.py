@@ -119,7 +119,7 @@ class Supervisor:
         return others
 
     def note_return(self, node: str, roles: list[RoleId]) -> None:
-        """Note that some roles are ready on a node, whoever has started it."""
+        """Record that roles are ready on a node, whether the supervisor or an operator started the node."""
         for outage in [self.outages[role] for role in roles if role in self.outages]:
             outage.restored = roles
             self._restarts[outage.role] = max(1, self._restarts[outage.role])
