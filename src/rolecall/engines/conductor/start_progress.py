@@ -8,6 +8,7 @@ from typing import Final
 
 from rolecall.core.records import DEPLOYMENT, Record, Status, StatusChange
 from rolecall.engines.conductor.run_state import RunState
+from rolecall.sim.loop.loop import virtual_loop
 
 EVERY_S: Final = 3.0
 
@@ -15,7 +16,8 @@ EVERY_S: Final = 3.0
 class StartProgress:
     """Counts the nodes that have joined and the roles that are ready, and logs the counts every few seconds.
 
-    It reads the real clock, since a simulation of many nodes takes real time to start and no virtual time.
+    It reads the real clock, since a simulation of many nodes takes real time to start and no virtual time. A
+    simulation's log must depend on its seed alone, so there the counts go only to a terminal.
     """
 
     def __init__(self, run: RunState) -> None:
@@ -39,6 +41,8 @@ class StartProgress:
         if time.monotonic() - self._shown_s < EVERY_S:
             return
         self._shown_s = time.monotonic()
-        self._run.log("info", DEPLOYMENT, text)
-        if self._run.is_script and sys.stderr.isatty():  # a command shows its log itself
+        is_logged = virtual_loop() is None
+        if is_logged:
+            self._run.log("info", DEPLOYMENT, text)
+        if (self._run.is_script or not is_logged) and sys.stderr.isatty():  # a command shows its log itself
             sys.stderr.write(f"{self._run.app.name}: {text}\n")
