@@ -128,7 +128,9 @@ def test_released_runs_are_overlaid(browser):
         expect(page.locator("#problems li")).to_have_text([re.compile("has no trace")] * 2)
         expect(page.locator("#graph [data-node]")).to_have_count(4)
         expect(page.locator("#graph .link")).to_have_count(3)
-        expect(page.locator("#timeline .mark.selected")).to_have_count(6)
+        rows = page.locator("#timeline .mark.selected")
+        expect(rows).to_have_count(3)
+        assert [row.get_attribute("d").count("M") for row in rows.all()] == [2, 2, 2]  # a dot for each round
         assert_legible(page)
         accuracy = page.locator(".chart").first
         expect(accuracy.locator(".legend li")).to_contain_text(["0.7155 at round 2"] * 2)

@@ -55,6 +55,7 @@ class DashboardServer:
         self._files = {f"/{file.relative_to(PAGE).as_posix()}": (file.read_bytes(), file.suffix) for file in files}
         self._files["/"] = self._files["/index.html"]
         self._reading = asyncio.Lock()
+        self._first_read: asyncio.Task[web.Response] | None = None
 
     @asynccontextmanager
     async def listen(self, address: DashboardAddress) -> AsyncIterator[None]:
@@ -70,9 +71,12 @@ class DashboardServer:
             await runner.setup()
             try:
                 await web.SockSite(runner, address.listening).start()
+                self._first_read = asyncio.create_task(self._respond(self._refresh))  # while the browser loads the page
                 yield
             finally:
                 await runner.cleanup()
+                if self._first_read is not None:
+                    await asyncio.gather(self._first_read, return_exceptions=True)  # no page has asked for it
                 for steering in self._steering:
                     await steering.cancel()
 
@@ -82,6 +86,9 @@ class DashboardServer:
 
     async def _describe(self, request: web.Request) -> web.Response:
         self.last_request_s = time.monotonic()
+        if (first_read := self._first_read) is not None:
+            self._first_read = None
+            await first_read  # for its errors; the run may have written more since
         response = await self._respond(self._refresh)
         for steering in self._steering:
             steering.watch()

@@ -12,7 +12,7 @@ import { setUpSteering } from "./steering.js";
 import { Timeline } from "./timeline.js";
 
 const POLL_MS = 2000;
-const REST_FACTOR = 20; // the page rests this much longer than it has worked, to leave the CPU to the run
+const REST_FACTOR = 50; // the page rests this much longer than it has worked, to leave the CPU to the run
 const LONGEST_REST_MS = 6000;
 const EAGER_MS = 4000; // for so long after steering, the page looks more often for the effect
 

@@ -3,7 +3,7 @@
 import { byId, setAttributes, svg } from "./dom.js";
 import * as format from "./format.js";
 import { NodeButtons } from "./node-buttons.js";
-import { legendItem, mark } from "./symbols.js";
+import { legendItem, mark, selectionMarks } from "./symbols.js";
 
 const LEFT = 104;
 const RIGHT = 24;
@@ -83,7 +83,10 @@ function drawRow(row, x, y, rowHeight) {
     }
     for (const [opacity, d] of shades) group.append(svg("path", { class: kind, d, "fill-opacity": opacity }));
   }
-  group.append(...row.marks.map(({ kind, time_s }) => mark(kind, x(time_s), y, rowHeight / 17)));
+  const scale = rowHeight / 17;
+  const selected = row.marks.filter(({ kind }) => kind === "selected").map(({ time_s }) => x(time_s));
+  if (selected.length) group.append(selectionMarks(selected, y, scale));
+  for (const { kind, time_s } of row.marks) if (kind !== "selected") group.append(mark(kind, x(time_s), y, scale));
   return group;
 }
 
