@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass
@@ -37,11 +38,16 @@ class NodePage:
         return [*self.hubs, *self.members]
 
 
-def select_page(reader: RunReader, find: str, number: int) -> NodePage:
+def select_page(run: WatchedRun, find: str, number: int) -> NodePage:
     """Return a page of the nodes whose name or role contains `find`, or matches it as a pattern.
 
     If they need several pages, nodes with a failure or a move come first, then those that took part in a round.
     """
+    return _select_page(run.reader, run.version, find, number)
+
+
+@functools.lru_cache(maxsize=1)  # the graph and the timeline ask for the same page
+def _select_page(reader: RunReader, _version: int, find: str, number: int) -> NodePage:
     hubs = _find_hubs(reader)
 
     def is_wanted(name: str) -> bool:
@@ -93,7 +99,7 @@ def node_states(reader: RunReader) -> dict[str, str]:
 def graph_view(run: WatchedRun, find: str, number: int) -> dict[str, Any]:
     """Return a page of nodes with their roles and load, the links between them, and the latest incidents."""
     reader = run.reader
-    page = select_page(reader, find, number)
+    page = select_page(run, find, number)
     shown = set(page.nodes)
     states = node_states(reader)
     computing_s: defaultdict[str, float] = defaultdict(float)

@@ -27,11 +27,11 @@ def timeline_view(
     reader = run.reader
     last_s = run.traced_s if run.traced_s > reader.resumed_s else reader.end_s
     if begin_s is None:
-        rounds = sorted(round for round, time_s in run.round_ends.items() if time_s <= last_s)
-        begin_s = run.round_ends[rounds[-RECENT_ROUNDS - 1]] if len(rounds) > RECENT_ROUNDS else 0.0
+        rounds = sorted(round for round, time_s in reader.round_ends.items() if time_s <= last_s)
+        begin_s = reader.round_ends[rounds[-RECENT_ROUNDS - 1]] if len(rounds) > RECENT_ROUNDS else 0.0
         begin_s = max(begin_s, reader.resumed_s)
     end_s = max(last_s if end_s is None else end_s, begin_s + 1e-6)
-    nodes = select_page(reader, find, number).nodes
+    nodes = select_page(run, find, number).nodes
     spans: dict[str, defaultdict[str, list[Span]]] = {node: defaultdict(list) for node in nodes}
     for span in reader.spans:
         if span.end_s > begin_s and span.begin_s < end_s and span.node in spans:
@@ -72,11 +72,11 @@ def _marks(run: WatchedRun, nodes: set[str], begin_s: float, end_s: float) -> di
 
     node_at = _locate_roles(reader)
     for round, outcomes in reader.rounds.items():
-        round_end_s = run.round_ends.get(round, reader.end_s)
+        round_end_s = reader.round_ends.get(round, reader.end_s)
         if round_end_s < begin_s:
             continue
         for role, outcome in outcomes.items():
-            time_s = run.outcome_times.get((round, role), round_end_s)
+            time_s = reader.outcome_times.get((round, role), round_end_s)
             why = reader.reasons.get((round, role))
             add(node_at(role, time_s), time_s, outcome, f"round {round}: {why}" if why else f"round {round}")
     for incident in reader.incidents:

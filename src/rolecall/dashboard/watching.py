@@ -68,7 +68,8 @@ class WatchedRun:
         """How to reach the run while it is live."""
         self.traced_s = 0.0
         """The time up to which the trace is known for all nodes."""
-        self._version = 0
+        self.version = 0
+        """Changes whenever there is more to show."""
         self._reset_indexes()
 
     def _reset_indexes(self) -> None:
@@ -76,9 +77,6 @@ class WatchedRun:
         self.load = LoadIndex(self.path)
         self._overrides: list[str] | None = None
         self.metrics_of: defaultdict[str, list[Metric]] = defaultdict(list)
-        self.round_ends: dict[int, float] = {}
-        self.outcome_times: dict[tuple[int, str], float] = {}
-        """When a role first reported a round, or was left out of it."""
         self._metrics = self.reader.metrics
         self._indexed = 0
 
@@ -91,10 +89,11 @@ class WatchedRun:
         has_changed |= self.load.refresh()
         traced_s = self._find_traced_time()
         if has_changed or traced_s != self.traced_s:
-            self._version += 1
+            self.version += 1
         self.traced_s = traced_s
         for metric in self.reader.metrics[self._indexed :]:
-            self._index(metric)
+            self.curves.add(metric)
+            self.metrics_of[metric.role].append(metric)
         self._indexed = len(self.reader.metrics)
 
     def _find_traced_time(self) -> float:
@@ -122,20 +121,8 @@ class WatchedRun:
 
         return self.curves.curve(metric, axis, bytes_before, (self.reader.resumed_s, self.traced_s))
 
-    def _index(self, metric: Metric) -> None:
-        self.curves.add(metric)
-        self.metrics_of[metric.role].append(metric)
-        round = metric.values.get("round")
-        if isinstance(round, int):
-            self.round_ends[round] = metric.time_s
-            absent = metric.values.get("left_out") or metric.values.get("dropped")
-            if absent is not None:
-                self.outcome_times[round, str(absent)] = metric.time_s
-            else:
-                self.outcome_times.setdefault((round, metric.role), metric.time_s)
-
     def describe(self) -> dict[str, Any]:
-        """Return the state of the run and its headline facts; `version` changes whenever there is more to show."""
+        """Return the state of the run and its headline facts."""
         reader, state = self.reader, self._state()
         problems = [*reader.problems, *self.load.problems]
         if len(problems) > _MAX_PROBLEMS:
@@ -162,14 +149,14 @@ class WatchedRun:
             "state": state,
             "steerable": self.entry is not None and reader.summary is None,
             "nodes": len(reader.nodes),
-            "round": max(self.round_ends, default=None),
+            "round": max(reader.round_ends, default=None),
             "resumed_s": reader.resumed_s,
             "end_s": reader.end_s,
             "bytes": reader.bytes_at(reader.end_s),
             "metrics": self.curves.names(),
             "problems": problems,
             "loading": reader.has_more,
-            "version": self._version,
+            "version": self.version,
         }
 
     def _list_settings(self) -> list[str]:

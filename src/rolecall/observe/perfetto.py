@@ -60,17 +60,11 @@ def _incident_events(run: RunReader, pids: dict[str, int]) -> Iterator[dict[str,
 
 def _round_events(run: RunReader, pids: dict[str, int]) -> Iterator[dict[str, Any]]:
     """Yield a mark at the last metric of each round, and one for each role that was late or excluded."""
-    ends: dict[int, float] = {}
-    for metric in run.metrics:
-        if not isinstance(round := metric.values.get("round"), int):
-            continue
-        ends[round] = max(metric.time_s, ends.get(round, 0.0))
-        role = metric.values.get("left_out", metric.values.get("dropped"))
-        if isinstance(role, str):
-            pid = pids.get(role.partition("/")[0], _RUN_PID)
-            name = f"{role} {run.rounds[round][role]}"
-            yield _instant(name, "round", pid, metric.time_s, round=round, why=run.reasons[round, role])
-    for round, end_s in ends.items():
+    for (round, role), why in run.reasons.items():
+        pid = pids.get(role.partition("/")[0], _RUN_PID)
+        name = f"{role} {run.rounds[round][role]}"
+        yield _instant(name, "round", pid, run.outcome_times[round, role], round=round, why=why)
+    for round, end_s in run.round_ends.items():
         states = list(run.rounds.get(round, {}).values())
         counts = {state: states.count(state) for state in ("selected", "late", "excluded")}
         yield _instant(f"round {round}", "round", _RUN_PID, end_s, **counts)

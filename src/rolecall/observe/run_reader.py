@@ -112,6 +112,8 @@ class RunReader:
         edges: the configured relationships, as (node, node, name).
         rounds: for each round, the roles that took part ("selected"), were "late", or were "excluded" after a failure.
         reasons: why a role was late or excluded, by round and role.
+        outcome_times: when a role first reported a round, or was late or excluded, by round and role.
+        round_ends: the time of each round's last metric.
         incidents: lost and joining nodes, and failed, restarted and moved roles, in order of time.
         end_s: the latest time in the metrics and the trace.
         trace_end_s: the latest time in the trace, which is written later than the metrics.
@@ -136,11 +138,9 @@ class RunReader:
         self.name = self.path.resolve().name
         self.engine = ""
         self.summary: dict[str, Any] | None = None
-        self.metrics: list[Metric] = []
+        self._reset_metrics()
         self.nodes: dict[str, list[str]] = {}
         self.edges: list[tuple[str, str, str]] = []
-        self.rounds: dict[int, dict[str, Participation]] = {}
-        self.reasons: dict[tuple[int, str], str] = {}
         self.incidents: list[Incident] = []
         self.end_s = 0.0
         self.trace_end_s = 0.0
@@ -149,11 +149,18 @@ class RunReader:
         self._configured: TraceHeader | None = None  # from app.yaml, for a run without a trace
         self._trace = Trace()
         self._logged_incidents: list[Incident] = []
-        self._roles: dict[str, RoleId] = {}
         self._sent: tuple[list[float], list[int]] | None = None
         self._metrics_file = _GrowingFile(self.path / "metrics.jsonl")
         self._trace_file = _GrowingFile(self.path / TRACE_FILE)
         self._log_file = _GrowingFile(self.path / "log.txt")
+
+    def _reset_metrics(self) -> None:
+        self.metrics: list[Metric] = []
+        self.rounds: dict[int, dict[str, Participation]] = {}
+        self.reasons: dict[tuple[int, str], str] = {}
+        self.outcome_times: dict[tuple[int, str], float] = {}
+        self.round_ends: dict[int, float] = {}
+        self._roles: dict[str, RoleId] = {}
 
     @property
     def problems(self) -> list[str]:
@@ -323,8 +330,7 @@ class RunReader:
     def _read_metrics(self) -> bool:
         lines, is_replaced = self._metrics_file.read(READ_BYTES)
         if is_replaced:
-            self.metrics, self.rounds, self.reasons = [], {}, {}
-            self._roles = {}
+            self._reset_metrics()
             self.end_s = self.trace_end_s
             self._problems.pop("metrics.jsonl", None)
         for number, line in enumerate(lines, self._metrics_file.lines_read - len(lines) + 1):
@@ -359,6 +365,7 @@ class RunReader:
         round = values.get("round")
         if not isinstance(round, int):
             return
+        self.round_ends[round] = max(metric.time_s, self.round_ends.get(round, 0.0))
         if "trained" in values:
             self.rounds.setdefault(round, {}).setdefault(metric.role, "selected")
         if isinstance(role := values.get("left_out"), str):
@@ -367,6 +374,10 @@ class RunReader:
         elif isinstance(role := values.get("dropped"), str):
             self.reasons[round, role] = "its update was too stale"
             self.rounds.setdefault(round, {})[role] = "late"
+        else:
+            self.outcome_times.setdefault((round, metric.role), metric.time_s)
+            return
+        self.outcome_times[round, role] = metric.time_s
 
     def _read_without_trace(self) -> bool:
         """Take the graph from `app.yaml` and the incidents from `log.txt`, unless the trace has them."""
