@@ -7,10 +7,11 @@ healthy role is worse than waiting for a hung one.
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from math import inf
-from types import FrameType
+from types import AsyncGeneratorType, FrameType, MethodType
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -58,7 +59,9 @@ class ActivityProbe:
                 return True
             self._awaited.add(waiter)
             least_s = 0.0
-        if least_s < timeout_s < ENDLESS_S or any(frame.f_code.co_name == "wait_for_members" for frame in frames):
+        if any(least_s < each < ENDLESS_S for each in (timeout_s, *_list_timeouts(task))):
+            return True
+        if any(frame.f_code.co_name == "wait_for_members" for frame in frames):
             return True
         module, function = modules[-1], frames[-1].f_code.co_name
         if (variable := _DURATIONS.get((module, function))) is not None:
@@ -96,7 +99,39 @@ def _list_tasks(scope: Any, end_s: float) -> Iterator[tuple[Any, float]]:
 
 def _list_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     """Yield the frames of a suspended task, the outermost first."""
-    coroutine: Any = task.get_coro()
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        yield frame
-        coroutine = coroutine.cr_await
+    return (frame for _, frame in _list_suspended(task))
+
+
+def _list_suspended(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
+    """Yield the coroutines of a suspended task and the user's asynchronous generators, each with its frame."""
+    awaited: Any = task.get_coro()
+    while True:
+        if (frame := getattr(awaited, "cr_frame", None)) is not None:
+            yield awaited, frame
+            awaited = awaited.cr_await
+        elif (generator := _find_users_generator(awaited)) is not None:
+            yield generator, generator.ag_frame
+            awaited = generator.ag_await
+        else:
+            return
+
+
+def _find_users_generator(awaited: Any) -> Any | None:
+    """Return the generator whose next item is awaited, unless it is a library's; no attribute leads to it."""
+    for each in gc.get_referents(awaited) if type(awaited).__name__ == "async_generator_asend" else ():
+        frame = each.ag_frame if isinstance(each, AsyncGeneratorType) else None
+        if frame is not None and not str(frame.f_globals.get("__name__")).startswith((*_LIBRARIES, "rolecall.")):
+            return each
+    return None
+
+
+def _list_timeouts(task: asyncio.Task[Any]) -> Iterator[float]:
+    """Yield the seconds left of each `asyncio.timeout` that a task has entered, as `wait_for` does from Python 3.12.
+
+    Only the stack of the coroutine refers to it, through its `__aexit__`.
+    """
+    for suspended, _ in _list_suspended(task):
+        for each in gc.get_referents(suspended):
+            timeout = each.__self__ if type(each) is MethodType else each
+            if type(timeout) is asyncio.Timeout and (end_s := timeout.when()) is not None:
+                yield end_s - task.get_loop().time()
