@@ -161,7 +161,9 @@ class SavingAgent(MovingAgent):
         for instance in self._roles:
             if roles is not None and instance.id not in roles:
                 continue
-            if instance.is_dormant and instance.hosting.snapshot is None:  # it is as it would start
+            # Such a role is as it would start, or has yet to be restored from the checkpoint that this would replace.
+            is_new = instance.is_dormant or instance.status is Status.DECLARED
+            if is_new and instance.hosting.snapshot is None:
                 continue
             snapshot = instance.snapshot()
             if snapshot.state is not None or snapshot.extra is not None or snapshot.draws or snapshot.elements:
