@@ -72,3 +72,33 @@ async def test_an_element_of_a_run_is_saved_where_there_is_room(
     letters = [(letter.role, letter.channel) for letter in told if isinstance(letter, DeadLetter)]
     assert file.exists() == is_saved
     assert letters == ([] if is_saved else [("a/keeper", "values")])
+
+
+class Spoiling(rc.Role):
+    values: dict = rc.element()
+
+    def __init__(self, how: str) -> None:
+        self.how = how
+
+    async def main(self) -> None:
+        self.values["result"] = object() if self.how == "content" else 1
+
+    async def teardown(self) -> None:
+        if self.how == "teardown":
+            raise ValueError("no luck")
+
+
+@pytest.mark.parametrize("harness", [True, False])
+@pytest.mark.parametrize(("how", "cause"), [("content", "cannot be saved"), ("teardown", "teardown.*no luck")])
+def test_any_other_failed_save_fails_a_simulation_as_it_fails_a_run(tmp_path, how, cause, harness):
+    values = rc.ElementSpec(factory=dict, save=str(tmp_path / "values"))
+    roles = {"a": {"keeper": rc.RoleSpec(Spoiling, options={"how": how}, elements={"values": values})}}
+    app = rc.App(name="keeping", nodes={"a": rc.NodeSpec()}, roles=roles)
+
+    async def main() -> None:
+        async with rc.simulation(app) as sim:
+            await sim.finished()
+
+    with pytest.raises(rc.errors.ApplicationFailed, match=f"a/keeper .* element 'values': .*{cause}") as caught:
+        rc.simulate(main, seed=1) if harness else rc.run_sync(app, engine="sim")
+    assert caught.value.history is not None and not (tmp_path / "values").exists()

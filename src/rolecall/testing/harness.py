@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -18,9 +19,9 @@ from rolecall.app.structure import device_of, first_nodes
 from rolecall.core.errors import ApplicationFailed, ConfigError, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import catch_up
-from rolecall.core.records import Metric, Observer, Record
+from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.role import Role
-from rolecall.engines.conductor.run_state import RunState, left_by
+from rolecall.engines.conductor.run_state import RunState, leaving, left_by
 from rolecall.engines.launchers.sim import ConductedWorld, WorldEngine
 from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 from rolecall.engines.placement.planner import add_placement
@@ -39,6 +40,8 @@ from rolecall.testing.seeds import RECORD
 WITHIN_S = 60.0
 """Default time for a condition to become true."""
 FAULTS_S = 60.0
+_DISK_FULL = f"OSError: [Errno {errno.ENOSPC}]"
+"""How a save fails on a simulated disk, which is a fault that the test has asked for. A real one gives `DataError`."""
 
 
 class Simulation:
@@ -87,6 +90,7 @@ class Simulation:
         self._stop, self._hold = anyio.Event(), anyio.Event()
         self._violation: Exception | None = None
         self._failure_told = False
+        self._unsaved: list[DeadLetter] = []
         self._run: RunState
         self._engine: WorldEngine
         self._checks: Checks
@@ -185,6 +189,10 @@ class Simulation:
             record.digests.append(self.digest)
             record.schedules.append(self.schedule)
         failure = None if self._task.cancelled() else self._task.exception()
+        if error is None and failure is None and self._unsaved:
+            first = self._unsaved[0]
+            phase = f"saving its element {first.channel!r}"
+            failure = leaving(ApplicationFailed(first.role, phase, RolecallError(first.reason)), self._engine.result)
         return self._with_history(failure) if isinstance(failure, Exception) else None
 
     def _with_history(self, failure: Exception) -> Exception:
@@ -217,6 +225,8 @@ class Simulation:
     def _record(self, record: Record) -> None:
         if isinstance(record, Metric):
             self.metrics.append(record)
+        elif isinstance(record, DeadLetter) and record.kind == "element" and not record.reason.startswith(_DISK_FULL):
+            self._unsaved.append(record)
 
     # ------------------------------------------------------------------------------------------ faults
 

@@ -80,6 +80,7 @@ class RestartingAgent(SavingAgent):
             if not is_main and all(call.call != routine for call in calls(self._require_app())):
                 return
             progress = self._progress[routine] = _Progress(instance, anyio.current_time())
+            instance.check_fast_forward(routine)
         progress.end_round()
         if self._snapshot_every is not None and progress.rounds % self._snapshot_every == 0:
             gate = self._node.gate

@@ -11,7 +11,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, TypeAlias
 
-import anyio
 import msgspec
 
 from rolecall.core.annotations import signature_of
@@ -194,15 +193,23 @@ async def save_elements(instance: ElementOwner, sources: Mapping[str, ElementSou
     def write(path: str, name: str, _value: object) -> None:
         save_element(path, elements, name, instance.node.options.files)
 
-    with anyio.CancelScope(shield=True):  # the time limit of `teardown()` must not skip a file
-        for name, path in paths.items():
-            if name not in elements.values:  # a lazy element that was never used is unchanged
-                continue
-            try:
-                # A simulated disk is charged for the last argument.
-                await instance.node.computing.save(instance.id, write, (path, name, elements.values[name]))
-            except Exception as error:
-                instance.node.dead_letter("element", instance.id, name, error)
+    for name, path in paths.items():
+        if name not in elements.values:  # a lazy element that was never used is unchanged
+            continue
+        try:
+            save = contained(write, f"{instance.id}: saving {name}")
+            # A simulated disk is charged for the last argument.
+            await instance.node.computing.save(instance.id, save, (path, name, elements.values[name]))
+        except Exception as error:
+            instance.node.dead_letter("element", instance.id, name, error)
+
+
+def report_unsaved(instance: ElementOwner, sources: Mapping[str, ElementSource], cause: Exception) -> None:
+    """Report the elements with `save:` as failed saves; a failed `teardown()` may have left them unfinished."""
+    error = RolecallError(f"it was not written, because `teardown()` failed: {summary_of(cause)}")
+    for name in loaded_elements(instance, sources).values:
+        if name in sources and sources[name].save is not None:
+            instance.node.dead_letter("element", instance.id, name, error)
 
 
 async def _filled(instance: ElementOwner, declared: ElementDeclaration, source: ElementSource, skips_file: bool) -> Any:

@@ -123,6 +123,10 @@ class RoleLifecycle(ABC):
         """Save the elements, after `teardown()`."""
 
     @abstractmethod
+    def _report_unsaved(self, cause: Exception) -> None:
+        """Report the elements that are not saved because `teardown()` has failed."""
+
+    @abstractmethod
     def random(self, purpose: str) -> PrivateRandom:
         """Return the generators for code of the role that draws from the process-wide ones."""
 
@@ -425,8 +429,6 @@ class RoleLifecycle(ABC):
         try:
             with anyio.move_on_after(TEARDOWN_S) as scope:
                 await self.role.teardown()
-                if not self._is(Status.MOVED):
-                    await self._save()
             if scope.cancelled_caught:
                 raise TimeoutError(f"it took more than {TEARDOWN_S:g} s and was cancelled")
         except BaseException as error:
@@ -434,6 +436,11 @@ class RoleLifecycle(ABC):
             if failure is None:
                 raise
             self.node.dead_letter("teardown", self.id, "teardown", failure)
+            if not self._is(Status.MOVED):
+                self._report_unsaved(failure)
+        else:
+            if not self._is(Status.MOVED):
+                await self._save()
 
     def _is(self, status: Status) -> bool:
         return self.status is status

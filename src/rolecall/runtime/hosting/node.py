@@ -184,8 +184,7 @@ class ManagementRole(Role):
         """Change the members of a relationship of one role, or of all roles of the node.
 
         `targets` are role ids and patterns; a pattern also matches roles that join later. "add" adds them to the
-        current
-        targets. "remove" removes them exactly as they were given, so it cannot remove one role from a pattern.
+        current targets. "remove" removes them exactly as they were given, so it cannot remove one role from a pattern.
 
         Raises:
             UnknownRole: there is no such role here.

@@ -35,10 +35,12 @@ from rolecall.runtime.hosting.elements import (
     LoadedOnce,
     load_elements,
     loaded_elements,
+    report_unsaved,
     reset_elements,
     restore_elements,
     save_elements,
 )
+from rolecall.runtime.hosting.fast_forward import RestoredElements, record_restored, warn_of_fast_forward
 from rolecall.runtime.hosting.group_calls import LateAnswers, LocalGroupCall
 from rolecall.runtime.hosting.relationships import Relations
 from rolecall.runtime.hosting.restoring import Restoration, may_prepare_elements
@@ -119,6 +121,7 @@ class RoleInstance(ElementOwner):
         "_groups",
         "_inboxes",
         "_restoration",
+        "_restored",
         "_topics",
         "arrived",
         "hosting",
@@ -139,6 +142,7 @@ class RoleInstance(ElementOwner):
         """Whether the role has come from another node."""
         self._activation: LoadedOnce | None = None
         self._restoration: Restoration | None = None
+        self._restored: RestoredElements | None = None
         self._groups: dict[str, Group[Any]] = {}
         self._topics: dict[str, LocalTopic[Any]] = {}
         self._inboxes: dict[str, LocalInbox[Any]] = {}
@@ -260,6 +264,13 @@ class RoleInstance(ElementOwner):
         restoration, self._restoration = self._restoration, None
         if restoration is not None:
             await restoration.finish()
+        self._restored = record_restored(self)
+
+    def check_fast_forward(self, routine: str) -> None:
+        """Warn if the main routine or a start call, now at its first safe point, has advanced restored elements."""
+        restored, self._restored = self._restored, None
+        if restored is not None:
+            warn_of_fast_forward(self, restored, routine)
 
     async def restore_moved(self, snapshot: RoleSnapshot[Any, Any], admitted: Mapping[str, Any]) -> None:
         """Restore a role that moves here; `admitted` is as for `restore_elements`."""
@@ -278,6 +289,9 @@ class RoleInstance(ElementOwner):
 
     async def _save(self) -> None:
         await save_elements(self, self.hosting.elements)
+
+    def _report_unsaved(self, cause: Exception) -> None:
+        report_unsaved(self, self.hosting.elements, cause)
 
     def _close_messages(self, why: str, error_class: type[RoleLost]) -> None:
         for invocation in list(self.started):

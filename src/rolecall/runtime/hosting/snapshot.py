@@ -198,10 +198,10 @@ class RoleElements:
         """Return the elements that differ from their baselines, including those that cannot be captured."""
         return [name for name in self.own if _Capture(self, "changes").has_changed(name)]
 
-    def compute_digests(self) -> dict[str, bytes]:
-        """Return a checksum of the content of each element."""
+    def compute_digests(self, names: Collection[str] | None = None) -> dict[str, bytes]:
+        """Return a checksum of the content of some elements, by default of all."""
         paths, digests = name_objects(self.all_parts), {}
-        for name in self.own:
+        for name in self.own if names is None else names:
             parts = {path: part for path, part in self.parts[name].items() if kind_of(part) in ("methods", "state")}
             contents = [read_part(path, part, paths) for path, part in parts.items()]
             digests[name] = SnapshotPacker([self.values[name], contents], paths).compute_digest()
