@@ -38,6 +38,7 @@ SMOKE_TESTS = (
     "tests/cli/test_doctor.py",
     "tests/core",
     "tests/engines/test_sharing.py",
+    "tests/runtime/test_activity.py",
     "tests/runtime/test_calls.py",
     "tests/sim/test_world.py",
     "tests/wire/test_shared_segments.py",
