@@ -1,4 +1,4 @@
-# Federated averaging with a custom model and data set: three clients with two people each.
+# Federated averaging with a custom model and dataset: three clients with two people each.
 name: own-model-and-data
 parameters: {rounds: 10}
 nodes: {server: {}, "client[1-3]": {}}

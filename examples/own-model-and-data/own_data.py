@@ -1,4 +1,4 @@
-"""A custom data set: measurements of a few people, each of whom has a bias."""
+"""A custom dataset: measurements of a few people, each of whom has a bias."""
 
 from __future__ import annotations
 
