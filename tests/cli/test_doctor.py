@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -48,7 +49,7 @@ def test_a_missing_extra_is_no_fault(rolecall: Rolecall, monkeypatch: pytest.Mon
     assert done.code == 0
     [line] = [line for line in done.out.splitlines() if line.startswith("matplotlib")]
     assert "missing" in line
-    assert line.endswith("for curve.png in run directories: pip install 'rolecall[plots]'")
+    assert line.endswith("curve.png in run directories: pip install 'rolecall[plots]'")
 
 
 def test_something_needed_is_missing(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,7 +57,7 @@ def test_something_needed_is_missing(rolecall: Rolecall, monkeypatch: pytest.Mon
     done = rolecall("doctor")
     assert done.code == 4
     assert "pip install 'safetensors>=" in done.out
-    assert done.out.endswith("Trouble with safetensors.\n")
+    assert done.out.endswith("Problems with safetensors.\n")
 
 
 def test_something_is_too_old(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,3 +89,24 @@ def test_without_torch_the_demo_is_not_promised(rolecall: Rolecall, monkeypatch:
     pretend(monkeypatch, {"torch": None})
     done = rolecall("doctor")
     assert done.code == 0 and "`rolecall demo` needs torch" in done.out
+
+
+def test_every_extra_for_users_is_checked(rolecall, monkeypatch):
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    development = {"all", "test", "docs", "dev"}
+    extras = {name: needs for name, needs in project["optional-dependencies"].items() if name not in development}
+    required = [f"{need}; extra == '{name}'" for name, needs in extras.items() for need in needs]
+    monkeypatch.setattr("importlib.metadata.requires", lambda name: required)
+    monkeypatch.setattr(doctor, "installed_version", lambda name: None)
+    monkeypatch.setattr(doctor, "_system", list)
+    output = rolecall("doctor").out
+    assert [name for name in extras if f"pip install 'rolecall[{name}]'" not in output] == []
+
+
+@pytest.mark.parametrize("package", ["PyWavelets", "pywavelets"])
+def test_a_package_is_imported_by_the_name_of_its_module(rolecall, monkeypatch, package):
+    pytest.importorskip("pywt")
+    monkeypatch.setattr("importlib.metadata.requires", lambda name: [f"{package}; extra == 'compression'"])
+    monkeypatch.setattr(doctor, "_system", list)
+    [check] = [event for event in rolecall("doctor", "--format", "jsonl").events if event.get("what") == package]
+    assert check["state"] == "ok"

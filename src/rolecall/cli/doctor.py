@@ -24,9 +24,12 @@ _PYTHON_AT_LEAST: Final = (3, 11)
 _PURPOSES: Final = {
     "": "",
     "torch": "torch models",
-    "data": "CSV and Parquet files, and the data set digits",
-    "plots": "curve.png in run directories",
-    "containers": "the engine containers",
+    "data": "CSV and Parquet files, images, and the digits dataset",
+    "plots": "figures, such as curve.png in run directories",
+    "dashboard": "rolecall dashboard",
+    "containers": "the engines containers and swarm",
+    "compression": "wavelets and JWINS",
+    "privacy": "differential privacy",
     "tensorboard": "--tensorboard",
     "mlflow": "--mlflow",
     "wandb": "--wandb",
@@ -34,6 +37,7 @@ _PURPOSES: Final = {
 """Purposes of the extras for users; "" stands for the packages that are always needed."""
 _MODULES: Final = {
     "pillow": "PIL.Image",
+    "pywavelets": "pywt",
     "ruamel-yaml": "ruamel.yaml",
     "scikit-learn": "sklearn",
     "cryptography": "cryptography.x509",
@@ -50,7 +54,7 @@ class Finding(NamedTuple):
 
 
 def doctor(format: FormatOption = Format.TEXT, data_dir: DataDir = None, debug: Debug = False) -> None:
-    """Check this installation: Python, packages, engines, torch, data sets.
+    """Check this installation: Python, packages, engines, torch, datasets.
 
     Exit code 0 means that all required packages work; missing extras
     are not errors. Exit code 4 means that something is too old, does not work,
@@ -69,7 +73,7 @@ def doctor(format: FormatOption = Format.TEXT, data_dir: DataDir = None, debug: 
             elif finding.state == "missing" and finding.what == "torch":
                 ready = "Ready for models without torch. `rolecall demo` needs torch: pip install 'rolecall[torch]'"
         code = ExitCode.MISSING if troubled else ExitCode.OK
-        text = f"\n{'Trouble with ' + ', '.join(troubled) + '.' if troubled else ready}\n"
+        text = f"\n{'Problems with ' + ', '.join(troubled) + '.' if troubled else ready}\n"
         printer.finish(text, status="failed" if troubled else "ok", exit_code=int(code))
     raise typer.Exit(int(code))
 
@@ -121,7 +125,7 @@ def _try_import(package: str) -> str:
     """Import a package; return the error if that fails, else ""."""
     try:
         with warnings.catch_warnings(action="ignore"):
-            importlib.import_module(_MODULES.get(package, package.replace("-", "_")))
+            importlib.import_module(_MODULES.get(package.lower(), package.replace("-", "_")))
     except Exception as error:  # a mismatch of versions may raise anything
         return summary_of(error)
     return ""
@@ -201,7 +205,7 @@ def _data() -> Iterator[Finding]:
 def clean(
     runs: Annotated[
         list[str] | None,
-        typer.Argument(metavar="RUN...", help="Only these runs from rolecall ps --all, even of other machines."),
+        typer.Argument(metavar="RUN", help="Only these runs from rolecall ps --all, even of other machines."),
     ] = None,
     docker_host: DockerAt = None,
     format: FormatOption = Format.TEXT,
