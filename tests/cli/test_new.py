@@ -103,3 +103,9 @@ def test_seeds_change_the_initial_weights_and_clipping_spares_statistics(rolecal
     """
     done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path / "fedavg", capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()
+
+
+def test_a_long_directory_name_is_shortened_to_a_valid_application_name(rolecall, tmp_path):
+    project = tmp_path / ("a" * 120)
+    assert rolecall("new", project, "--like", "ssp").code == 0
+    assert f'"{"a" * 100}",' in (project / "app.py").read_text()

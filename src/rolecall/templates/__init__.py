@@ -28,7 +28,7 @@ def create_project(directory: Path, like: str) -> list[str]:
         if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
             problem = "this directory is not empty" if directory.is_dir() else "a file of this name exists"
             raise ConfigError(str(directory), f"{problem}, and nothing is overwritten", hint="Choose another name")
-        name = re.sub(r"[^\w.-]+", "-", directory.resolve().name).strip("-.") or "project"
+        name = re.sub(r"[^\w.-]+", "-", directory.resolve().name).strip("-.")[:100] or "project"
         files = _render_files(name, like)
         directory.mkdir(parents=True, exist_ok=True)
         for file_name, text in files.items():
