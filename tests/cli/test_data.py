@@ -79,7 +79,7 @@ def test_many_labels_are_told_by_the_most_frequent(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["digit"], "data set 'digit': there is no data set of this name"),
+        (["digit"], "dataset 'digit': there is no dataset of this name"),
         (["digits", "--partition", "dirichlett(1)"], "Did you mean 'dirichlet'?"),
         (["digits", "--plot", "shares.xyz"], "--plot shares.xyz: Format 'xyz' is not supported"),
     ],

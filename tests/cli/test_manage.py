@@ -262,7 +262,7 @@ def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Role
         ("call adder add", "roles are named NODE/ROLE", 2),
         ("call m1/adder add", "no node 'm1' can be found on this machine. The nodes here: n1, n2", 2),
         ("status n3", "no node 'n3' can be found on this machine", 2),
-        ("status --run adder", "nothing here is called 'adder'", 2),
+        ("status --run adder", "no run or node is named 'adder'", 2),
         ("logs --level warn", "There is no level 'warn'. Did you mean 'warning'?", 2),
         ("assign n1 x managed.Adder", "a class is named module:QualName", 2),
         ("assign n1 x managed:Ader", "Did you mean 'Adder'?", 2),

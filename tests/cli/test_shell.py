@@ -49,7 +49,7 @@ def test_an_error_ends_its_line_and_not_the_shell(shell):
 def test_an_unknown_run_is_refused_at_once(shell):
     code, _, errors = shell("1", options=["--run", "addin"])
     assert code == 2
-    assert "nothing here is called 'addin'" in errors
+    assert "no run or node is named 'addin'" in errors
 
 
 @pytest.mark.may_block("reads the registry")

@@ -104,7 +104,7 @@ def test_the_only_column_goes_to_a_module_that_has_no_such_name() -> None:
     [
         (
             lambda a, b, y: {"left": a, "label": y},
-            r"Two\.forward takes left, right, scale; the data set 'Items' has 'left'\.",
+            r"Two\.forward takes left, right, scale; the dataset 'Items' has 'left'\.",
         ),
         (lambda a, b, y: {"left": a, "right": ["it"], "label": y}, r"'right' \(text\)\. .* tokenize text"),
         (lambda a, b, y: {"left": a, "right": [1] * (1 + y), "label": y}, r"'right' \(rows of unequal lengths"),

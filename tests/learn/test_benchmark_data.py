@@ -111,7 +111,7 @@ def test_reddit_counts_its_vocabulary_from_the_training_files(tmp_path):
         ({"a": {"x": [[0.0] * 784], "y": [1, 2]}}, {}, "1 samples have 2 labels"),
         ({"a": {"x": [[0.0] * 784], "y": [62]}}, {}, "label outside 0 to 61"),
         ({"a": {"x": [[255] * 784], "y": [1]}}, {}, "pixels range from 255 to 255"),
-        ({"a": {"x": ["text"], "y": ["t"]}}, {}, "Check that the file is of this data set"),
+        ({"a": {"x": ["text"], "y": ["t"]}}, {}, "Check that the file is of this dataset"),
         ({"a": femnist_user(0)}, {"users": ["a", "b"]}, "user 'b' is in only one"),
         ({"a": femnist_user(0)}, {"users": ["a", "a"]}, "user 'a' is also in"),
         ({"a": femnist_user(0)}, {"user_data": []}, "it is not a LEAF file"),

@@ -156,7 +156,7 @@ def test_a_pair_changes_neither_data_set():
     train = ArrayDataset(*tensors(20).tensors)
     assert len(dataset_of((train, tensors(7))).held_out) == 7
     assert train.held_out is None
-    with pytest.raises(ConfigError, match=r"tuple of 3 data sets.*a pair \(train, test\)"):
+    with pytest.raises(ConfigError, match=r"tuple of 3 datasets.*a pair \(train, test\)"):
         dataset_of((train, train, train))
 
 

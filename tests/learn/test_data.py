@@ -62,7 +62,7 @@ def test_what_is_said_of_digits_is_true() -> None:
 
 
 def test_unknown_names_and_parts() -> None:
-    with pytest.raises(ConfigError, match=r"no data set of this name. Choose one of cifar-10, .* mean 'digits'\?"):
+    with pytest.raises(ConfigError, match=r"no dataset of this name. Choose one of cifar-10, .* mean 'digits'\?"):
         data.load("digit")
     with pytest.raises(ConfigError, match=r"it has no part 'dev'\. Parts are 'train' and 'test'"):
         data.load("digits", "dev")  # type: ignore[arg-type]

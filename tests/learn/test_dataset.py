@@ -30,7 +30,7 @@ def test_targets_without_classes() -> None:
 
 
 def test_lengths_must_agree() -> None:
-    with pytest.raises(CallerError, match=r"data set 'mine': x \[3, 1\] and y \[2\] differ in length"):
+    with pytest.raises(CallerError, match=r"dataset 'mine': x \[3, 1\] and y \[2\] differ in length"):
         ArrayDataset(np.zeros((3, 1)), [0, 1], name="mine")
 
 

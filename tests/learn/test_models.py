@@ -34,7 +34,7 @@ def test_a_data_set_by_name_sets_the_sizes() -> None:
     assert MLP(dataset="fashion-mnist").parameters().spec[0].shape == (64, 784)
     assert MLP(dataset="cifar-10").parameters().spec[0].shape == (64, 3072)
     assert LeNet5(dataset="cifar-10").parameters().size == 62_006
-    with pytest.raises(ConfigError, match=r"no data set of this name.*Did you mean 'fashion-mnist'\?"):
+    with pytest.raises(ConfigError, match=r"no dataset of this name.*Did you mean 'fashion-mnist'\?"):
         MLP(dataset="fashion_mnist")
 
 
@@ -60,7 +60,7 @@ def test_lenet5_says_which_images_it_takes() -> None:
 
 def test_mlp_says_which_samples_it_takes() -> None:
     model = MLP()
-    with pytest.raises(CallerError, match=r"takes 64 values a sample, .* has 784. Make it with inputs=784"):
+    with pytest.raises(CallerError, match=r"takes 64 values per sample, .* has 784. Make it with inputs=784"):
         model.fit(model.parameters(), images(1, 28, 28))
     with pytest.raises(ConfigError, match=r"no activation 'rellu'.*Did you mean 'relu'\?"):
         MLP(activation="rellu")

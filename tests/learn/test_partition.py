@@ -162,8 +162,8 @@ def test_every_form_of_labels(scheme: str, form: Callable[[Array], Array]) -> No
         ("", "there is no such scheme"),
         ("iid(2)", "1 arguments. Write it as 'iid'"),
         ("shards", r"0 arguments. Write it as 'shards\(2\)'"),
-        ("shards(0)", "'0' is not a whole number of at least 1"),
-        ("shards(two)", "'two' is not a whole number"),
+        ("shards(0)", "'0' is not an integer of at least 1"),
+        ("shards(two)", "'two' is not an integer"),
         ("shards(1000)", "5 parts of 1000 shards are more than the 600 samples"),
         ("dirichlet()", "0 arguments"),
         ("dirichlet(-1)", "alpha is '-1'"),
@@ -228,11 +228,11 @@ class TestByUser:
 
         parts = [np.asarray(shard(Recordings(), "users(speaker)", index, 5).x).astype(int) for index in range(5)]
         assert sorted("".join(set(self.USERS[part])) for part in parts) == list("abcde")
-        with pytest.raises(ConfigError, match=r"the data set has no column 'writer'\. Give the data set `users`"):
+        with pytest.raises(ConfigError, match=r"the dataset has no column 'writer'\. Give the dataset `users`"):
             shard(Recordings(), "users(writer)", 0, 5)
 
     def test_what_cannot_be(self) -> None:
-        with pytest.raises(ConfigError, match=r"has no users\. Give the data set `users`"):
+        with pytest.raises(ConfigError, match=r"has no users\. Give the dataset `users`"):
             partition("users", self.LABELS, 2)
         with pytest.raises(ConfigError, match="5 users are too few for 6 parts"):
             partition("users", self.LABELS, 6, users=self.USERS)

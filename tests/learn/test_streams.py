@@ -90,7 +90,7 @@ def test_builders_take_one_for_all_or_one_for_each() -> None:
 
 
 def test_one_that_ends_too_early_or_never_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(CallerError, match=r"data set 'Told': it ended before sample 91. It must yield"):
+    with pytest.raises(CallerError, match=r"dataset 'Told': it ended before sample 91. It must yield"):
         MODEL.evaluate(MODEL.parameters(), dataset_of(Told(90)))
     monkeypatch.setattr(streams, "_MOST", 1000)
     endless = type("Endless", (torch.utils.data.IterableDataset,), {"__iter__": lambda self: count()})()

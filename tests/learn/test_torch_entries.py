@@ -157,7 +157,7 @@ def test_parameters_of_another_module_are_refused() -> None:
     [
         (
             {"exchange": "heads.*"},
-            "exchange: no entry of the module matches 'heads.*'. There are base.weight, base.bias",
+            "exchange: no entry of the module matches 'heads.*'. Available: base.weight, base.bias",
         ),
         ({"local": "haed.bias"}, "local: no entry of the module matches 'haed.bias'.* Did you mean 'head.bias'"),
         ({"local": "*"}, "exchange=None and local='.' leave nothing to send"),

@@ -216,7 +216,7 @@ class TestModel:
         outputs = model.predict(model.parameters(), one.x)
         assert outputs.shape == (1, 3)
         assert model.evaluate(model.parameters(), one).samples == 1
-        with pytest.raises(CallerError, match="data set 'data' has only one sample, and batch normalisation trains on"):
+        with pytest.raises(CallerError, match="dataset 'data' has only one sample, and batch normalisation trains on"):
             model.fit(model.parameters(), one)
         with pytest.raises(CallerError, match="is read one by one, and batch normalisation trains on two or more"):
             model.fit(model.parameters(), blobs(), batch_size=1)

@@ -357,7 +357,7 @@ def _varies(value: Any) -> bool:
         return not is_numbers(value) and any(map(_varies, value))
     if not isinstance(value, dict):
         return False
-    if isinstance(cycle := value.get("$cycle"), list):  # data sets of clients, and other objects, pass as they are
+    if isinstance(cycle := value.get("$cycle"), list):  # datasets of clients, and other objects, pass as they are
         is_plain = (item is None or isinstance(item, str | int | float | list | tuple | dict) for item in cycle)
         return any(is_plain) or any(hasattr(item, "for_run") for item in cycle)
     return not value.keys().isdisjoint(("$cycle", "$random", "$range")) or any(map(_varies, value.values()))

@@ -103,9 +103,8 @@ def one_more(app: App, role: RoleId, spec: RoleSpec) -> tuple[ResolvedRole, dict
     """
     alone = checked_alone(app, role, spec)
     resolved = _resolved(alone, role.home, role.name, spec)
-    return msgspec.structs.replace(resolved, on_failure=spec.on_failure or app.on_failure), Relationships(app).resolved(
-        role
-    )
+    on_failure = spec.on_failure or app.on_failure  # `alone` lacks the application's policy
+    return msgspec.structs.replace(resolved, on_failure=on_failure), Relationships(app).resolved(role)
 
 
 def checked_alone(app: App, role: RoleId, spec: RoleSpec, doing: str = "assign") -> App:

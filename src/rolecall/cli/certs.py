@@ -30,7 +30,7 @@ def certs(context: typer.Context) -> None:
 @app.command("init")
 def init(
     directory: Directory = Path("certs"),
-    days: Annotated[int, typer.Option("--days", min=1, max=36_500, help="Days until it expires.")] = 3650,
+    days: Annotated[int, typer.Option("--days", metavar="N", min=1, max=36_500, help="Days of validity.")] = 3650,
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
 ) -> None:
@@ -50,9 +50,9 @@ def init(
 
 @app.command("issue")
 def issue(
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", help='Nodes, or ranges such as "edge[1-10]".')],
+    names: Annotated[list[str], typer.Argument(metavar="NAME", help='Nodes, or ranges such as "edge[1-10]".')],
     directory: Directory = Path("certs"),
-    days: Annotated[int, typer.Option("--days", min=1, max=36_500, help="Days until they expire.")] = 397,
+    days: Annotated[int, typer.Option("--days", metavar="N", min=1, max=36_500, help="Days of validity.")] = 397,
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
 ) -> None:

@@ -30,13 +30,13 @@ def compare(
     names: Annotated[
         list[str],
         typer.Argument(
-            metavar="NAME...",
+            metavar="NAME",
             help="Architectures (see rolecall demo --list), all, or builders of your own: module:function or file.py. "
             "LABEL=NAME sets the label of one.",
         ),
     ],
     dataset: Annotated[
-        str, typer.Option("--dataset", metavar="NAME", help="The data set; see rolecall data list.")
+        str, typer.Option("--dataset", metavar="NAME", help="The dataset; see rolecall data list.")
     ] = "fashion-mnist",
     model: Annotated[
         str | None,

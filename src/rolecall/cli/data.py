@@ -20,7 +20,7 @@ app = typer.Typer()
 
 @app.callback(invoke_without_command=True)
 def data(context: typer.Context) -> None:
-    """List the data sets, and show how they are partitioned among clients.
+    """List the datasets, and show how they are partitioned among clients.
 
     Example:  rolecall data list
     """
@@ -30,7 +30,7 @@ def data(context: typer.Context) -> None:
 
 @app.command("list")
 def list_(format: FormatOption = Format.TEXT, data_dir: DataDir = None, debug: Debug = False) -> None:
-    """List the data sets, with where each was found or how to get it.
+    """List the datasets, with where each was found or how to get it.
 
     Example:  rolecall data list --data-dir ~/data
     """

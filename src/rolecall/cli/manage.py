@@ -408,7 +408,7 @@ async def relate(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The relationship.")],
     roles: Annotated[
         list[str] | None,
-        typer.Argument(metavar="ROLE...", autocompletion=complete_roles, help="Its members: role ids or patterns."),
+        typer.Argument(metavar="ROLE", autocompletion=complete_roles, help="Its members: role ids or patterns."),
     ] = None,
     add: Annotated[bool, typer.Option("--add", help="Add these to the members.")] = False,
     remove: Annotated[bool, typer.Option("--remove", help="Remove these from the members.")] = False,

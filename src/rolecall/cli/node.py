@@ -28,8 +28,7 @@ def node(
     names: Annotated[
         list[str],
         typer.Argument(
-            metavar="NAME...",
-            help='Its name in applications, and in its certificate; or a range such as "client[1-5]".',
+            metavar="NAME", help='Its name in applications, and in its certificate; or a range such as "client[1-5]".'
         ),
     ],
     listen: Annotated[
@@ -83,7 +82,7 @@ def node(
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
 ) -> None:
-    """Serve a node: wait for an application, run its part of it, and wait for the next.
+    """Start a node that waits for applications and runs the roles assigned to it.
 
     A conductor, which is rolecall run APP --engine nodes, deploys to it. It
     imports only rolecall's own roles and models, and the packages of --allow.

@@ -63,7 +63,7 @@ Detached: TypeAlias = Annotated[
         "--detach",
         "-d",
         show_default=False,
-        help="Return once the run has begun; its output goes to output.txt in its run directory.",
+        help="Run in the background; the output goes to output.txt in its run directory.",
     ),
 ]
 
@@ -95,7 +95,7 @@ Resume: TypeAlias = Annotated[
     ),
 ]
 TensorBoard: TypeAlias = Annotated[
-    str | None, typer.Option("--tensorboard", metavar="DIR", help="Log the metrics for TensorBoard, below DIR.")
+    str | None, typer.Option("--tensorboard", metavar="DIR", help="Write TensorBoard logs under DIR.")
 ]
 MLflow: TypeAlias = Annotated[
     str | None,

@@ -77,7 +77,7 @@ class ControlTargets:
         if self._run is not None and not found:
             ids = [entry.id for entry in there]
             hint = f"Available: {', '.join(ids)}" if ids else _HINT
-            raise ConfigError("--run", f"nothing here is called {self._run!r}.{nearest(self._run, ids)}", hint=hint)
+            raise ConfigError("--run", f"no run or node is named {self._run!r}.{nearest(self._run, ids)}", hint=hint)
         return [ControlTarget(entry) for entry in found]
 
     def some(self) -> list[ControlTarget]:

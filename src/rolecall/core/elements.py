@@ -96,7 +96,9 @@ class Element:
         loads = [_LOADS.get(typing.cast(Any, typing.get_origin(hint)), "eager") for hint in hints]
         if len(set(loads)) > 1:
             found = " and ".join(map(type_name, hints))
-            raise DeclarationError(place, f"the role and its extensions declare it as {found}", hint="Declare it alike")
+            raise DeclarationError(
+                place, f"the role and its extensions declare it as {found}", hint="Use the same form"
+            )
         types = tuple(hint if loads[0] == "eager" else typing.get_args(hint)[0] for hint in hints)
         slots = self._beside(owner)
         default = next((slot.default for slot in slots if slot.default is not None), None)

@@ -70,7 +70,7 @@ def new_directory(parent: Path, name: str) -> Path:
         except FileExistsError:
             continue
         return path
-    raise OSError(f"{parent} has {_OF_ONE_NAME - 1} directories named {name} already")
+    raise OSError(f"{parent} already has {_OF_ONE_NAME - 1} directories named {name}")
 
 
 def _mode_of(path: Path) -> int | None:

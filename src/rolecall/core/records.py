@@ -28,7 +28,7 @@ class Status(enum.Enum):
 
     @property
     def over(self) -> bool:
-        """Whether the instance has stopped handling messages for good."""
+        """Whether the instance has permanently stopped handling messages."""
         return self in (Status.STOPPED, Status.MOVED, Status.FAILED)
 
 

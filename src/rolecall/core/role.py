@@ -57,25 +57,25 @@ def _keep_channels(cls: type) -> None:
 
 
 class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave a channel open
-    """Base of all roles. Declare channels, elements, relationships and state in the class body.
+    """Base class of all roles. Declare channels, elements, relationships and state in the class body.
 
-    The options of the configuration are the keyword arguments of `__init__`. Override `setup`, `main` and
-    `teardown` as needed; the channels of a role interleave at awaits on one event loop, so plain attributes
-    need no locks.
+    The role's options are the keyword arguments of `__init__`. Override `setup`, `main` and `teardown` as needed.
+    Handlers run on one event loop and interleave only at `await`, so attributes need no locks.
 
-    `on_failure` says what it means to the application when the main routine of a role of this class fails, or its node
-    is lost, unless the configuration says so: the application fails ("fail") or continues without the role ("resign",
-    also written "continue"); or the role is restarted from its last snapshot, on its node ("rerun") or on another
-    ("reassign").
+    `on_failure` is the policy for a role whose main routine fails or whose node is lost, unless the application sets
+    one: "fail" ends the run, "resign" (or "continue") continues without the role, and "rerun" and "reassign" restart it
+    from its last snapshot, on its own node or on another.
 
-    `lockstep` says that the main routines of such roles depend on each other's rounds, so that a checkpoint waits until
-    all have made as many. With False no routine waits for this one, and its state is saved at whichever `await` it is.
-    With `movable = False` a role stays on its node, as one must whose data may not leave their machine.
+    `lockstep` means that the main routines of these roles depend on each other's rounds, so a checkpoint waits until
+    all have finished the same round. With False, no routine waits for this one, and its state is saved at whichever
+    `await` it has reached.
 
-    With `activate_on_call = True` a role is dormant until its first call: only then are its elements loaded. The first
-    role of each kind in a process is still loaded at the start, so that configuration errors show there. The setting
-    has no effect on a role that overrides `setup`, `main`, `teardown`, `snapshot` or `restore`, handles events, or has
-    an element with `save`, `restore` or `share`.
+    `movable = False` keeps a role on its node, for example because its data must not leave that machine.
+
+    With `activate_on_call = True`, a role is dormant and loads its elements at its first call. The first role of each
+    kind in a process is still loaded at the start, to reveal configuration errors early. The setting has no effect on a
+    role that overrides `setup`, `main`, `teardown`, `snapshot` or `restore`, handles events, or has an element with
+    `save`, `restore` or `share`.
     """
 
     on_failure: ClassVar[Literal["fail", "continue", "resign", "rerun", "reassign"]] = "fail"
@@ -100,36 +100,36 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
         return self._host.logger
 
     async def setup(self) -> None:  # noqa: B027 - the default does nothing
-        """Prepare; runs before any message is handled. An exception fails the application."""
+        """Initialize the role before it handles any message. An exception fails the role."""
 
     async def main(self) -> None:  # noqa: B027
-        """Run beside the handlers, from the start of the application; the default does nothing."""
+        """The main routine, which runs concurrently with the handlers from the start of the run. Optional."""
 
     async def teardown(self) -> None:  # noqa: B027
         """Clean up; runs after the last handler has ended."""
 
     def snapshot(self) -> Any:
-        """Return what must move with the role besides its declared `State`; any value that can travel."""
+        """Return any serializable value to store with the role's `State` in checkpoints, restarts and moves."""
         return None
 
     def restore(self, snapshot: Any) -> None:  # noqa: B027
-        """Take back what `snapshot` returned; runs before `setup`."""
+        """Load the value that `snapshot` returned. This runs before `setup`."""
 
     async def compute(self, function: Callable[[*Ts], T], *args: *Ts, cost: float | None = None) -> T:
-        """Run a function in a worker thread and return its result; for training and all else that is slow.
+        """Run a slow function, such as training, in a worker thread and return its result.
 
-        Cancelling the wait cancels the work where it asks (`anyio.from_thread.check_cancelled()`, between
-        batches); the wait ends when the thread has stopped.
+        If the caller is cancelled, the function stops at its next `rolecall.learn.stop_if_cancelled()`, and this call
+        waits until it has.
 
         Args:
-            cost: how much work it is, for the simulator's clock: samples, or `rc.Flops(...)`; without one it is a
-                batch of 32 samples. On real engines it changes nothing: your functions always run in a thread.
+            cost: the amount of work, for the simulator's clock: a number of samples (32 by default), or
+                `rc.Flops(...)`. It has no effect on other engines, where your functions always run in a thread.
         """
         result: T = await self._host.compute(function, args, cost)
         return result
 
     def rng(self, purpose: str, step: int = 0) -> np.random.Generator:
-        """Return a generator that depends on the application's seed, the role, `purpose` and `step` alone."""
+        """Return a generator that depends only on the application's seed, the role, `purpose` and `step`."""
         return generator(self._host.seed, self._host.id, purpose, step)
 
     def common_rng(self, purpose: str, step: int = 0) -> np.random.Generator:
@@ -147,8 +147,8 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
     def log(self, **values: Loggable) -> None:
         """Record metrics: `self.log(round=r, accuracy=a)`.
 
-        Values are bools, numbers and text; numbers of numpy and torch, and arrays and tensors of one element, count as
-        what they hold. Raises `WrongType`, which names the role and the metric, for anything else.
+        Values are bools, numbers or strings. Scalars and one-element arrays of numpy and torch are converted. Any other
+        value raises `WrongType`.
         """
         self._host.record({name: self._metric(name, value) for name, value in values.items()})
 
@@ -160,20 +160,20 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
             raise WrongType(where, "a number, text, or true or false", str(error)) from None
 
     def leave(self) -> None:
-        """End this role: its handlers and main routine at their next await, then `teardown()`; others see it leave."""
+        """Stop this role: cancel its handlers and main routine, run `teardown()`, and leave all relationships."""
         self._host.leave()
 
     async def safe_point(self) -> None:
-        """Mark where a resumable task may be ended by a pause or a move, to be entered again later."""
+        """Mark where `main` or a resumable task may be checkpointed, or ended and later called again from its start."""
         await self._host.safe_point()
 
 
 class Extension(Role):
-    """Base of classes that are added to a role by the configuration (`extensions:`), not deployed alone.
+    """Base class of extensions, which the application adds to a role with `extensions:`.
 
-    An extension's channels, elements, relationships and handlers join the role's. Its `setup`, `main` and
-    `teardown` run beside the role's own: they do not call `super()`. A plain role class may serve as a mixin
-    as well; then the rules of Python's inheritance hold.
+    An extension's channels, elements, relationships and handlers are added to the role's. Its `setup`, `main` and
+    `teardown` run in addition to the role's own, so they do not call `super()`. A plain role class also works as a
+    mixin, with ordinary inheritance.
     """
 
 
@@ -181,10 +181,10 @@ class Extension(Role):
 
 
 class State(Generic[S]):
-    """Declare a role's state: `state = rc.State(TrainerState)`, a `msgspec.Struct` that needs no arguments.
+    """Declare a role's state: `state = rc.State(TrainerState)`, a `msgspec.Struct` whose fields all have defaults.
 
-    `self.state` starts as `TrainerState()`, or as what was saved; the role changes it freely. Tensors are
-    allowed, and those that are there when a run ends are its final parameters.
+    `self.state` starts as `TrainerState()`, or is restored from a snapshot, and the role may modify it. The tensors
+    that it holds at the end of a run are the role's final parameters.
     """
 
     def __init__(self, type_: type[S]) -> None:
@@ -193,7 +193,7 @@ class State(Generic[S]):
         given: object = type_
         if not (isinstance(given, type) and issubclass(given, msgspec.Struct)):
             name = type_name(type_)
-            raise DeclarationError(f"rc.State({name})", f"{name} is no msgspec.Struct")
+            raise DeclarationError(f"rc.State({name})", f"{name} is not a msgspec.Struct")
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = name

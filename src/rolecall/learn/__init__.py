@@ -1,4 +1,4 @@
-"""Models, data sets, partitioning and averaging. Importing it does not import torch."""
+"""Models, datasets, partitioning and averaging. Importing it does not import torch."""
 
 from __future__ import annotations
 

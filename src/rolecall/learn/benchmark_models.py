@@ -27,7 +27,7 @@ class FemnistCNN(TorchModel):
 
 
 class CelebaCNN(TorchModel):
-    """Four 3x3 convolutions of 32 channels and a dense layer, for RGB pictures of 84x84 pixels and 2 classes."""
+    """Four 3x3 convolutions of 32 channels and a dense layer, for RGB images of 84x84 pixels and 2 classes."""
 
     def __init__(self, *, seed: int | None = None, **options: Any) -> None:
         super().__init__(partial(_network, "celeba_cnn"), seed=seed, **options)
@@ -63,7 +63,7 @@ class MatrixFactorization(TorchModel):
         super().__init__(make, loss=options.pop("loss", "mse"), metrics=metrics, seed=seed, **options)
 
     def check(self, data: Dataset) -> None:
-        """Raise `CallerError` for an empty data set, or one with more users or movies than the model has."""
+        """Raise `CallerError` for an empty dataset, or one with more users or movies than the model has."""
         super().check(data)
         for name, size, largest in zip(("users", "movies"), self._sizes, data.x.max(axis=0), strict=False):
             if largest >= size:

@@ -20,7 +20,7 @@ __all__ = ("CNN", "MLP", "LeNet5", "LogisticRegression", "ResNet8")
 class MLP(TorchModel):
     """A multi-layer perceptron: hidden layers of the sizes `hidden`, then one output for each class.
 
-    Samples of any shape are flattened to `inputs` values. `dataset`, the name of a data set, sets `inputs`
+    Samples of any shape are flattened to `inputs` values. `dataset`, the name of a dataset, sets `inputs`
     and `classes`; without it they are those of `digits` (64 and 10). `activation` is `relu`, `tanh` or
     `gelu`; `dropout` is the dropout probability of the hidden layers. `batched` and `seed` are as for `TorchModel`.
     """
@@ -54,13 +54,13 @@ class MLP(TorchModel):
         )
 
     def check(self, data: Dataset) -> None:
-        """Raise `CallerError` for an empty data set or samples of another size."""
+        """Raise `CallerError` for an empty dataset or samples of another size."""
         super().check(data)
         size = math.prod(data.x.shape[1:])
         if size != self._inputs:
             raise CallerError(
-                f"{self!r} takes {self._inputs} values a sample, {data!r} has {size}. Make it with inputs={size}, or "
-                "with dataset= and the name of the data set."
+                f"{self!r} takes {self._inputs} values per sample, {data!r} has {size}. Make it with inputs={size}, or "
+                "with dataset= and the name of the dataset."
             )
 
 
@@ -105,7 +105,7 @@ class _ImageModel(TorchModel):
         name = type(self).__name__
         if dataset is not None:
             info = about(dataset)
-            (channels, size), classes = _image(info.shape, name, f"data set {dataset!r}", self.advice), info.classes
+            (channels, size), classes = _image(info.shape, name, f"dataset {dataset!r}", self.advice), info.classes
         side = size or (28 if channels == 1 else 32)
         if self.sizes and side not in self.sizes:
             raise ConfigError(name, f"it cannot take images of {side}x{side} pixels", hint=self.advice)
@@ -130,7 +130,7 @@ class LeNet5(_ImageModel):
     """LeNet-5 (LeCun et al. 1998) with max pooling and ReLU: 61,706 parameters for one channel, 62,006 for three.
 
     Takes images of 28x28 (padded to 32x32 by the first layer) or of 32x32 pixels: `size` is 28 for one
-    channel and 32 otherwise, unless it is given. `dataset`, the name of a data set, sets `channels`, `size`
+    channel and 32 otherwise, unless it is given. `dataset`, the name of a dataset, sets `channels`, `size`
     and `classes`.
     """
 

@@ -58,7 +58,7 @@ class EarlyStopping:
         min_delta: object = self.min_delta
         metric: object = self.metric
         if isinstance(patience, bool) or not isinstance(patience, Integral) or self.patience < 1:
-            raise ConfigError(where, f"patience is {self.patience!r}", hint="Give a whole number of tests, 1 or more")
+            raise ConfigError(where, f"patience is {self.patience!r}", hint="Give an integer of at least 1")
         if not isinstance(min_delta, Real) or not 0 <= self.min_delta < math.inf:
             raise ConfigError(where, f"min_delta is {self.min_delta!r}", hint="Give a finite number, 0 or more")
         if self.mode not in (None, "min", "max"):

@@ -42,19 +42,19 @@ class Numbering:
 
 
 def renumber_classes(data: AnyDataset, classes: Sequence[str] | Mapping[str, int]) -> Dataset:
-    """Return a data set in which each class has its position in `classes` as its label, or the number given there.
+    """Return a dataset in which each class has its position in `classes` as its label, or the number given there.
 
-    The data set names its classes by `class_to_idx`, `classes` or a `ClassLabel` column, and is not changed. Builders
-    do this for a list of `ImageFolder`s or Hugging Face data sets; call it for others, and in a function that reads the
+    The dataset names its classes by `class_to_idx`, `classes` or a `ClassLabel` column, and is not changed. Builders
+    do this for a list of `ImageFolder`s or Hugging Face datasets; call it for others, and in a function that reads the
     data of one client.
 
     Raises:
-        ConfigError: the data set does not name its classes, or has one that is not in `classes`.
+        ConfigError: the dataset does not name its classes, or has one that is not in `classes`.
     """
     found = dataset_of(data)
     if not numberings_of(found):
         hint = "Give one with `class_to_idx`, `classes` or a ClassLabel column, and without a target_transform"
-        raise ConfigError("renumber_classes", "the data set does not name its classes", hint=hint)
+        raise ConfigError("renumber_classes", "the dataset does not name its classes", hint=hint)
     numbers = dict(classes) if isinstance(classes, Mapping) else {name: at for at, name in enumerate(classes)}
     return _renumber(found, numbers, is_requested=True)
 
@@ -119,7 +119,7 @@ def _align(sites: list[Dataset], test: Dataset | None, is_personal: bool) -> tup
     if numbers is None:
         _warn_of_disagreement(every)
         return sites, test
-    logger.warning("The data sets number their classes differently. They now use: %s", _format(numbers))
+    logger.warning("The datasets number their classes differently. They now use: %s", _format(numbers))
     _warn_of_disagreement([Numbering(numbers), *(each for each in every if not each.is_certain)])
     return [_renumber(site, numbers) for site in sites], None if test is None else _renumber(test, numbers)
 
@@ -215,8 +215,8 @@ def _warn_of_disagreement(numberings: Sequence[Numbering]) -> None:
     if _agree(numberings):
         return
     found = "; ".join(_format(each.numbers) for each in _distinct(numberings)[:3])
-    cure = "If equal numbers are different classes, call rolecall.learn.renumber_classes on each data set"
-    logger.warning("The data sets name their classes differently, and keep their own numbers: %s. %s.", found, cure)
+    cure = "If equal numbers are different classes, call rolecall.learn.renumber_classes on each dataset"
+    logger.warning("The datasets name their classes differently, and keep their own numbers: %s. %s.", found, cure)
 
 
 def _warn_of_other_columns(data: Iterable[Dataset | None]) -> None:
@@ -230,7 +230,7 @@ def _warn_of_other_columns(data: Iterable[Dataset | None]) -> None:
         if not _agree(numberings):
             found = "; ".join(_format(each.numbers) for each in _distinct(numberings)[:3])
             cure = "If it is trained on, or the labels were made from it, give it one numbering first"
-            logger.warning("The data sets number the classes of column %r differently: %s. %s.", column, found, cure)
+            logger.warning("The datasets number the classes of column %r differently: %s. %s.", column, found, cure)
 
 
 def _format(numbers: Mapping[str, int]) -> str:
@@ -347,8 +347,8 @@ def _renumber(
         for name, old in numbering.numbers.items():
             if name not in numbers and _key(name) not in by_key:
                 problem = f"its class {name!r} is not among {whose}: {_format(numbers)}"
-                hint = f"{nearest(name, numbers)} Give each data set all class names with renumber_classes"
-                raise ConfigError(f"data set {type(source).__name__!r}", problem, hint=hint.strip())
+                hint = f"{nearest(name, numbers)} Give each dataset all class names with renumber_classes"
+                raise ConfigError(f"dataset {type(source).__name__!r}", problem, hint=hint.strip())
             table[old] = numbers[name] if name in numbers else by_key[_key(name)]
         return _relabel(source, table, numbers)
 
@@ -390,7 +390,7 @@ def _relabel(source: Any, table: dict[int, int], numbers: Mapping[str, int]) -> 
     if is_hugging(source, "IterableDataset") or is_of_torch(source, "IterableDataset"):
         problem = "it is a stream that numbers its classes differently from the other data"
         hint = f"Map its labels to {_format(numbers)}"
-        raise ConfigError(f"data set {type(source).__name__!r}", problem, hint=hint)
+        raise ConfigError(f"dataset {type(source).__name__!r}", problem, hint=hint)
     if column := _label_column(source):
         return _relabel_table(source, column, table, names)
     return Relabeled(source, table, names)
@@ -444,5 +444,5 @@ class Relabeled:
         if not isinstance(old, int | float) or old not in self._table:
             problem = f"its classes must be renumbered, but the label {label!r} is not one of its class numbers"
             hint = f"Number them as in {self.classes}"
-            raise ConfigError(f"data set {type(self.source).__name__!r}", problem, hint=hint)
+            raise ConfigError(f"dataset {type(self.source).__name__!r}", problem, hint=hint)
         return label * 0 + self._table[int(old)]  # keeps the type, such as a tensor

@@ -20,7 +20,7 @@ Indices: TypeAlias = npt.NDArray[np.int64]
 
 @runtime_checkable
 class Dataset(Protocol):
-    """A data set in memory.
+    """A dataset in memory.
 
     `x[i]` is a sample, and `y[i]` its integer label or its target. An `x` of dtype uint8 holds images, which models
     scale to 0..1 as they read them; this takes a quarter of the memory of float32.
@@ -40,7 +40,7 @@ class Dataset(Protocol):
 
 
 class ArrayDataset:
-    """A data set of two arrays, which are not copied.
+    """A dataset of two arrays, which are not copied.
 
     `classes` is the number of classes; by default it is inferred from `y`, and 0 if `y` is not of integers. `users`
     gives the user of each sample, for partitioning by user. `held_out` is a separate test set; see
@@ -65,10 +65,10 @@ class ArrayDataset:
         self.users = None if users is None else _read_only(users)
         if self.x.ndim == 0 or self.y.ndim == 0 or len(self.x) != len(self.y):
             shapes = f"x {list(self.x.shape)} and y {list(self.y.shape)}"
-            raise CallerError(f"data set {name!r}: {shapes} differ in length. Give one label for each sample.")
+            raise CallerError(f"dataset {name!r}: {shapes} differ in length. Give one label for each sample.")
         if self.users is not None and self.users.shape != (len(self.y),):
             found = list(self.users.shape)
-            raise CallerError(f"data set {name!r}: users are {found} for {len(self.y)} samples. Give one for each.")
+            raise CallerError(f"dataset {name!r}: users are {found} for {len(self.y)} samples. Give one for each.")
         self.classes = _classes(self.y) if classes is None else classes
 
     def __len__(self) -> int:

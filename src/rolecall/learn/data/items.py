@@ -52,7 +52,7 @@ _LOADING: Final = (
 
 
 class ItemDataset:
-    """Wraps a torch or Hugging Face data set, whose items are batched by `collate`.
+    """Wraps a torch or Hugging Face dataset, whose items are batched by `collate`.
 
     An item is `(sample, label)`, `(a, b, label)`, `((a, b), label)`, or a dict with the label under one of `LABELS`.
     Items are read during training, so random transforms are applied again each time, seeded by the run. Those of a
@@ -85,7 +85,7 @@ class ItemDataset:
 
     @property
     def items(self) -> Any:
-        """The user's own data set, or the `SampleStream` around an iterable one."""
+        """The user's own dataset, or the `SampleStream` around an iterable one."""
         return self._items
 
     @property
@@ -129,8 +129,8 @@ class ItemDataset:
             *parts, labels = found
             samples = tuple(parts) if len(parts) > 1 else parts[0]
             return tuple(samples) if isinstance(samples, list) else samples, labels
-        problem = f"data set {self.name!r}: its batches are {type(found).__name__}, not samples and labels"
-        cure = "Let items[i] be a pair, or a dict with a column 'labels', or give a collate function that makes one"
+        problem = f"dataset {self.name!r}: its batches are {type(found).__name__}, not samples and labels"
+        cure = "Make items[i] a pair, or a dict with a column 'labels', or give a collate function that makes one"
         if isinstance(found, Sequence) and any(
             isinstance(part, list | tuple) and str in map(type, part) for part in found
         ):
@@ -154,11 +154,11 @@ class ItemDataset:
 
     @property
     def y(self) -> Array:
-        """All labels, from `targets` if the data set has them, and otherwise read once."""
+        """All labels, from `targets` if the dataset has them, and otherwise read once."""
         return cast(Array, _Column(self, 1))
 
     def named(self, name: str) -> Array | None:
-        """Return a column of Hugging Face, or an attribute of another data set, with a value for each sample."""
+        """Return a column of Hugging Face, or an attribute of another dataset, with a value for each sample."""
         if is_hugging(self._items, "Dataset"):
             found = _table_column(self._items, name) if name in self._items.column_names else None
         else:
@@ -171,10 +171,10 @@ class ItemDataset:
         return ArrayDataset(self._indices, self._indices if labels is None else labels[self._indices]).fingerprint()
 
     def attribute(self, name: str) -> Any:
-        """Return an attribute of the wrapped data set, such as `classes`; `targets` and the like are cut to this
+        """Return an attribute of the wrapped dataset, such as `classes`; `targets` and the like are cut to this
         subset.
 
-        Raises `AttributeError` for a missing attribute, and for methods, which would refer to the whole data set.
+        Raises `AttributeError` for a missing attribute, and for methods, which would refer to the whole dataset.
         """
         items, indices = self._items, self._indices
         while is_of_torch(items, "Subset") and not hasattr(items, name):
@@ -208,7 +208,7 @@ class ItemDataset:
             found = [read(at)[part] for at in parts]
         if not all(hasattr(values, "numpy") for values in found):
             what = "labels" if part else "samples"
-            problem = f"data set {self.name!r}: its {what} are not one array"
+            problem = f"dataset {self.name!r}: its {what} are not one array"
             raise CallerError(f"{problem}, which this needs. Give rolecall.learn.ArrayDataset(x, y).")
         return np.concatenate([values.numpy() for values in found])
 
@@ -334,7 +334,7 @@ def loader_batch_size(data: Dataset) -> int | None:
 
 
 def dataset_of(given: object) -> Dataset:
-    """Convert a torch or Hugging Face data set, or a `DataLoader`, to a `Dataset`; raise `ConfigError` for others.
+    """Convert a torch or Hugging Face dataset, or a `DataLoader`, to a `Dataset`; raise `ConfigError` for others.
 
     A `DataLoader` keeps its collate function, `drop_last` and the samples that its sampler selects, and your own
     training function also gets its other options. Samplers that do more than select samples are refused.
@@ -343,8 +343,8 @@ def dataset_of(given: object) -> Dataset:
     """
     if isinstance(given, tuple | list) and given and all(map(_is_data, given)):
         if len(given) != 2:
-            hint = "Give one data set for a client, or a pair (train, test)"
-            raise ConfigError("data set", f"found a {type(given).__name__} of {len(given)} data sets", hint=hint)
+            hint = "Give one dataset for a client, or a pair (train, test)"
+            raise ConfigError("dataset", f"found a {type(given).__name__} of {len(given)} datasets", hint=hint)
         return _with_held_out(_convert(given[0]), _convert(given[1]))
     data = _convert(given)
     held_out = getattr(given, "held_out", None)
@@ -387,7 +387,7 @@ def _convert(given: object) -> Dataset:
         return given
     if is_hugging(given, "DatasetDict"):
         names = ", ".join(cast("Mapping[str, object]", given))
-        raise ConfigError("data set", f"a DatasetDict has several: {names}", hint="Give one, such as data['train']")
+        raise ConfigError("dataset", f"a DatasetDict has several: {names}", hint="Give one, such as data['train']")
     hint = "Give the name of one, a Dataset or DataLoader of torch, or rolecall.learn.ArrayDataset(x, y)"
     raise ConfigError("data set", f"a {type(given).__name__} is not a data set", hint=hint)
 
@@ -403,8 +403,8 @@ def _opened(loader: Any) -> tuple[Any, dict[str, Any]]:
     data = sys.modules["torch"].utils.data
     batches = loader.batch_sampler
     if batches is None:
-        hint = "Give a batch_size, and a data set whose items are single samples"
-        raise ConfigError("data set", "a DataLoader with batch_size=None makes no batches", hint=hint)
+        hint = "Give a batch_size, and a dataset whose items are single samples"
+        raise ConfigError("dataset", "a DataLoader with batch_size=None makes no batches", hint=hint)
     loading = {name: getattr(loader, name) for name in _LOADING}
     options = {"collate": None if loader.collate_fn is data.default_collate else loader.collate_fn, "loading": loading}
     is_plain = type(batches) is data.BatchSampler
@@ -431,4 +431,4 @@ def _chosen(sampler: Any) -> npt.ArrayLike:
         return np.arange(len(sampler))
     problem = f"a DataLoader with a {type(sampler).__name__}, whose choice of samples would be lost"
     cure = "Choose samples by a SubsetRandomSampler or a Subset of torch, and weight classes in the loss"
-    raise ConfigError("data set", problem, hint=cure)
+    raise ConfigError("dataset", problem, hint=cure)

@@ -79,23 +79,23 @@ def read_leaf(
     images: _Place | None = None,
     words: int | None = None,
 ) -> tuple[ArrayDataset, ArrayDataset]:
-    """Return the training and the test samples of a LEAF data set.
+    """Return the training and the test samples of a LEAF dataset.
 
     Both know the user of each sample, so `partition="users"` gives whole users to the clients.
 
     Args:
-        name: which data set the files hold.
+        name: which dataset the files hold.
         train, test: a JSON file, or a directory of them.
         images: for `celeba`, the directory of the pictures, as JPEG or PNG.
         words: for `reddit`, the size of the vocabulary (9,999), which is counted from the training files.
 
     Raises:
-        DataError: a file is missing, damaged, or of another data set.
+        DataError: a file is missing, damaged, or of another dataset.
     """
     where = f"read_leaf({name!r})"
     if name not in _NAMES:
         hint = f"Choose one of {', '.join(_NAMES)}.{nearest(name, _NAMES)}"
-        raise ConfigError(where, "there is no such data set", hint=hint)
+        raise ConfigError(where, "there is no such dataset", hint=hint)
     if (images is None) == (name == "celeba"):
         raise ConfigError(where, f"images is {images!r}", hint="Give the directory of the pictures for celeba only")
     if words is not None and (name != "reddit" or words < 3):
@@ -151,7 +151,7 @@ def _convert_users(place: _Place, convert: Callable[[bytes], Any]) -> Iterator[t
                     raise ValueError(f"{len(counted.x)} samples have {len(counted.y)} labels")
                 converted = convert(raw)
             except (msgspec.DecodeError, ValueError, OverflowError, RecursionError) as error:
-                hint = "Check that the file is of this data set, or run LEAF's preprocessing again"
+                hint = "Check that the file is of this dataset, or run LEAF's preprocessing again"
                 raise DataError(path, f"user {user!r}: {error}", hint) from None
             yield path, user, converted
 

@@ -36,7 +36,7 @@ DataDir: TypeAlias = str | os.PathLike[str] | None
 
 @dataclass(frozen=True)
 class DatasetInfo:
-    """The description of a named data set.
+    """The description of a named dataset.
 
     `shape` is that of one sample, and `train` and `test` are sample counts. `read(part, data_dir)` reads a split.
     `where(data_dir)` returns the location of its files, or None or a `DataError` if they are missing. `get` says how to
@@ -54,7 +54,7 @@ class DatasetInfo:
     where: Callable[[DataDir], Path | None]
 
     def found(self, data_dir: DataDir = None) -> Path | None:
-        """Return the directory that holds the data set's files, or None where there is none."""
+        """Return the directory that holds the dataset's files, or None where there is none."""
         try:
             return self.where(data_dir)
         except DataError:
@@ -67,13 +67,13 @@ _locks: dict[tuple[str, str, str], threading.Lock] = {}
 
 
 def register(info: DatasetInfo) -> None:
-    """Make a data set known by its name to `load`, `shard` and the application file."""
+    """Make a dataset known by its name to `load`, `shard` and the application file."""
     _known[info.name] = info
     forget()
 
 
 def datasets() -> list[DatasetInfo]:
-    """Return the descriptions of all named data sets, sorted by name."""
+    """Return the descriptions of all named datasets, sorted by name."""
     return [_known[name] for name in sorted(_known)]
 
 
@@ -81,12 +81,12 @@ def about(name: str) -> DatasetInfo:
     """Return what is known of the data set `name`; raises `ConfigError` where there is none."""
     if name not in _known:
         hint = f"Choose one of {', '.join(sorted(_known))}.{nearest(name, _known)}"
-        raise ConfigError(f"data set {name!r}", "there is no data set of this name", hint=hint)
+        raise ConfigError(f"dataset {name!r}", "there is no dataset of this name", hint=hint)
     return _known[name]
 
 
 def load(name: str, part: Split = "train", data_dir: DataDir = None) -> ArrayDataset:
-    """Return the training or test split of a named data set. Its arrays are cached and read-only.
+    """Return the training or test split of a named dataset. Its arrays are cached and read-only.
 
     Files are searched in `data_dir` if it is given, and otherwise in $ROLECALL_DATA and where Debian's packages put
     them. Raises `ConfigError` for an unknown name or split, `DataError` for missing or damaged files, and
@@ -94,7 +94,7 @@ def load(name: str, part: Split = "train", data_dir: DataDir = None) -> ArrayDat
     """
     info = about(name)
     if part not in ("train", "test"):
-        raise ConfigError(f"data set {name!r}", f"it has no part {part!r}", hint="Parts are 'train' and 'test'")
+        raise ConfigError(f"dataset {name!r}", f"it has no part {part!r}", hint="Parts are 'train' and 'test'")
     place = os.environ.get(ENVIRONMENT, "") if data_dir is None else os.path.abspath(data_dir)
     key = (name, part, place)
     with _locks.setdefault(key, threading.Lock()):
@@ -130,7 +130,7 @@ def shard(
 ) -> Dataset:
     """Return the partition of the training data for client `index`, out of `of` clients.
 
-    `dataset` is a name or a data set. `partition` is a scheme of `rolecall.learn.partition`, or a function (see
+    `dataset` is a name or a dataset. `partition` is a scheme of `rolecall.learn.partition`, or a function (see
     `Partition`). All clients must use the same `seed`, so that their partitions are disjoint; in an element, the
     runtime provides it. Raises what `load` and `partition` raise, and `ConfigError` if `index` is not below `of`.
     """
@@ -147,7 +147,7 @@ def test_set(dataset: str | ArrayDataset, *, data_dir: DataDir = ...) -> ArrayDa
 @overload
 def test_set(dataset: AnyDataset, *, data_dir: DataDir = ...) -> Dataset: ...
 def test_set(dataset: str | AnyDataset, *, data_dir: DataDir = None) -> Dataset:
-    """Return the test split of a named data set; any other data set is converted to a `Dataset`."""
+    """Return the test split of a named dataset; any other dataset is converted to a `Dataset`."""
     return load(dataset, "test", data_dir) if isinstance(dataset, str) else _plain(dataset)
 
 

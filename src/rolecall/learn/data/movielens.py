@@ -55,7 +55,7 @@ def read_movielens(
 
 def _read_ids(table: TableFile, name: str) -> Array:
     values = _read_numbers(table, name)
-    _require(table, name, (values >= 0) & (values < 2**53) & (values == np.floor(values)), "a whole number from 0")
+    _require(table, name, (values >= 0) & (values < 2**53) & (values == np.floor(values)), "a non-negative integer")
     return values.astype(np.int64)
 
 

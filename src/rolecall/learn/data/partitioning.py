@@ -80,9 +80,9 @@ def feature_noise(data: Dataset, scheme: Partition, index: int, of: int, seed: i
         return data
     where = f"partition {scheme!r}"
     if not isinstance(data, ArrayDataset):
-        hint = "Give rolecall.learn.ArrayDataset(x, y), or the data set of each client a transform that does it"
+        hint = "Give rolecall.learn.ArrayDataset(x, y), or the dataset of each client a transform that does it"
         raise ConfigError(where, f"samples of {getattr(data, 'name', data)} are made as they are read", hint=hint)
-    x = as_float(as_numbers(data.x, f"data set {data.name!r}: samples"))
+    x = as_float(as_numbers(data.x, f"dataset {data.name!r}: samples"))
     x = x if x.dtype.kind == "f" else x.astype(np.float32)
     sigma = _positive(where, _parsed(where, scheme)[1][0], "sigma") * (index + 1) / of
     drawn = np.random.default_rng([seed % 2**64, of, index]).normal(0, sigma, x.shape)
@@ -226,8 +226,8 @@ def _by_user(
     of = users(arguments[0] if arguments else "users") if callable(users) else None if arguments else users
     if of is None:
         what = f"has no column {arguments[0]!r}" if arguments else "has no users"
-        hint = "Give the data set `users`, one for each sample, or name a column: 'users(writer)'"
-        raise ConfigError(where, f"the data set {what}", hint=hint)
+        hint = "Give the dataset `users`, one for each sample, or name a column: 'users(writer)'"
+        raise ConfigError(where, f"the dataset {what}", hint=hint)
     if np.shape(of) != (samples,):
         raise ConfigError(where, f"users are {[*np.shape(of)]} for {samples} samples", hint="Give one for each")
     known, numbers = np.unique(np.asarray(of), return_inverse=True)
@@ -280,7 +280,7 @@ def _spread(where: str, arguments: list[str], name: str, parameter: str, samples
 
 def _whole(where: str, text: str) -> int:
     if not text.isdecimal() or len(text) > 12 or int(text) < 1:
-        raise ConfigError(where, f"{text!r} is not a whole number of at least 1")
+        raise ConfigError(where, f"{text!r} is not an integer of at least 1")
     return int(text)
 
 

@@ -39,7 +39,7 @@ def find_files(
         if len(found) == len(files):
             return found
         missing[place] = [file for file in files if file not in found]
-    raise DataError(f"data set {name!r}", _what_is_missing(missing, files), advice)
+    raise DataError(f"dataset {name!r}", _what_is_missing(missing, files), advice)
 
 
 @contextmanager
@@ -85,7 +85,7 @@ _FOLDERS = ["cifar-10", "cifar-10-batches-bin", "cifar-10/cifar-10-batches-bin"]
 _PYTHON_FOLDERS = ["cifar-10", "cifar-10-batches-py", "cifar-10/cifar-10-batches-py"]  # what torchvision downloads
 _ADVICE = (
     "Unpack cifar-10-binary.tar.gz (of https://www.cs.toronto.edu/~kriz/cifar.html), or let torchvision download the "
-    "data set, and name the directory with --data-dir or $ROLECALL_DATA"
+    "dataset, and name the directory with --data-dir or $ROLECALL_DATA"
 )
 
 
@@ -196,7 +196,7 @@ def _every_fifth_of_each(y: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
 def _rows() -> npt.NDArray[Any]:
     home = where_digits()
     if home is None:
-        raise MissingDependency("scikit-learn", needed_for="the data set 'digits'", extra="data")
+        raise MissingDependency("scikit-learn", needed_for="the dataset 'digits'", extra="data")
     # Reading the file takes 30 ms; importing scikit-learn to have it read takes two seconds.
     path = home / "datasets" / "data" / "digits.csv.gz"
     rows = np.loadtxt(path, delimiter=",") if path.is_file() else _rows_by_sklearn()

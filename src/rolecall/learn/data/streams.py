@@ -63,7 +63,7 @@ class SampleStream:
         for number in self._chosen.tolist():
             row = next(islice(found, number - at, None), _END)
             if row is _END:
-                problem = f"data set {type(self.source).__name__!r}: it ended before sample {number + 1:,}"
+                problem = f"dataset {type(self.source).__name__!r}: it ended before sample {number + 1:,}"
                 raise CallerError(f"{problem}. It must yield len() samples, and the same ones in each pass.")
             at = number + 1
             yield row
@@ -79,6 +79,6 @@ def _length(source: Any) -> int:
             if total % WINDOW == 0:
                 stop_if_cancelled()
             if total > _MOST:
-                problem = f"data set {type(source).__name__!r}: it has more than {_MOST:,} samples, or no end"
+                problem = f"dataset {type(source).__name__!r}: it has more than {_MOST:,} samples, or no end"
                 raise CallerError(f"{problem}. Give it `__len__`, or a part of it, such as `.take(1000)`.")
     return total

@@ -86,7 +86,7 @@ def read_file(path: Path, label: str, separator: str | None, encoding: str | Non
     with opened(path) as file:
         content = file.read(_LIMIT_BYTES + 1)
     if len(content) > _LIMIT_BYTES:
-        raise DataError(path, f"it is larger than {_LIMIT_BYTES:,} bytes", "Read it with a data set of your own")
+        raise DataError(path, f"it is larger than {_LIMIT_BYTES:,} bytes", "Read it with a dataset of your own")
     if content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise DataError(path, "it is a workbook or an archive", "Save the table as CSV or Parquet")
     table = TableFile(path)

@@ -37,7 +37,7 @@ _reading = threading.Lock()
 
 
 class Tables(Sequence[ArrayDataset]):
-    """The data set of each client, as `read_tables` returns them; builders take it as `data`.
+    """The dataset of each client, as `read_tables` returns them; builders take it as `data`.
 
     Attributes:
         clients: the name of each client: that of its file, or its value in the client column.
@@ -73,7 +73,7 @@ class Tables(Sequence[ArrayDataset]):
         return Tables(chosen, self.features, self.classes, self.held_out)
 
     def pool(self) -> ArrayDataset:
-        """Return the rows of all clients as one data set, to partition it or to train on it centrally."""
+        """Return the rows of all clients as one dataset, to partition it or to train on it centrally."""
         x = np.concatenate([each.x for each in self])
         y = np.concatenate([each.y for each in self])
         users = np.repeat(np.arange(len(self)), [len(each) for each in self])
@@ -99,7 +99,7 @@ def read_tables(
     decimal: str | None = None,
     encoding: str | None = None,
 ) -> Tables:
-    """Read CSV or Parquet files into a data set for each client, with float32 features.
+    """Read CSV or Parquet files into a dataset for each client, with float32 features.
 
     Columns are matched by name, and each class has one number at all clients and in the test file. The separator,
     decimal mark and encoding are detected for each file. Title lines above the header and empty rows are skipped.

@@ -26,7 +26,7 @@ _ORDERS = ("shuffled", "sequential", "replacement")
 def mapped(
     data: AnyDataset, *, x: Callable[[Array], Array] | None = None, y: Callable[[Array], Array] | None = None
 ) -> ArrayDataset:
-    """Return the data set with a function applied to the array of its samples, of its labels, or both.
+    """Return the dataset with a function applied to the array of its samples, of its labels, or both.
 
     Its `held_out` is mapped too. Raises `CallerError` if a function changes the number of samples.
     """
@@ -67,9 +67,9 @@ def hold_out(data: ArrayDataset, share: float = 0.2, seed: int = 0) -> ArrayData
 @overload
 def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset: ...
 def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset:
-    """Return the data set with a random fraction `share` of its samples moved to its `held_out`.
+    """Return the dataset with a random fraction `share` of its samples moved to its `held_out`.
 
-    At least one sample is held out, unless there is only one. A data set that already has a `held_out` is returned
+    At least one sample is held out, unless there is only one. A dataset that already has a `held_out` is returned
     unchanged. Raises `CallerError` if `share` is not between 0 and 1.
     """
     data = dataset_of(data)

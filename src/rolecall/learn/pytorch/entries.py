@@ -110,7 +110,7 @@ def _chosen(option: str, patterns: Patterns, names: Mapping[str, Iterable[str]])
         fitting = {first for first, all_of in names.items() if any(fnmatchcase(name, pattern) for name in all_of)}
         if not fitting:
             some = ", ".join([*names][:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
-            hint = f"There are {some}.{nearest(pattern, names)} `*` stands for any characters, as in 'head.*'"
+            hint = f"Available: {some}.{nearest(pattern, names)} `*` stands for any characters, as in 'head.*'"
             raise ConfigError("TorchModel", f"{option}: no entry of the module matches {pattern!r}", hint=hint)
         chosen |= fitting
     return chosen

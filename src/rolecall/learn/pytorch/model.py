@@ -289,7 +289,7 @@ class TorchModel:
         self.load(state)
 
     def track_changes(self) -> None:
-        """Take the present state as the one that `snapshot_changes` compares with; a role's host calls this."""
+        """Record the current state as the baseline of `snapshot_changes`. The runtime calls this."""
         vars(self).pop("_changed", None)
 
     def snapshot_changes(self) -> Tensors | None:

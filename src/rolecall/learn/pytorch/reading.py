@@ -127,8 +127,8 @@ class BatchReader:
         if isinstance(data, ItemDataset):
             self._read = data.reader()
         else:
-            self._x = as_numbers(data.x, f"data set {self._name!r}: samples")
-            self._y = as_numbers(data.y, f"data set {self._name!r}: labels")
+            self._x = as_numbers(data.x, f"dataset {self._name!r}: samples")
+            self._y = as_numbers(data.y, f"dataset {self._name!r}: labels")
         self._dtype = first.dtype if first is not None and first.is_floating_point() else _dtype_of(module)
         self._scales: bool | None = None
 
@@ -140,7 +140,7 @@ class BatchReader:
         if len(self._data) == 1 and (held_out := getattr(self._data, "held_out", None)):
             cause += f" for this client to train on, beside {len(held_out)} held out for tests"
         needed = "and batch normalisation trains on two or more at a time"
-        return CallerError(f"data set {self._name!r} {cause}, {needed}. {cure}, or normalise by nn.GroupNorm.")
+        return CallerError(f"dataset {self._name!r} {cause}, {needed}. {cure}, or normalise by nn.GroupNorm.")
 
     def read(self, batch: Indices) -> tuple[Inputs, Any]:
         """Return inputs and targets; the targets are None where the data have none."""
@@ -230,7 +230,7 @@ class BatchReader:
         taken = ", ".join(self._names) or "any names"
         cure = "Name the columns after the arguments, tokenize text, and pad rows to one length"
         by = "or have the `collate_fn` of a DataLoader do it"
-        problem = f"{type(self._module).__name__}.forward takes {taken}; the data set {self._name!r} has {found}"
+        problem = f"{type(self._module).__name__}.forward takes {taken}; the dataset {self._name!r} has {found}"
         return CallerError(f"{problem}. {cure}, {by}.")
 
 

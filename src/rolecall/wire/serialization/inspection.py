@@ -81,10 +81,9 @@ _LEVELS = 4  # of collections inside one another
 
 
 def size_bytes(value: Any) -> int:
-    """Return about how many bytes `value` takes, exact for arrays and `Tensors`, without encoding it.
+    """Estimate the size of `value` in bytes without encoding it. The result is exact for arrays and `Tensors`.
 
-    Of a long collection only the first items are looked at, and of deep nesting only the first levels, so
-    that it never takes more than some microseconds.
+    Only the first items of a long collection and the first levels of nesting are inspected, so this takes microseconds.
     """
     return _MEASURES.get(type(value), _other)(value, _LEVELS)
 

@@ -21,7 +21,7 @@ class LimitExceeded(Malformed):
     """Raised when a received message exceeds a limit of this node, before memory is allocated for it."""
 
     def __init__(self, limit: str, found: int, allowed: int) -> None:
-        other = f", or raise Limits({limit}=...) on the receiving node" if limit in WireLimits.__struct_fields__ else ""
+        other = f", or raise WireLimits({limit}=...) on the receiver" if limit in WireLimits.__struct_fields__ else ""
         super().__init__(
             f"A message exceeds the limit `{limit}`: {found:,}, where {allowed:,} are allowed. "
             f"Send less at once{other}."
