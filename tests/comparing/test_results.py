@@ -93,6 +93,12 @@ def test_figures_are_saved_by_their_ending(tmp_path):
         SWEEP.plot_summary(tmp_path / "a")
 
 
+@pytest.mark.parametrize("plot", [Comparison.plot, Comparison.plot_summary])
+def test_a_figure_displays_in_a_notebook_that_has_not_imported_pyplot(plot):
+    pytest.importorskip("matplotlib")
+    assert plot(SWEEP)._repr_png_().startswith(b"\x89PNG")
+
+
 def test_without_matplotlib_it_says_what_to_install(tmp_path, monkeypatch):
     for name in ("matplotlib", "matplotlib.figure"):
         monkeypatch.setitem(sys.modules, name, None)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
@@ -12,7 +14,7 @@ import numpy as np
 from rolecall.comparing.runs import ComparedRun, align_seeds
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.imports import require_package
-from rolecall.observe.curve import use_whole_ticks
+from rolecall.observe.curve import save_png, use_whole_ticks
 from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
@@ -166,7 +168,16 @@ def _new_figure(path: str | Path | None, width: float, height: float) -> Figure:
     with require_package("matplotlib", needed_for=f"the plot {Path(path or 'of a comparison').name}", extra="plots"):
         import matplotlib.figure
 
-    return matplotlib.figure.Figure(figsize=(width, height), layout="constrained")
+    figure = matplotlib.figure.Figure(figsize=(width, height), layout="constrained")
+    # A notebook only learns to display figures once pyplot has been used.
+    vars(figure)["_repr_png_"] = partial(_render_png, figure)
+    return figure
+
+
+def _render_png(figure: Figure) -> bytes:
+    image = io.BytesIO()
+    save_png(figure, image, dpi=100)
+    return image.getvalue()
 
 
 def _style(axes: Axes) -> None:
