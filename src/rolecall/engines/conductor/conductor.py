@@ -115,7 +115,7 @@ class Conductor:
     async def _set_up(self) -> None:
         await self._deployer.set_up()
         if self._run.policies.any_restarts:
-            await self.supervisor.find_pinned(self.places.roles)
+            await self.supervisor.inspect_roles(self.places.roles)
         if self._checkpointer is not None:
             await self._checkpointer.prepare()
 

@@ -17,6 +17,7 @@ from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.deploying import Deployer
 from rolecall.engines.conductor.hangs import HangDetector
 from rolecall.engines.conductor.membership import Membership
+from rolecall.engines.conductor.role_sizes import RoleSizes
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failure, failure_of
 from rolecall.engines.conductor.snapshots import SnapshotKeeper
 from rolecall.engines.conductor.supervisor import Supervisor
@@ -44,7 +45,8 @@ class Routines:
         self._checkpointer, self._result = checkpointer, result
         self.snapshots = SnapshotKeeper(run, members, places, checkpointer)
         self.deployer = Deployer(run, members, places, self.snapshots, self._start_late)
-        self.supervisor = Supervisor(run, members, places, self.deployer, self._start_late)
+        sizes = RoleSizes(run, members, places, self.snapshots)
+        self.supervisor = Supervisor(run, members, places, self.deployer, sizes, self._start_late)
         self._mains = places.mains
         self._calls: dict[int, Call] = {}
         """The start calls that are under way."""
@@ -144,7 +146,7 @@ class Routines:
         roles = [found.role for found in hosted]
         mains = [found.role for found in hosted if found.has_main and found.role not in self._finished]
         if self._run.policies.any_restarts:
-            await self.supervisor.find_pinned([node])
+            await self.supervisor.inspect_roles([node])
         _ = self._members.agent(node)
         self._run.more(len(mains))
         if self._checkpointer is not None:

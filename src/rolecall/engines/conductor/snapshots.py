@@ -68,6 +68,12 @@ class SnapshotKeeper:
         """Return whether a snapshot of a role has been taken in this run."""
         return role in self._saved
 
+    def size_of(self, role: RoleId) -> int:
+        """Return the size of the last snapshot of a role in bytes, or 0."""
+        if (saved := self._saved.get(role)) is None:
+            return 0
+        return len(saved.head) + sum(array.nbytes for array in saved.arrays)
+
     def is_waiting(self) -> bool:
         """Return whether a start call waits for the snapshots of other nodes."""
         return self._waits > 0

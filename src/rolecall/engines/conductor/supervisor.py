@@ -16,12 +16,14 @@ from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.deploying import Deployer
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.model_role import started_roles
+from rolecall.engines.conductor.role_sizes import RoleSizes
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import HostedRole
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.engines.targets import TargetRule
 from rolecall.runtime.hosting.pinning import is_pinned
+from rolecall.runtime.hosting.waits import NAMED
 
 if TYPE_CHECKING:
     from anyio.abc import TaskGroup
@@ -64,10 +66,12 @@ class Supervisor:
         members: Membership,
         places: RolePlaces,
         deployer: Deployer,
+        sizes: RoleSizes,
         on_ready: Callable[[str, list[HostedRole]], Awaitable[None]],
     ) -> None:
         self._run, self._members, self._places = run, members, places
         self._deployer, self._on_ready = deployer, on_ready
+        self._sizes = sizes
         self._settings = run.app.recovery
         self._started = started_roles(run)
         self.targets = TargetRule(run.deployed)
@@ -92,15 +96,23 @@ class Supervisor:
         for outage in list(self.outages.values()):
             self._end(outage, self._run.policies.of(outage.role), None)
 
-    async def find_pinned(self, nodes: Iterable[str]) -> None:
-        """Ask nodes which of their roles are tied to them; that may depend on what they have loaded."""
+    async def inspect_roles(self, nodes: Iterable[str]) -> None:
+        """Ask nodes which of their roles are tied to them, and how large the others are, once they are loaded."""
         answers, _ = await self._members.call(Agent.pinned_roles, nodes=list(nodes))
         self._pinned.update(role for roles in answers.values() for role in roles)
+        policies = self._run.policies
+        there = (role for node in answers for role in self._places.roles.get(node, ()))
+        free = (role for role in there if policies.restarts(role) and role not in self._pinned)
+        await self._sizes.measure(role for role in free if policies.of(role) == "reassign")
 
     # ------------------------------------------------------------------------------------------ outages
 
     def take_over(self, node: str, roles: Iterable[RoleId], cause: str, why: str, failure: Exception) -> list[RoleId]:
         """Begin to restart those of some roles of a node whose policy says so; return the others."""
+        roles = list(roles)
+        for role in roles:
+            if role not in self._run.roles:
+                self._run.log("warning", role, "it was assigned during the run, so no policy restarts it")
         if self._tasks is None or self._run.stop.is_set() or self._run.failure is not None:
             return [role for role in roles if role not in self.outages]
         others, outages = [], []
@@ -253,26 +265,38 @@ class Supervisor:
                 yield node
 
     async def _choose_target(self, leaving: list[Outage], is_retry: bool) -> str | None:
-        """Return a spare node, which is started if need be; else the living node with the fewest roles, if any."""
+        """Return a spare node, which is started if need be; else the living node with the fewest roles, if any.
+
+        A node without room is chosen only after a failed attempt, since the sizes are estimates.
+        """
         places, app = self._places, self._run.app
         allowed = list(self._candidates(leaving, is_retry))
         for spare in [] if places.join is None else [node for node in allowed if node in places.later]:
             if not app.roles.get(spare) and spare not in self._members.nodes and spare not in self._run.lost_nodes:
                 try:
                     await places.require_node(spare)
-                    return spare
+                    if not await self._find_full([spare], leaving):
+                        return spare
                 except RolecallError as error:
                     self._run.log("warning", spare, f"it cannot be started as a spare node: {summary_of(error)}")
         for node in allowed if places.roles.keys().isdisjoint(allowed) else ():
             places.open_dormant(node)
             if node in places.roles:
                 break
+        full = await self._find_full(allowed, leaving)
         busy = {outage.node for outage in self.outages.values()}
         return min(
-            (node for node in allowed if node in places.roles),
-            key=lambda n: (self._failed_hosts[n], n in places.vacated, n in busy, len(places.roles[n])),
+            (node for node in allowed if node in places.roles and (is_retry or node not in full)),
+            key=lambda n: (self._failed_hosts[n], n in full, n in places.vacated, n in busy, len(places.roles[n])),
             default=None,
         )
+
+    async def _find_full(self, nodes: list[str], leaving: list[Outage]) -> dict[str, str]:
+        roles = [outage.role for outage in leaving]
+        full = await self._sizes.find_full(nodes, roles)
+        for node, why in list(full.items())[:NAMED]:
+            self._run.warn_once(leaving[0].node, f"{node} has no room for {', '.join(roles)}: {why}")
+        return full
 
     async def _host(self, node: str, outages: list[Outage]) -> None:
         """Restore roles on a living node, except those that a returning node has been given meanwhile."""

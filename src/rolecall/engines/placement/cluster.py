@@ -12,11 +12,8 @@ import msgspec
 from rolecall.core.errors import nearest
 from rolecall.core.ids import RoleId
 from rolecall.engines.placement.loads import NodeLoad, RoleLoad
+from rolecall.engines.placement.memory import why_no_room
 
-MEMORY_MARGIN: Final = 2
-"""A target needs this multiple of a role's size: it holds the received copy while it restores the role."""
-MEMORY_RESERVE: Final = 0.1
-"""The fraction of a target's memory that must stay free."""
 _ACTIVE: Final = 0.05
 
 
@@ -98,12 +95,8 @@ class ClusterLoad:
         for role in roles:
             if why := self._why_excluded(role.role, target.node):
                 return why
-        if target.free_bytes is not None:
-            needed = MEMORY_MARGIN * sum(role.memory_bytes for role in roles)
-            room = target.free_bytes - self._reserved_bytes[target.node] - MEMORY_RESERVE * (target.total_bytes or 0)
-            if needed > room:
-                return f"it needs {needed / 1e6:,.1f} MB, and the node has room for {max(room, 0) / 1e6:,.1f} MB"
-        return ""
+        size_bytes = sum(role.memory_bytes for role in roles)
+        return why_no_room(size_bytes, target.free_bytes, target.total_bytes, self._reserved_bytes[target.node])
 
     def why_refused(self, move: PlannedMove) -> str:
         """Return why the planner would refuse a move, or an empty string."""
@@ -121,5 +114,5 @@ class ClusterLoad:
         """Reserve the target's memory for an accepted move, and return the role's present node. For the planner."""
         role, source = self._roles[move.role]
         self._moved[move.role] = move.to
-        self._reserved_bytes[move.to] += MEMORY_MARGIN * role.memory_bytes
+        self._reserved_bytes[move.to] += role.memory_bytes
         return source.node
