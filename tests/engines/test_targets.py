@@ -1,8 +1,10 @@
-"""Where "reassign" and the planner may put a role, and the time limit of a restart."""
+"""Where "reassign", the planner and the commands may put a role, and the time limit of a restart."""
 
 from __future__ import annotations
 
 import threading
+from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -10,9 +12,13 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.control.client import Client
+from rolecall.control.log import LogBuffer
+from rolecall.control.service import Admission, ControlService
 from rolecall.core.records import LogLine
 from rolecall.engines.placement import Offloading
 from rolecall.sim import Crash
+from rolecall.wire.proto.rolecall.v1 import HelloRequest
 from tests.engines.failing_roles import Counter, counters, driven
 from tests.engines.placement_roles import Worker, workers
 
@@ -129,6 +135,73 @@ async def test_the_planner_moves_nothing_to_a_drained_node():
         sim.at(sim.time_s).slow("a", 20)
         await anyio.sleep(60)
     assert moved_to(sim) == {"c"}
+
+
+async def connect(handle):
+    """Return a client of the control service of a run, without the socket that a simulation cannot have."""
+    service = ControlService("run", lambda: handle, LogBuffer(), Admission(None))
+    stub = SimpleNamespace(call=lambda request, timeout: service.call(request))
+    return Client("run", stub, await service.hello(HelloRequest()))
+
+
+async def steer(app, act):
+    """Return the result of `act(client)` during a run, and the warnings of the run."""
+    results, records = [], []
+
+    async def command(handle):
+        try:
+            results.append(await act(await connect(handle)))
+        except rc.errors.ConfigError as error:
+            results.append(str(error))
+        handle.stop.set()
+
+    def on_control(handle):
+        handle.tasks.append(partial(command, handle))
+
+    await rc.run(app, engine="sim", on_control=on_control, observers=[records.append])
+    return results[0], [each.text for each in records if isinstance(each, LogLine) and each.level == "warning"]
+
+
+@pytest.mark.parametrize("protection", [{}, PRIVATE, {"secure": "secagg"}], ids=["none", "privacy", "secure"])
+@pytest.mark.parametrize("how", ["reassign", "planner", "drain", "offload", "move"])
+@pytest.mark.simulation
+async def test_only_an_explicit_move_puts_a_trusted_server_on_a_client_and_it_warns(how, protection):
+    app = rc.with_policy(federation(rounds=3 if how == "reassign" else 6, **protection), "reassign", targets="*")
+    if how == "reassign":
+        async with rc.simulation(app) as sim:
+            assert await crash_after_a_round(sim, "server") == {
+                ("rerun", "server") if protection else ("reassign", "client1")
+            }
+    elif how == "planner":
+        async with rc.simulation(app, offload="thresholds,window_s=4") as sim:
+            sim.at(0).slow("server", 20)
+            await finished(sim)
+        assert bool(moved_to(sim)) != bool(protection)
+    elif how == "drain":
+        plan, _ = await steer(app, lambda client: client.plan_drain("server"))
+        assert "weaken the privacy" in plan if protection else set(plan.values()) == {"client1", "client2", "client3"}
+    elif how == "offload":
+        app = rc.expand(app)
+        app = structs.replace(app, nodes={**app.nodes, "client3": rc.NodeSpec(join="later", engine="containers")})
+        moved, _ = await steer(app, lambda client: client.move("server/aggregator", "containers"))
+        assert "weaken the privacy" in moved if protection else moved["node"] == "client3"
+    else:
+        moved, warnings = await steer(app, lambda client: client.move("server/aggregator", "client2"))
+        assert moved["node"] == "client2"
+        assert any("to client2 weakens the privacy" in text for text in warnings) == bool(protection)
+
+
+@pytest.mark.simulation
+async def test_drain_keeps_a_trusted_server_and_a_client_apart_wherever_they_are():
+    async def act(client):
+        to_spare = await client.plan_drain("server", ["client1", "spare"])
+        await client.move("client1/trainer", "spare")
+        nodes = ["server", "spare"]
+        return to_spare, *[await client.check_move(role, nodes) for role in ("server/aggregator", "client1/trainer")]
+
+    (to_spare, of_server, of_client), warnings = await steer(federation(spare=True, rounds=6, **PRIVATE), act)
+    assert set(to_spare.values()) == {"spare"} and not warnings
+    assert (list(of_server), list(of_client)) == (["spare"], ["server"])
 
 
 class BlockedInSetup(Counter):

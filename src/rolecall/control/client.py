@@ -10,7 +10,7 @@ import asyncio
 import hmac
 import json
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from grpclib.const import Status
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from rolecall.control.registry import RunEntry
-from rolecall.control.service import ADMINISTRATORS, DESCRIBE, PROOF_KEY, client_proof, node_proof
+from rolecall.control.service import ADMINISTRATORS, CHECK_MOVE, DESCRIBE, PROOF_KEY, client_proof, node_proof
 from rolecall.core.errors import ConfigError, DeadlineExceeded, RolecallError, nearest
 from rolecall.core.ids import RoleId, is_pattern, matches
 from rolecall.core.records import LogLine
@@ -133,6 +133,42 @@ class Client:
         if source is None:
             raise ConfigError(f"role {role!r}", "this is a pattern", hint="Name one role")
         return dict(await self.call(f"{source}/node", "move", {"role": role, "to": to, "timeout_s": timeout_s}))
+
+    async def check_move(self, role: str, nodes: Sequence[str]) -> dict[str, str]:
+        """Return those of some nodes on which a role would defeat `privacy=` or `secure=`, with the reasons."""
+        try:
+            return dict(await self.call("", CHECK_MOVE, {"role": role, "nodes": list(nodes)}))
+        except ConfigError:
+            return {}  # an earlier release
+
+    async def plan_drain(self, node: str, to: Sequence[str] = ()) -> dict[RoleId, str]:
+        """Return a target for each role of a node: that of `to`, or of all undrained nodes, with the fewest roles.
+
+        Raises:
+            ConfigError: there is no such target for a role, or it would defeat `privacy=` or `secure=` on each.
+        """
+        candidates = [name for name in to or await self.nodes_to_ask() if name != node]
+        # A node that joins later is started when the first role comes.
+        there = {name: await self.roles_on(name) if name in self.nodes else {} for name in candidates}
+        leaving = [role for role in await self.roles_on(node) if role.name != "node"]
+        if not to:  # a node that all its roles have left was drained, and may be switched off at any time
+            homes = {role.home for roles in (leaving, *there.values()) for role in roles if role.name != "node"}
+            there = {n: roles for n, roles in there.items() if n not in homes or any(r.name != "node" for r in roles)}
+        if not there:
+            problem = "there is no other node for its roles that has not been drained"
+            raise ConfigError(f"node {node!r}", problem, hint="Name one with --to")
+        counts = {name: len(found) for name, found in there.items()}
+        plan = {}
+        for role in leaving:
+            exposed = await self.check_move(role, list(counts))
+            if not (allowed := [name for name in counts if name not in exposed]):
+                name, why = next(iter(exposed.items()))
+                problem = f"{role} would weaken the privacy of the run on each target, such as {name}: {why}"
+                hint = "Name a spare node with --to, or use `rolecall move`"
+                raise ConfigError(f"node {node!r}", problem, hint=hint)
+            plan[role] = min(allowed, key=counts.__getitem__)
+            counts[plan[role]] += 1
+        return plan
 
     async def pause_run(self) -> list[str]:
         """Pause the roles that have a start call or a main routine, each at its next safe point; return them.

@@ -14,6 +14,7 @@ from contextlib import aclosing, contextmanager
 from importlib.metadata import version
 from typing import Any, Final
 
+import msgspec
 from grpclib.const import Status
 from grpclib.events import RecvRequest
 from grpclib.exceptions import GRPCError
@@ -35,6 +36,7 @@ PROOF_KEY: Final = "rolecall-proof"
 ADMINISTRATORS: Final = ("conductor", "manager")
 """Owners of the certificates that open the service."""
 DESCRIBE: Final = "describe"
+CHECK_MOVE: Final = "check_move"
 _PREFIX: Final = "/rolecall.v1.Admin/"
 _HELLO: Final = f"{_PREFIX}Hello"
 _NONCE_BYTES_MAX: Final = 64
@@ -121,10 +123,13 @@ class ControlService(proto.AdminBase):
         )
 
     async def call(self, call_request: proto.CallRequest) -> AsyncIterator[proto.CallReply]:
-        """Call a channel of a role, and send its result or its items. Without a role, describe the run."""
+        """Call a channel of a role, and send its result or its items. Without a role, answer for the run."""
         with _errors_as_statuses():
             if not call_request.role and call_request.channel == DESCRIBE:
                 yield proto.CallReply(result=json.dumps(_describe(self._handle())))
+                return
+            if not call_request.role and call_request.channel == CHECK_MOVE:
+                yield proto.CallReply(result=json.dumps(_check_move(self._handle(), call_request.arguments)))
                 return
             role, arguments = RoleId(call_request.role), _arguments(call_request.arguments)
             home = self._handle().home(role)
@@ -159,6 +164,22 @@ def _describe(handle: ControlHandle) -> dict[str, Any]:
     called = {call.role for call in calls(handle.app)}
     started = {role: node for node, roles in handle.places.roles.items() for role in roles if role in called}
     return {"lost": dict(handle.lost), "started": started, "mains": dict(handle.places.mains)}
+
+
+class _ProposedMove(msgspec.Struct, forbid_unknown_fields=True):
+    role: str
+    nodes: list[str]
+
+
+def _check_move(handle: ControlHandle, arguments: str) -> dict[str, str]:
+    """Return those of some nodes on which a role would defeat `privacy` or `secure`, with the reasons."""
+    try:
+        move = msgspec.convert(_arguments(arguments), _ProposedMove)
+    except msgspec.ValidationError as error:
+        raise errors.CallerError(f"{CHECK_MOVE} takes a `role` and a list of `nodes`: {error}.") from None
+    if handle.targets is None:
+        return {}
+    return {node: why for node in move.nodes if (why := handle.targets.why_exposed(RoleId(move.role), node))}
 
 
 @contextmanager

@@ -1,8 +1,8 @@
-"""The rule that says to which nodes "reassign" and the planner may move a role."""
+"""The rule that says to which nodes "reassign", the planner and `drain` may move a role."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from rolecall.app.spec import ElementSpec
@@ -16,11 +16,15 @@ _PROTECTIONS: Final = ("privacy", "secure")
 
 
 class TargetRule:
-    """Which nodes may receive a role automatically. A move by hand is not restricted."""
+    """Which nodes may receive a role automatically, and on which it would defeat `privacy` or `secure`.
 
-    def __init__(self, deployed: Deployment) -> None:
+    `placed` has the roles that are on each node now.
+    """
+
+    def __init__(self, deployed: Deployment, placed: Mapping[str, Iterable[RoleId]] | None = None) -> None:
         self._deployed = deployed
         self._app = deployed.app
+        self._placed = {} if placed is None else placed
         self.offload_targets: Sequence[str] | None = None
         """The `targets` of automatic offloading, if they are restricted."""
         self.offload_pinned: Sequence[str] = ()
@@ -33,10 +37,27 @@ class TargetRule:
         own, other = self._app.recovery.target_patterns, self.offload_targets
         if for_planner:
             own, other = other, own
-        if (patterns := other if own is None else own) is not None:
-            return "" if _matches_any(patterns, node) else "the node is not among the targets"
-        if node != role.home and self._is_trusted(role) and self._has_data(node):
-            return "the role is trusted with the updates of others, and the node has training data"
+        if (patterns := other if own is None else own) is not None and not _matches_any(patterns, node):
+            return "the node is not among the targets"
+        return self.why_exposed(role, node)
+
+    def why_exposed(self, role: RoleId, node: str) -> str:
+        """Return why a role on a node would reveal protected updates, or an empty string.
+
+        A node that `targets` names is trusted; "*" names none.
+        """
+        patterns = (*(self._app.recovery.target_patterns or ()), *(self.offload_targets or ()))
+        if node == role.home or _matches_any((pattern for pattern in patterns if pattern != "*"), node):
+            return ""
+        is_trusted, has_data = self._is_trusted(role), self._has_data(role)
+        if not (is_trusted or has_data):
+            return ""
+        own = (RoleId.of(node, name) for name in self._app.roles.get(node, {}))
+        others = [other for other in (*own, *self._placed.get(node, ())) if other.home != role.home]
+        if is_trusted and any(map(self._has_data, others)):
+            return "the role is trusted with private updates, and the node has training data"
+        if has_data and any(map(self._is_trusted, others)):
+            return "the role has training data, and the node hosts a role that must not see its updates"
         return ""
 
     def is_held(self, role: RoleId) -> bool:
@@ -48,8 +69,9 @@ class TargetRule:
         specs = self._app.roles.get(role.home, {}).values()
         return any(_is_enabled(spec.elements.get(name)) for spec in specs for name in _PROTECTIONS)
 
-    def _has_data(self, node: str) -> bool:
-        return any(is_pinned(hosting.role_class) for hosting in self._deployed.hostings.get(node, ()))
+    def _has_data(self, role: RoleId) -> bool:
+        hosting = self._deployed.find(role)
+        return hosting is not None and is_pinned(hosting.role_class)
 
 
 def _matches_any(patterns: Iterable[str], name: str) -> bool:

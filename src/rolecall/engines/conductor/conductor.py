@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import anyio
@@ -48,7 +49,8 @@ class Conductor:
         self.result = RunResult(returned={}, states={}, digests={}, lost_nodes=run.lost_nodes, failures=run.failures)
         members = self._members = Membership(run, connections)
         self._nodes, self._lost, self._call = members.nodes, members.lost, members.call
-        self.places = RolePlaces(members.nodes, members.agent, members.call, self.routine_ended)
+        warn = partial(run.log, "warning")
+        self.places = RolePlaces(members.nodes, members.agent, members.call, self.routine_ended, run.deployed, warn)
         self.dormant: dict[str, tuple[str, ...]] = {}
         """The nodes that the engine opens when they are needed, with the names of their roles."""
         self._checkpointer: Checkpointer | None = None
@@ -302,6 +304,6 @@ class Conductor:
             lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
             stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=run.app.nodes,
             home=self.places.home, begun=self._at_work, app=run.app, places=self.places, workers=run.process_of,
-            lost=self._lost, targets=self.supervisor.targets,
+            lost=self._lost, targets=self.places.targets,
         )  # fmt: skip
         return self._handle

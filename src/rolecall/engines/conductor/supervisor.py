@@ -21,7 +21,6 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import HostedRole
 from rolecall.engines.recovery.migration import RolePlaces
-from rolecall.engines.targets import TargetRule
 from rolecall.runtime.hosting.pinning import is_pinned
 from rolecall.runtime.hosting.waits import NAMED
 
@@ -74,7 +73,7 @@ class Supervisor:
         self._sizes = sizes
         self._settings = run.app.recovery
         self._started = started_roles(run)
-        self.targets = TargetRule(run.deployed)
+        self._targets = places.targets
         self.restart_node: Callable[[str], Awaitable[None]] | None = None
         """Starts a lost node again, where the engine can."""
         self.outages: dict[RoleId, Outage] = {}
@@ -256,12 +255,12 @@ class Supervisor:
         against the targets.
         """
         roles = [outage.role for outage in leaving]
-        if not roles or (not is_retry and any(map(self.targets.is_held, roles))):
+        if not roles or (not is_retry and any(map(self._targets.is_held, roles))):
             return
         for node in self._run.app.nodes:
             if node == leaving[0].node or node in self._members.lost or (node in self._places.vacated and not is_retry):
                 continue
-            if all((is_retry and node == role.home) or not self.targets.why_excluded(role, node) for role in roles):
+            if all((is_retry and node == role.home) or not self._targets.why_excluded(role, node) for role in roles):
                 yield node
 
     async def _choose_target(self, leaving: list[Outage], is_retry: bool) -> str | None:

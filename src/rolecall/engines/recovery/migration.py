@@ -12,11 +12,13 @@ import anyio
 import msgspec
 
 from rolecall.app.node_role import MovedRole
+from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError, RolecallError, UnknownRole, nearest, summary_of
 from rolecall.core.ids import RoleId
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import DeployRequest, HostedRole
+from rolecall.engines.targets import TargetRule
 from rolecall.runtime.messaging.directory import NATIVE
 
 CHANGE_S: Final = 600.0
@@ -29,7 +31,7 @@ class RolePlaces:
     """Which roles are on which nodes, and the way from one to another.
 
     `agent` returns the agent of a node, `tell` calls a service of some of the `nodes`. `failed` is called with a role
-    that was lost on its way, and the error.
+    that was lost on its way, and the error. `warn` logs a warning about a role.
     """
 
     def __init__(
@@ -38,10 +40,14 @@ class RolePlaces:
         agent: Callable[[str], Agent],
         tell: Callable[..., Coroutine[Any, Any, Any]],
         failed: Callable[[RoleId, str, Exception, str | None], None],
+        deployed: Deployment,
+        warn: Callable[[str, str], None],
     ) -> None:
         self._nodes, self._agent, self._tell, self._failed = nodes, agent, tell, failed
         self.roles: dict[str, dict[RoleId, None]] = {}
         """The nodes that have the application, with the roles on each."""
+        self.targets = TargetRule(deployed, self.roles)
+        self._warn = warn
         self.mains: dict[RoleId, str] = {}
         """The main routines that the run waits for, and their nodes."""
         self.changing = anyio.Lock()
@@ -127,9 +133,10 @@ class RolePlaces:
         """
         if role.name == NATIVE:
             raise ConfigError(str(role), "a node's own role stays with the node")
-        there = [name for name, engine in self.later.items() if engine == to]
-        if there and to not in self.roles:
-            to = min(there, key=lambda name: len(self.roles.get(name, ())) + self._under_way[name])
+        if to in self.later.values() and to not in self.roles:
+            to = self._choose_on_engine(role, to)
+        elif why := self.targets.why_exposed(role, to):
+            self._warn(role, f"moving it to {to} weakens the privacy of the run: {why}")
         self._under_way[to] += 1
         try:
             await self.require_node(to)
@@ -137,6 +144,14 @@ class RolePlaces:
                 return await self._move(role, to, source)
         finally:
             self._under_way -= Counter([to])
+
+    def _choose_on_engine(self, role: RoleId, engine: str) -> str:
+        reasons = {name: self.targets.why_exposed(role, name) for name, its in self.later.items() if its == engine}
+        if not (allowed := [name for name, why in reasons.items() if not why]):
+            name, why = next(iter(reasons.items()))
+            hint = f"Declare a spare node: `spare: {{engine: {engine}, join: later}}`"
+            raise ConfigError(str(role), f"moving it to {name} would weaken the privacy of the run: {why}", hint=hint)
+        return min(allowed, key=lambda name: len(self.roles.get(name, ())) + self._under_way[name])
 
     async def wait_for_move(self, role: RoleId) -> None:
         """Return when a role is not on its way to another node."""
