@@ -80,7 +80,7 @@ def _exclude_stragglers(run: RunState, peers: list[RoleId], states: Mapping[Role
         run.warn_once(
             "model",
             f"{min(set(peers).difference(connected))} has lost contact with other peers and trained on without them. "
-            "The model of the run is that of a peer that has not",
+            "The run returns the model of a peer that stayed connected",
         )
     newest = max(states[peer].round for peer in connected)
 
