@@ -119,7 +119,8 @@ def test_the_planner_moves_a_role_from_a_starved_container_into_a_new_one(docker
         app,
         lambda: docker_engine.docker("update", "--cpus=0.1", container_of(docker_engine, "box")),
         engine="containers",
-        offload=Offloading(Thresholds(window_s=2)),
+        # The limit makes it ten times slower; a busy machine alone must not cause the move.
+        offload=Offloading(Thresholds(window_s=2, speedup=8)),
         monitor=loads.append,
     )
     assert (history.last("moved_from"), history.last("moved_to")) == ("box", "spare")
@@ -128,8 +129,9 @@ def test_the_planner_moves_a_role_from_a_starved_container_into_a_new_one(docker
     assert (0.1, 500 << 20) in {(load.cores, load.total_bytes) for load in loads if load.node == "box"}
 
 
-# With the default timeout the swarm notices the loss first, after about 15 s.
-@pytest.mark.parametrize("heartbeat_timeout_s", [8, None] if SOAK else [8])
+# With the default timeout the swarm notices the loss first, after about 15 s. A much shorter one would also lose
+# living nodes on a busy machine.
+@pytest.mark.parametrize("heartbeat_timeout_s", [12, None] if SOAK else [12])
 def test_a_swarm_of_three_engines_survives_the_loss_of_one(heartbeat_timeout_s):
     with start_swarm(3) as swarm:
 

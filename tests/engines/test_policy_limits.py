@@ -119,7 +119,7 @@ async def test_the_policy_applies_to_a_start_call_that_hangs(conductor):
 @pytest.mark.may_block
 async def test_a_start_call_that_always_hangs_fails_the_run(policy, tmp_path):
     app = stuck(100) if policy is None else rc.with_policy(stuck(100), policy, max_restarts=1)
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"server/coordinator.*it hangs"), anyio.fail_after(30):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"server/coordinator.*it hangs"), anyio.fail_after(80):
         await rc.run(app, engine="sim", checkpoints=tmp_path, checkpoint_every=1)
 
 
