@@ -65,7 +65,7 @@ def flawed(flaw: str, module: ModuleType) -> rc.App:
     return with_data(module.app(MODEL, shares(4), **QUICK, **on_a_ring(module)), "node2", data[flaw])
 
 
-FLAWS = {"empty": "the data set is empty", "nan": "is not finite|cannot be averaged"}
+FLAWS = {"empty": "the data ?set is empty", "nan": "is not finite|cannot be averaged"}
 
 
 @pytest.mark.parametrize("flaw", FLAWS)
@@ -98,7 +98,7 @@ def test_where_everybody_is_needed_the_run_ends_with_the_name_of_who_fails(modul
 @pytest.mark.parametrize("module", [gossip, dpsgd, adpsgd, wagma, ring_allreduce])
 def test_without_anybody_left_the_run_ends_with_the_first_error(module: ModuleType) -> None:
     app = module.app(MODEL, [ArrayDataset(data.x[:0], data.y[:0]) for data in shares(4)], **QUICK, **on_a_ring(module))
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"node\d/worker.*the data set is empty"):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"node\d/worker.*the data ?set is empty"):
         rc.run_sync(app, engine="sim")
 
 

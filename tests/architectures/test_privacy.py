@@ -288,7 +288,7 @@ def test_other_buffers_get_no_noise_and_reveal_nothing(kind, secure, caplog):
     final = run(build(3, model, batch_size=32, privacy=f"{kind}(0.1, noise_seed=1)", secure=secure)).final
     unchanged = {name for name in before if np.array_equal(final[name], before[name])}
     assert unchanged == {"mask", "seen", "running_mean", "layers.1.num_batches_tracked"}
-    assert caplog.text.count("whatever training does: mask, seen, running_mean") == 1
+    assert caplog.text.count("not updated by training: mask, seen, running_mean") == 1
 
 
 @pytest.mark.parametrize("bits", [32, 64])

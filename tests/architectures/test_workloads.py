@@ -35,11 +35,11 @@ def test_the_neighbours_fit_the_number_of_nodes(architecture: Any, count: int) -
 )
 def test_what_is_no_data_set_is_refused_with_what_to_give(data: Any) -> None:
     with pytest.raises(
-        rc.errors.ConfigError, match=r"is not a data set\. Give .* rolecall\.learn\.ArrayDataset\(x, y\)"
+        rc.errors.ConfigError, match=r"is not a data ?set\. Give .* rolecall\.learn\.ArrayDataset\(x, y\)"
     ):
         fedavg.app(MODEL, data)
     if not isinstance(data, (list, tuple)):
-        with pytest.raises(rc.errors.ConfigError, match="is not a data set"):
+        with pytest.raises(rc.errors.ConfigError, match="is not a data ?set"):
             gossip.app(MODEL, shares(2), test=data)
 
 
@@ -115,7 +115,7 @@ def test_what_a_data_set_of_torch_lacks_is_named() -> None:
 
 
 def test_without_data_there_are_no_clients() -> None:
-    with pytest.raises(rc.errors.ConfigError, match=r"data: there is no data set\. Give one for each client"):
+    with pytest.raises(rc.errors.ConfigError, match=r"data: there is no dataset\. Give one for each client"):
         fedavg.app(MODEL, [])
 
 

@@ -82,7 +82,7 @@ class ExchangeAggregator(PeerCaller):
             if self.averaging or self.mode == "active" or self.state.params is None:
                 raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
             if not await self.averageable({rc.caller(): theirs}, self.params, self.state.asked):
-                raise rc.Refused("not averaging with such a model")
+                raise rc.Refused("the model cannot be averaged")
             mine = self.params
             await self.merge(rc.caller(), theirs)
             return mine
@@ -193,7 +193,7 @@ def app(
 
     Args:
         model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one data set per node; or a single data set, or its name.
+        data: one dataset per node; or a single dataset, or its name.
         topology: the graph of the nodes; see `rolecall.app.topologies`. A `complete` graph includes late joiners.
         bipartite: nodes are alternately active and passive, as in the paper; edges should connect the two kinds.
         tries: how many neighbours are tried in turn when some refuse.

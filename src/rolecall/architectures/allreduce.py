@@ -136,11 +136,11 @@ class TreeAllReduce(AllReduceAggregator):
 
 
 class StepProgress(msgspec.Struct, frozen=True):
-    """How far a worker is.
+    """A worker's progress, as it reports it to the coordinator.
 
     Attributes:
-        has_gradient: it has computed the gradient of the step that was called last.
-        tolerates_losses: its deadline or its policy lets the run continue without other workers.
+        has_gradient: whether it has computed the gradient of the current step.
+        tolerates_losses: whether its deadline or failure policy lets the run continue without lost workers.
     """
 
     round: int
@@ -209,7 +209,10 @@ class AllReduceWorker(RejoiningReplica):
     async def join_formation(
         self, formation: int, aggregators: dict[rc.RoleId, rc.RoleId], round: int, source: rc.RoleId
     ) -> None:
-        """Prepare to take step `round` with some workers, given with their aggregators; `source` has its model."""
+        """Join a re-formed group at step `round`, downloading the model from `source` if this worker is behind.
+
+        `aggregators` maps each worker of the group to its aggregator.
+        """
         self._formation = formation
         self._gradient_round = None
         if self.state.round < round and await self.download_model(source) is None:
@@ -231,7 +234,7 @@ class AllReduceWorker(RejoiningReplica):
 
 
 class CoordinatorState(msgspec.Struct):
-    """The steps done."""
+    """The number of completed steps."""
 
     round: int = 0
 
@@ -240,8 +243,8 @@ class StepCoordinator(Tolerant):
     """Calls all workers for each step; their gradients do not pass through it.
 
     Args:
-        deadline_s: how long a step waits for late workers. One that is late or fails is excluded from one round, from
-            two the next time, then from four, and so on.
+        deadline_s: how long a step waits for stragglers. A worker that is late or fails is excluded for one round; the
+            exclusion doubles each time this happens.
     """
 
     workers: rc.Group[AllReduceWorker] = rc.many()
@@ -375,7 +378,9 @@ class StepCoordinator(Tolerant):
                 return
             if source in self.workers:
                 self._exclude(joined.failures)
-        raise rc.errors.CallerError(f"{self.id}: the workers keep failing while they re-form. See the log for why.")
+        raise rc.errors.CallerError(
+            f"{self.id}: the workers keep failing while they re-form. See the log for the cause."
+        )
 
     async def _abort_steps(self) -> rc.Replies[StepProgress]:
         workers = self.workers
@@ -445,7 +450,7 @@ def app(
 
     Args:
         model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one data set per node; or a single data set, or its name.
+        data: one dataset per node; or a single dataset, or its name.
         kind: the all-reduce algorithm.
         deadline_s: how long a step waits for late workers, or None for no limit. With a deadline, the run
             also continues without workers that are lost.

@@ -1,7 +1,8 @@
 """Asynchronous proactive data parallel, APDP (Zhao, Zhou and Gao 2021): PDP whose workers do not wait for the update.
 
-Only the paper's abstract was available. Beside what `pdp` assumes, we assume that a worker keeps accumulating at the
-old model until the new one arrives, and pushes those gradients, one version old, with the next update at full weight.
+Only the paper's abstract was available. In addition to the assumptions of `pdp`, we assume that a worker keeps
+accumulating gradients on the old model until the new one arrives. It pushes those gradients, which are one version
+stale, with the next update at full weight.
 """
 
 from __future__ import annotations

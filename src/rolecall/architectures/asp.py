@@ -1,4 +1,4 @@
-"""Asynchronous parallel, ASP (Dean et al. 2012): `w -= lr * g` for each push, and the worker pulls at once."""
+"""Asynchronous parallel, ASP (Dean et al. 2012): `w -= lr * g` for each push, and no worker waits for another."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ("AsynchronousServer", "app")
 
 
 class AsynchronousServer(GradientServer):
-    """Lets no worker wait, and makes a step with the full learning rate for each gradient."""
+    """Applies each gradient on arrival with the full learning rate; no worker waits."""
 
     def scale_lr(self, gradients: int) -> float:
         return 1.0
@@ -30,7 +30,7 @@ def app(
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; options as for `ps.app`.
 
-    With n workers a round has n steps where `ps` has one, so start from `lr` divided by n.
+    With n workers, a round has n steps instead of the one step of `ps`, so start with `lr` divided by n.
     """
     return parameter_server_app(
         "asp", AsynchronousServer, model, data, common, pushes="gradient", batch_size=batch_size, shards=shards

@@ -45,7 +45,7 @@ _SHARED_ELEMENTS = ("model", "test_data", "early_stopping", "sharing_method")
 
 
 class CooperativeWorker(Peer):
-    """Makes its local steps in each round, and mixes every `tau` rounds; subclasses define `mix`."""
+    """Takes local steps in each round, and mixes every `tau` rounds; subclasses define `mix`."""
 
     tau = 1
 
@@ -62,7 +62,7 @@ class MixingWorker(CooperativeWorker, AdaptThenCombine):
     """Mixes with its neighbours. The weight of a neighbour that is lost or late stays with the worker's own model.
 
     Args:
-        weights: the weight of each neighbour by its role, or one for all; None for those of Metropolis and Hastings.
+        weights: the weight of each neighbour by its role, or one for all; None for Metropolis-Hastings weights.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ def app(
     Args:
         model, data, sharing, epochs, keep_optimizer, deadline_s, common: as for `dpsgd.app`.
         tau: the number of rounds between two mixing steps; a round has `local_steps` steps (1 by default).
-        topology: W as a graph of the workers, with the weights of Metropolis and Hastings; by default "regular(4)".
+        topology: W as a graph of the workers, with Metropolis-Hastings weights; by default "regular(4)".
         weights: W as a symmetric matrix without negative entries, whose rows sum to 1. It has a row for each worker,
             and then one for each auxiliary variable.
         auxiliary: v, the number of auxiliary variables, on the nodes `auxiliary1` and so on. They need `weights`.

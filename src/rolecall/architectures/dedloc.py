@@ -1,7 +1,7 @@
-"""DeDLOC, distributed deep learning in open collaborations (Diskin and others 2021).
+"""DeDLOC, distributed deep learning in open collaborations (Diskin et al. 2021).
 
 Peers accumulate gradients at their own pace and publish their sample counts b_i. When these add up to the target batch
-size, all run one all-reduce, `g = sum_i b_i g_i / sum_i b_i`, and make the same optimizer step. A peer that has fallen
+size, all run one all-reduce, `g = sum_i b_i g_i / sum_i b_i`, and take the same optimizer step. A peer that has fallen
 behind downloads the state from another.
 
 Each peer reduces a fraction of the gradient that suits its bandwidth, and helpers without data may reduce the rest. So
@@ -37,7 +37,7 @@ __all__ = ("DeDLOCHelper", "DeDLOCWorker", "app", "balance_load")
 class DeDLOCWorker(SharedStepPeer):
     """Accumulates gradients until all workers together have `target_batch_size` samples.
 
-    `helpers` has the bandwidth of each helper by the name of its node, in the unit of the workers' `bandwidth`.
+    `helpers` maps the node name of each helper to its bandwidth, in the same unit as the workers' `bandwidth`.
     """
 
     reducers: rc.Group[PartReducer] = rc.many()
@@ -138,15 +138,16 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model, data: as for `dpsgd.app`. The step is that of the model's optimizer.
-        target_batch_size: the samples of all workers together after which they make a step. Each worker finishes the
-            batch that it has begun, so a step has somewhat more.
-        bandwidths: those of the workers, in any unit, for load balancing; a short list is repeated. By default all 1.
-        helpers: one bandwidth for each further node, `helper1` and so on, that only reduces gradients.
-        codec: compresses the gradients, such as `"half"`. It must keep every value.
-        deadline_s: how long a step waits for late workers, None for as long as they take.
-        common: see `rolecall.architectures.base.peers.Common`. A round is one step, and `batch_size` is that of one
-            gradient; `local_steps` other than 1 is refused.
+        model, data: as for `dpsgd.app`. Steps use the model's optimizer.
+        target_batch_size: the total number of samples, over all workers, that triggers a step. Each worker finishes its
+            current batch, so a step has slightly more.
+        bandwidths: the workers' bandwidths in any unit, for load balancing; a short list is repeated. By default all
+            are 1.
+        helpers: the bandwidths of additional nodes, `helper1` and so on, that only reduce gradients.
+        codec: a dense codec for the gradients, such as `"half"`.
+        deadline_s: how long a step waits for late workers, or None for no limit.
+        common: see `rolecall.architectures.base.peers.Common`. A round is one step, and `batch_size` is the size of one
+            local batch; `local_steps` other than 1 is refused.
     """
     _check_options("dedloc", target_batch_size, bandwidths, helpers)
     refuse_local_steps("dedloc", common)

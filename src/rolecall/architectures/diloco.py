@@ -1,6 +1,6 @@
 """DiLoCo, distributed low-communication training (Douillard et al. 2023), as a preset of federated averaging.
 
-From a common model `w`, each worker makes H steps of AdamW, whose moments it keeps from round to round. The server
+From a common model `w`, each worker takes H steps of AdamW, whose moments it keeps from round to round. The server
 takes `D = mean(w - w_i)` as the gradient of SGD with Nesterov momentum: `m = 0.9 m + D`, `w -= 0.7 (D + 0.9 m)`.
 """
 
@@ -50,7 +50,7 @@ class InnerState(msgspec.Struct):
 
 
 class InnerTrainer(Trainer):
-    """Makes `local_steps` steps a round, continuing its sequence of batches and the state of its optimizer.
+    """Takes `local_steps` steps per round, and keeps its batch order and optimizer state between rounds.
 
     A `TorchModel` for which no optimizer was chosen is trained with AdamW.
     """
@@ -109,7 +109,7 @@ class OuterNesterov(FedAvgM):
     def __init__(self, lr: float = OUTER_LR, beta: float = OUTER_MOMENTUM) -> None:
         check_positive("diloco", outer_lr=lr)
         if not 0 <= beta < 1:
-            raise ConfigError("diloco", f"outer_momentum is {beta}", hint="It is at least 0 and below 1")
+            raise ConfigError("diloco", f"outer_momentum is {beta}", hint="It must be at least 0 and below 1")
         super().__init__(lr, beta)
 
     def _step(self, params: Tensors, mean: Tensors, state: OptimizerState) -> tuple[Tensors, OptimizerState]:
@@ -133,12 +133,12 @@ def app(
 
     Args:
         model: as for `fedavg.app`. A torch module is trained with AdamW, unless its `TorchModel` has another optimizer.
-        data: a data set for each worker; or one, or the name of one.
+        data: one dataset per worker; or a single dataset, or its name.
         local_steps: H, the inner steps of a round.
         lr: the learning rate of the inner optimizer, or a function of the round.
         outer_lr: the learning rate of the outer optimizer.
         outer_momentum: its Nesterov momentum.
-        trainer: a role in the place of `InnerTrainer`.
+        trainer: a role that replaces `InnerTrainer`.
         options: those of `fedavg.app`, except for `epochs` and `keep_optimizer`. `optimizer` replaces the outer
             optimizer, `rule` the unweighted mean.
     """
@@ -146,7 +146,7 @@ def app(
     for name in ("epochs", "keep_optimizer"):
         if name in options:
             problem = f"{name} has no effect: a round is local_steps steps, and the optimizer is always kept"
-            raise ConfigError("diloco", problem, hint=f"Leave {name} out")
+            raise ConfigError("diloco", problem, hint=f"Remove {name}")
     has_own_outer = options.get("optimizer") is not None
     if has_own_outer and (outer_lr, outer_momentum) != (OUTER_LR, OUTER_MOMENTUM):
         raise ConfigError("diloco", "optimizer= overrides outer_lr and outer_momentum", hint="Remove one of them")

@@ -52,7 +52,7 @@ class SharedModel(msgspec.Struct, frozen=True):
 
 
 class EncodedSharedModel(SharedModel, frozen=True):
-    """What a sharing method sends instead of `params`."""
+    """A `SharedModel` that carries the output of a sharing method instead of `params`."""
 
     encoded: Encoded
 
@@ -62,7 +62,7 @@ class _DecodedModel(SharedModel, frozen=True):
 
 
 class DPSGDState(PeerState):
-    """The rounds done and the node's model; `owed` is unused, and only lets older checkpoints open."""
+    """The completed rounds and the node's model; `owed` is unused, and kept so that older checkpoints load."""
 
     owed: dict[rc.RoleId, list[int]] = {}
 
@@ -196,7 +196,7 @@ def app(
 
     Args:
         model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one data set per node; or a single data set, or its name.
+        data: one dataset per node; or a single dataset, or its name.
         topology: the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is resampled in each
             round, and a function `(round, ids, rng)` returns the edges of a round, from 1.
         sharing: what nodes send instead of whole models, such as `"jwins"`; see `rolecall.learn.sharing`.

@@ -2,7 +2,7 @@
 
 The workers are never set to a common model. Every `tau` rounds, each moves toward a center variable z, and z toward
 them: `x_i <- x_i - alpha (x_i - z)`, `z <- z + alpha sum_i (x_i - z)`. This is the synchronous algorithm, in its
-adapt-then-combine variant: `x_i` is the model after the round's step, where the paper takes the one before it.
+adapt-then-combine variant: `x_i` is the model after the round's step, whereas the paper uses the one before it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class CenterVariable(cosgd.AuxiliaryVariable):
 
 def _check_alpha(alpha: float, workers: int) -> None:
     if not 0 < alpha * workers <= 1 + 1e-9:
-        hint = f"With {workers} workers it is above 0 and at most 1/{workers}, so that z stays a mean of models"
+        hint = f"With {workers} workers it must be above 0 and at most 1/{workers}, so that z stays a mean of models"
         raise ConfigError("easgd", f"alpha is {alpha}", hint=hint)
 
 

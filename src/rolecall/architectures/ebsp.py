@@ -1,8 +1,8 @@
 """Elastic BSP (Zhao et al. 2019): the next barrier is placed where the workers are predicted to wait least.
 
-At a barrier, the server predicts the ends of each worker's next `lookahead` jobs from the duration of its last one, and
-ZipLine picks one end for each. Until its chosen job a worker pushes and pulls without waiting. With n workers, each
-gradient moves the model by `lr / n * g`, so a lookahead of 1 is BSP.
+At a barrier, the server predicts the finish times of each worker's next `lookahead` jobs from the duration of its last
+one, and ZipLine picks one finish time per worker. Until then, a worker pushes and pulls without waiting. With n
+workers, each gradient moves the model by `lr / n * g`, so a lookahead of 1 is BSP.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _ROUNDING = 1e-9  # equal spreads must not differ by the rounding of the clock
 
 
 def zipline(durations: Sequence[float], lookahead: int) -> list[int]:
-    """Return how many jobs each worker does, from 1 to `lookahead`, so that their ends are closest together.
+    """Return how many jobs each worker runs, from 1 to `lookahead`, so that their finish times are closest together.
 
-    The predicted ends are swept in order, holding the latest of each worker. Of equal spreads the earliest wins.
+    The predicted times are swept in order, keeping the latest of each worker. Ties go to the earliest barrier.
     """
     jobs = [1] * len(durations)
     held = [(duration, worker) for worker, duration in enumerate(durations)]
@@ -115,7 +115,7 @@ def app(
 ) -> rc.App:
     """Build an application for `rc.run` from a model and data; options as for `ps.app`.
 
-    `lookahead` is the most jobs that a worker does from one barrier to the next; 1 gives `ps`.
+    `lookahead` is the maximum number of jobs that a worker runs between two barriers; 1 gives `ps`.
     """
     check_count("ebsp", 1, lookahead=lookahead)
     return parameter_server_app(

@@ -33,9 +33,10 @@ Mode = Literal["oracle", "local", "timeout"]
 
 
 class PeerSampler(ChangingGraph):
-    """Draws who sends to whom in each round, for `count` nodes.
+    """Samples the receivers of each of `count` nodes in each round.
 
-    In the mode `local` the choices are independent. Every node samples all of them, so it knows whom to wait for.
+    In the mode `local`, nodes choose independently. Every node computes all choices, so it knows which peers to wait
+    for.
     """
 
     def __init__(self, mode: Literal["oracle", "local"], fanout: int, count: int) -> None:
@@ -78,7 +79,7 @@ class EpidemicNode(AdaptThenCombine):
 
 
 class ListeningNode(GossipNode):
-    """Trains, pushes, listens for `listen_s`, and averages the newest model of each sender, whatever its round."""
+    """Trains, pushes, listens for `listen_s`, and averages the latest model of each sender, from any round."""
 
     def __init__(
         self,
@@ -130,17 +131,17 @@ def app(
     """Build an application for `rc.run` from a model and data.
 
     Args:
-        model: as for `fedavg.app`; it must give gradients (`rolecall.learn.Differentiable`).
-        data: a data set for each node; or one, or the name of one.
+        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
+        data: one dataset per node; or a single dataset, or its name.
         mode: `oracle` samples a regular graph in each round. In `local`, each node samples its receivers independently.
             `timeout` sends in the same way, and then listens for a fixed time instead of waiting for its senders.
-        fanout: to how many others a node sends; `s` in the paper.
+        fanout: the number of peers that a node sends to; `s` in the paper.
         sharing: what nodes send instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.
         epochs: train for whole epochs in each round, instead of `local_steps` batches.
         keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
         listen_s: how long a node listens in the mode `timeout`, 0.1 s by default.
-        deadline_s: how long a round waits for its senders, None for as long as they take. In the mode `timeout`, how
-            long a node waits for a receiver to take its model, 5 s by default.
+        deadline_s: how long a round waits for its senders, or None for no limit. In the mode `timeout`, how
+            long a node waits for a receiver to accept its model, 5 s by default.
         common: see `rolecall.architectures.base.peers.Common`.
     """
     if mode not in get_args(Mode):

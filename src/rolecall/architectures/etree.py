@@ -179,7 +179,7 @@ def app(
     default.
 
     Args:
-        data: one data set per node; or a single data set, or its name, which `partition` splits among `nodes` (10 by
+        data: one dataset per node; or a single dataset, or its name, which `partition` splits among `nodes` (10 by
             default).
         clusters: the number of clusters in each layer below the root: (2,) gives two levels, (4, 2) three.
         steps: for each of these layers, how often a cluster averages per aggregation of the layer above.

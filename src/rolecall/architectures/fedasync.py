@@ -148,9 +148,9 @@ def app(
 
     Args:
         model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
-        local_steps: the batches in a client's job, instead of `epochs`.
+        local_steps: the number of batches in a client's job, instead of `epochs`.
         mixing: the weight of a model that is not stale, the paper's alpha.
-        halve_at: the versions of the server's model at each of which that weight is halved.
+        halve_at: the model versions at which that weight is halved.
         discount, discount_a, discount_b, max_staleness, concurrency: see `DiscountingServer`.
         mu: the weight of the proximal term in the clients' loss.
     """

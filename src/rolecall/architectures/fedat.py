@@ -34,7 +34,7 @@ __all__ = ("FedATServer", "Tier", "app")
 
 
 class Tier(msgspec.Struct):
-    """Clients of similar latency, the mean of their last round, and the number of their rounds."""
+    """A group of clients with similar latency, the mean model of their last round, and their round count."""
 
     members: list[rc.RoleId]
     model: Tensors
@@ -176,7 +176,7 @@ def app(
 
     Args:
         model, data, epochs, batch_size, keep_optimizer: as for `fedavg.app`.
-        local_steps: the batches in a client's job, instead of `epochs`.
+        local_steps: the number of batches in a client's job, instead of `epochs`.
         tiers: M, the number of tiers; with fewer clients, each is a tier.
         fraction: the fraction of a tier's clients that train in each of its rounds.
         mu: the weight of the proximal term in the clients' loss, the paper's lambda.

@@ -157,10 +157,10 @@ def app(
 
     Args:
         model: an `nn.Module`, its class, or any `rolecall.learn.Model`.
-        data: one data set per client; or a single data set, or its name, which `partition` splits among `clients` (10
+        data: one dataset per client; or a single dataset, or its name, which `partition` splits among `clients` (10
             by default).
-        test: the data on which the global model is tested after each round; by default the test split of a named data
-            set. Without either, every client holds out a fifth of its data, on which the metrics `client_accuracy` and
+        test: the data on which the global model is tested after each round; by default the test split of a named
+            dataset. Without either, every client holds out a fifth of its data, on which `client_accuracy` and
             `client_loss` are measured. Data that clients hold out themselves is always used for testing too.
         test_every: the number of rounds from one test to the next; the last round is always tested.
         devices, network: the clients' hardware on the engine `sim`: a profile, a mix, or a list with an entry for each

@@ -133,10 +133,10 @@ def app(
 
     Args:
         model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
-        local_steps: the batches in a client's job, instead of `epochs`.
-        buffer_size: K, the updates in one step of the server.
+        local_steps: the number of batches in a client's job, instead of `epochs`.
+        buffer_size: K, the number of updates in one step of the server.
         server_lr: the learning rate of that step.
-        optimizer: takes that step as its gradient, such as `FedAdam()`; by default the step is added to the model.
+        optimizer: a server optimizer such as `FedAdam()`; by default the step is added to the model.
         distinct: a client whose update is in the buffer waits for the step, so that a step has K different clients.
             With fewer than K clients, K is the number of clients.
         discount, discount_a, discount_b, max_staleness, concurrency: see `fedasync.DiscountingServer`.

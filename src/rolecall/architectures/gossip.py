@@ -38,7 +38,7 @@ class AgedModel(msgspec.Struct, frozen=True):
 
 
 class EncodedAgedModel(AgedModel, frozen=True):
-    """What a sharing method pushes instead of `params`."""
+    """An `AgedModel` that carries the output of a sharing method instead of `params`."""
 
     encoded: Encoded
 
@@ -85,7 +85,7 @@ class PushAggregator(PeerCaller):
 
 
 class GossipState(PeerState):
-    """The rounds done, the node's model, and its age."""
+    """The completed rounds, the node's model, and its age."""
 
     age: int = 0
 
@@ -171,7 +171,7 @@ def app(
 
     Args:
         model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one data set per node; or a single data set, or its name.
+        data: one dataset per node; or a single dataset, or its name.
         topology: the graph of the nodes; see `rolecall.app.topologies`. A `complete` graph includes late joiners.
             It may change from round to round, as in `dpsgd.app`.
         sharing: what nodes push instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.

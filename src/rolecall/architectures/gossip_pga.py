@@ -5,8 +5,8 @@ of all workers instead, which removes the disagreement that a sparse graph leave
 
 With `adaptive` (Gossip-AGA), H grows as the loss falls: `H = ceil(F_init / F * H_init)`. The rule was not checked
 against the authors' code, and we assumed the following. F is the mean over the workers of the training loss in the
-round of a global average. `F_init` starts as the first F, and moves halfway to each further F during the warm-up. A
-loss that is not positive leaves H as it is.
+round of a global average. `F_init` starts as the first F, and moves halfway to each new F during the warm-up. A
+loss that is not positive leaves H unchanged.
 """
 
 from __future__ import annotations
@@ -158,9 +158,9 @@ def app(
 
     Args:
         model, data, topology, epochs, keep_optimizer, common: as for `dpsgd.app`.
-        period: H, the rounds from one global average to the next; with `adaptive`, its first value.
+        period: H, the number of rounds between two global averages; with `adaptive`, its initial value.
         adaptive: let the period grow as the training loss falls.
-        warmup: the rounds during which an adaptive period stays as it is, while `F_init` is measured.
+        warmup: the number of rounds for which an adaptive period stays fixed, while `F_init` is measured.
         sharing: what neighbours send each other, as for `dpsgd.app`. Global averages are always exact.
         deadline_s: how long a round waits for neighbours; a global average waits H times as long.
     """

@@ -103,7 +103,7 @@ class Cell(Learner, TreeHead, GradientStepper):
 
 
 class CellKeeper(rc.Extension, TreeKeeper, RoundCoordinator):
-    """Extends the coordinator of the macro cell: the other cells adopt the devices of a cell while that is lost."""
+    """Extends the macro cell's coordinator: while a cell is lost, the other cells adopt its devices."""
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         await self.repair_tree(round)

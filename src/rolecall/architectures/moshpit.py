@@ -1,11 +1,11 @@
 """Moshpit SGD (Ryabinin, Gorbunov, Plokhotnyuk and Pekhimenko 2021).
 
-The peers sit in the cells of a grid with side M and d dimensions. After its local steps, a peer averages its model with
-the peers whose cells differ only along one axis, the next axis each time. The group then deals out new positions along
-that axis. On a full grid, d averages give the exact mean of all models; on a grid with holes, the models approach it.
+The peers occupy the cells of a d-dimensional grid with side M. After its local steps, a peer averages its model with
+the peers whose cells differ only along one axis; the axis changes each time. The group then shuffles its positions
+along that axis. On a full grid, d averages give the exact mean of all models; with empty cells, the models approach it.
 
 The paper finds groups through a distributed hash table. Here every peer derives the whole grid from the common seed,
-and matchmaking finds out who in a group is alive and ready.
+and matchmaking determines which members of a group are alive and ready.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ class MoshpitState(PeerState):
 
 
 class MoshpitWorker(CatchUpPeer):
-    """Makes `local_steps` steps, then averages `averages` times, each time in a group of at most `group_size`."""
+    """Takes `local_steps` steps, then averages `averages` times, each time in a group of at most `group_size`."""
 
     state = rc.State(MoshpitState)
     grid_peers: rc.Group[MoshpitWorker] = rc.many("members")
     planned_peers: list[rc.RoleId] | None = rc.element(optional=True)
-    """All peers of the application. Those that are away at the start need a cell too, so that all have one grid."""
+    """All peers of the application, including those absent at the start, so that every peer builds the same grid."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class MoshpitWorker(CatchUpPeer):
         return None if self._was_late and self.deadline_s is not None else self.model_round
 
     def enter_group(self, step: int) -> list[rc.RoleId]:
-        """Return this peer's group in an averaging step, from 0, and deal all groups their new positions."""
+        """Return this peer's group in an averaging step (counted from 0), and shuffle the positions in all groups."""
         side, cells = self.state.side, self.state.cells
         grid = np.arange(len(cells)).reshape([side] * _count_dimensions(side, len(cells)))
         axis = step % grid.ndim
@@ -107,7 +107,7 @@ class MoshpitWorker(CatchUpPeer):
 
 
 def list_planned_peers(count: int) -> list[rc.RoleId]:
-    """Return the element `planned_peers` for the nodes that the builder makes."""
+    """Return the element `planned_peers` for the nodes that the builder creates."""
     return name_members("worker", count)
 
 
@@ -141,8 +141,8 @@ def app(
         model, data, epochs, keep_optimizer: as for `dpsgd.app`.
         group_size: the side M of the grid, which gets as many dimensions d as it needs for all nodes.
         averages: the number of group averages after the local steps of a round. With d, a full grid is in sync.
-        codec: compresses the models, such as `"half"`. It must keep every value; changes below its precision are lost.
-        deadline_s: how long a group waits for late members, None for as long as they take.
+        codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
+        deadline_s: how long a group waits for late members, or None for no limit.
         common: see `rolecall.architectures.base.peers.Common`.
     """
     _check_options("moshpit", group_size, averages)

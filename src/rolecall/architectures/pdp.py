@@ -1,10 +1,10 @@
 """Proactive data parallel, PDP (Zhao, Zhou and Gao 2021): the server decides when to update, so stragglers do less.
 
-Workers accumulate gradients at the model they pulled, batch after batch. When the server asks, each pushes its mean
-gradient g_i of c_i samples and waits, and the server steps by `w -= lr * sum(c_i g_i) / sum(c_i)`.
+Workers accumulate gradients on the model that they pulled. When the server asks, each pushes its mean gradient g_i
+over c_i samples and waits, and the server applies `w -= lr * sum(c_i g_i) / sum(c_i)`.
 
 Only the paper's abstract was available, so these are assumptions: the server asks when the workers have reported
-`samples` samples together, or after `period_s`; neither is tuned during the run; a worker first finishes its batch.
+`samples` samples in total, or after `period_s`; neither is tuned during the run; a worker first finishes its batch.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class BatchCounter(msgspec.Struct):
 
 
 class AccumulatingWorker(PushWorker):
-    """Accumulates gradients until the server asks for them, or it has `samples` samples by itself.
+    """Accumulates gradients until the server asks for them, or until it alone has processed `samples` samples.
 
-    It logs each push with the metrics `first_batch`, `batches`, and `stale_batches` (those at the model before).
+    It logs each push with the metrics `first_batch`, `batches`, and `stale_batches` (computed on the previous model).
     """
 
     counter = rc.State(BatchCounter)
@@ -110,7 +110,7 @@ class AccumulatingWorker(PushWorker):
 
 
 class ProactiveServer(GradientServer):
-    """Asks all workers for their gradients once they have read `samples` samples together, or after `period_s`."""
+    """Asks all workers for their gradients once they have processed `samples` samples in total, or after `period_s`."""
 
     accumulators: rc.Group[AccumulatingWorker] = rc.many("trainers")
     workers_keep_training: ClassVar[bool] = False

@@ -1,9 +1,8 @@
 """PR-SGD, parallel restarted SGD (Yu, Yang and Zhu 2019), also known as local SGD.
 
-In each round every worker makes its local steps from the common model, and all continue from the unweighted mean of
-the results. That is cooperative SGD whose W is the mean of all, computed by an all-reduce. It is the adapt-then-combine
-variant: a step's gradient is that of the averaged model. With a time budget, each worker makes as many steps as fit in
-it, which is the paper's variant for heterogeneous workers.
+In each round, every worker takes local steps from the common model, and all continue from the unweighted mean of the
+results. This is cooperative SGD with uniform mixing, computed by an all-reduce, in its adapt-then-combine variant. With
+a time budget, each worker takes as many steps as fit in it, which is the paper's variant for heterogeneous workers.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class RestartedState(PeerState):
 
 
 class RestartedWorker(CatchUpPeer, CooperativeWorker):
-    """Makes `local_steps` steps, or as many of them as fit in `budget_s` seconds, and then averages with all others.
+    """Takes `local_steps` steps, or as many of them as fit in `budget_s` seconds, and then averages with all others.
 
     With a budget, it logs the steps of each round as the metric `steps`.
     """
@@ -105,10 +104,10 @@ def app(
         model, data, epochs, keep_optimizer: as for `dpsgd.app`.
         budget_s: the seconds for which each worker trains in a round, on its own clock; None for a fixed number of
             steps. Simulated nodes need `devices`, without which a step takes no time.
-        codec: compresses the models, such as `"half"`. It must keep every value; changes below its precision are lost.
-        deadline_s: how long an average waits for late workers, None for as long as they take.
-        common: see `rolecall.architectures.base.peers.Common`. `local_steps` (8) are the steps between two averages;
-            with a budget they are a limit (1000).
+        codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
+        deadline_s: how long an average waits for late workers, or None for no limit.
+        common: see `rolecall.architectures.base.peers.Common`. `local_steps` is the number of steps between two
+            averages (8 by default); with a budget it is their maximum (1000 by default).
     """
     _check_budget("prsgd", budget_s, epochs)
     local_steps = LOCAL_STEPS if budget_s is None else MAX_STEPS

@@ -24,13 +24,14 @@ def app(
     shards: int = 1,
     **common: Unpack[ServerSettings],
 ) -> rc.App:
-    """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, but 100 rounds.
+    """Build an application for `rc.run` from a model and data; options as for `fedavg.app`, with 100 rounds by default.
 
     A round is as many gradients as there are workers. `lr` is the learning rate of the model's optimizer, which runs on
-    the server. `deadline_s` limits each job, and `quorum` is how many workers must be left.
+    the server. `deadline_s` limits each job, and `quorum` is how many workers must remain.
 
     Args:
-        batch_size: the samples of one gradient; by default that of the `DataLoader` that the data came in, or else 32.
+        batch_size: the number of samples per gradient; by default that of the `DataLoader` that provides the data, or
+            else 32.
         shards: the number of nodes that the model's tensors and their optimizer state are divided among.
     """
     return parameter_server_app(

@@ -28,7 +28,7 @@ _TINY_LOSS = 1e-10  # as in the authors' code, so that a loss of 0 can be raised
 
 
 class LossReportingTrainer(Trainer):
-    """Adds the metrics `initial_loss`, that of the received model on the training data, and `lr` to its update."""
+    """Adds two metrics to its update: `initial_loss`, the training loss of the received model, and `lr`."""
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         evaluate = computation(self.model.evaluate, self.model, self.data)
@@ -38,7 +38,7 @@ class LossReportingTrainer(Trainer):
 
 
 class FairCoordinator(Coordinator):
-    """Merges the updates by the step of q-FedAvg."""
+    """Aggregates the updates with the q-FedAvg step."""
 
     def __init__(self, rounds: int, q: float = 1.0, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
         super().__init__(rounds, quorum, deadline_s)

@@ -2,10 +2,10 @@
 
 Workers compute gradients while they communicate. In each round a few random workers are probed, and the first of them
 with a gradient starts a partial all-reduce, in which workers without one contribute nothing. With Q the contributors
-among n workers, all make the step `x <- x - lr * (|Q| / n) * mean_{i in Q} g_i`. A gradient that is late for its round
+among n workers, all take the step `x <- x - lr * (|Q| / n) * mean_{i in Q} g_i`. A gradient that is late for its round
 goes into the worker's next contribution.
 
-This rests on the paper's abstract and on secondary descriptions. We assumed that:
+This implementation is based on the paper's abstract and on secondary descriptions. We assumed that:
 
 - the probed workers come from the common seed, so that no controller is needed;
 - a worker computes at most one gradient for each version of the model;
@@ -43,7 +43,7 @@ class RNAState(SharedStepState):
     """A peer's state, and its gradients.
 
     Attributes:
-        cached: the gradients that it has not contributed yet, by the version of the model, which is its round.
+        cached: the gradients that it has not contributed yet, keyed by the model version (its round).
         last_version: the version of its newest gradient.
         last_contribution: the last round, from 0, whose all-reduce it has entered.
     """
@@ -156,8 +156,9 @@ def app(
 
     Args:
         model, data: as for `dpsgd.app`.
-        probes: how many random workers may start the all-reduce of a round. More make rounds shorter and emptier.
-        codec: compresses the gradients, such as `"half"`. It must keep every value.
+        probes: how many random workers may start the all-reduce of a round. More probes give shorter rounds with
+            fewer gradients.
+        codec: a dense codec for the gradients, such as `"half"`.
         deadline_s: how long a round waits for the probed workers, and for workers that do not answer.
         common: see `rolecall.architectures.base.peers.Common`. A round is one step; `local_steps` other than 1 is
             refused.

@@ -1,6 +1,6 @@
 """SelSync, selective synchronization (Tyagi and Swany 2023, algorithm 1).
 
-Every worker always makes its local step, and tracks the relative change of its smoothed squared gradient norm,
+Every worker always takes its local step, and tracks the relative change of its smoothed squared gradient norm,
 `D = |E(t) - E(t-1)| / E(t-1)`. The workers then exchange one bit each. If any has `D >= delta`, all average their
 parameters (adapt-then-combine). With `delta` 0 they do so after every step, which for plain SGD is BSP.
 
@@ -69,9 +69,9 @@ class SelSyncState(PeerState):
 
 
 class SelSyncWorker(CatchUpPeer, CooperativeWorker):
-    """Makes local steps, and averages with all others when any worker's gradient has changed by `delta` or more.
+    """Takes local steps, and averages with all others when any worker's gradient has changed by `delta` or more.
 
-    With each report it logs `synchronized`, the number of averages since the one before.
+    Each report logs `synchronized`, the number of averages since the previous report.
     """
 
     state = rc.State(SelSyncState)
@@ -166,9 +166,9 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
 
 
 def relative_change(values: Sequence[float], window: int, smoothing: float) -> float:
-    """Return by which fraction the last value has changed the smoothed mean; 0 for the first value.
+    """Return the relative change of the smoothed mean that the last value caused; 0 for the first value.
 
-    The mean is that of the last `window` values, weighted by `(1 - smoothing) ** age`.
+    The mean is over the last `window` values, weighted by `(1 - smoothing) ** age`.
     """
     if len(values) < 2:
         return 0.0
@@ -204,16 +204,16 @@ def app(
 
     Args:
         model: as for `dpsgd.app`. With `train=` or personal layers, the length of a step divided by the learning rate
-            stands for the norm of the gradient.
-        data: a chunk for each worker; or one data set, or the name of one, which `partition` splits.
-        delta: the relative change from which a worker asks for an average.
+            is used as the gradient norm.
+        data: one chunk per worker; or a single dataset, or its name, which `partition` splits.
+        delta: the relative change at which a worker requests an average.
         window: the number of squared gradient norms that are smoothed.
         smoothing: the factor of the exponential smoothing; by default the number of workers divided by 100.
         rotate: **every worker reads every chunk**, so the data must be readable on all nodes. With False, each worker
             reads only its own.
-        codec: compresses the models, such as `"half"`. It must keep every value; changes below its precision are lost.
-        deadline_s: how long a step waits for late workers, None for as long as they take.
-        common: see `rolecall.architectures.base.peers.Common`. The bits are exchanged every `local_steps` (1) steps.
+        codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
+        deadline_s: how long a step waits for late workers, or None for no limit.
+        common: see `rolecall.architectures.base.peers.Common`. Workers vote every `local_steps` steps (default 1).
     """
     _check_threshold(delta, window, smoothing)
     parameters = BuilderParameters("selsync", rounds=200, lr=0.3)

@@ -1,4 +1,4 @@
-"""WAGMA-SGD, wait-avoiding group model averaging (Li, Ben-Nun, Nadiradze and others 2020).
+"""WAGMA-SGD, wait-avoiding group model averaging (Li, Ben-Nun, Nadiradze et al. 2020).
 
 After each step, a worker averages its model within a group that changes at every step, without waiting for slow
 members. The first member to be ready triggers the sum, and members that are not ready contribute their model from the
@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 class Contribution(msgspec.Struct, frozen=True):
-    """A worker's model after one of its steps, from 0; -1 is before the first."""
+    """A worker's model after one of its steps (counted from 0); step -1 is the initial model."""
 
     params: Tensors
     step: int
@@ -83,7 +83,7 @@ class GroupAggregator(Tolerant):
 
     @rc.service
     async def regroup(self, nodes: list[str], step: int) -> None:
-        """After a step, form the groups from the members on these nodes; all members get the same list."""
+        """Form the groups after `step` from the members on these nodes; all members must get the same list."""
         members = self.members
         self.all = members.only(who for who in members if who.home in nodes or who == self.id)
         for abandoned in [earlier for earlier in self.means if earlier < step]:
@@ -195,7 +195,7 @@ class WAGMAWorker(Matchmaker, Peer):
         except rc.errors.RoleLost as lost:
             self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
         except (TimeoutError, rc.errors.DeadlineExceeded):
-            self.logger.info("keeps its own model in round %d: the average has passed the deadline", round + 1)
+            self.logger.info("keeps its own model in round %d: the average missed the deadline", round + 1)
         return None
 
     def group_deadline_s(self) -> float | None:
@@ -237,7 +237,7 @@ def app(
 
     Args:
         model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one data set per node; or a single data set, or its name.
+        data: one dataset per node; or a single dataset, or its name.
         size: the group size, a power of two. The paper uses about the square root of the number of nodes.
         tau: the number of steps between two global averages.
         deadline_s: how long a group waits for a member that does not answer; the global average waits `tau` times as

@@ -1,4 +1,4 @@
-"""Roles that architectures share: trainers, aggregators, coordinators, and the small ones around them."""
+"""Roles that architectures share: trainers, aggregators, coordinators, selectors and testers."""
 
 from __future__ import annotations
 

@@ -73,9 +73,9 @@ class CollectiveAggregator(UpdateAggregator):
 
     @rc.service
     async def streamed_weighting(self) -> Weighting | None:
-        """Return the weighting with which a caller may average the updates itself, and pass `aggregate` their mean.
+        """Return the weighting that a caller may use to average the updates itself before calling `aggregate`.
 
-        Returns None if this aggregator needs all updates: for its rule, or because a subclass overrides a method.
+        Returns None if the aggregator needs the individual updates, because of its rule or an overridden method.
         """
         rule = None if overrides(self, CollectiveAggregator, ("aggregate",)) else self._streamed_rule()
         return None if rule is None else rule.weighting
@@ -245,10 +245,10 @@ class GradientAggregator(GradientStepper):
 
     @rc.service
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
-        """Return `params` after the step of a round, from 1."""
+        """Return `params` after the optimizer step of a round (counted from 1)."""
         return await self.stepped(gradients, params, round)
 
     @rc.service
     async def accepts_mean(self) -> bool:
-        """Return whether a caller may pass `apply` the mean of the gradients: not if a subclass overrides a method."""
+        """Return whether `apply` accepts pre-averaged gradients; False if a subclass overrides a method."""
         return not overrides(self, GradientAggregator, ("apply", *STEP_HOOKS))

@@ -14,9 +14,9 @@ _ROUNDING = 1e-9  # virtual time is a sum of floats: five steps of 0.2 s must fi
 def steps_within(budget_s: float, max_steps: int) -> Iterator[int]:
     """Yield 0, 1, ... for as long as another step is expected to end within `budget_s` seconds.
 
-    A step is the body of the caller's loop, timed on the node's clock, virtual or real. The next one is expected to
-    take as long as the earlier ones did on average. There is always a first step, however long it takes. `max_steps`
-    ends the loop where steps take no time, as on a simulated node without a device.
+    A step is the body of the caller's loop, timed on the node's virtual or real clock. The next step is predicted to
+    take the average time of the earlier ones. The first step always runs. `max_steps` ends the loop when steps take no
+    time, as on a simulated node without a device.
     """
     began_s = anyio.current_time()
     for step in range(max_steps):

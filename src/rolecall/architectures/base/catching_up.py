@@ -29,12 +29,12 @@ MAJORITY_POLL_S: Final = 0.05
 
 
 class CommonModel(msgspec.Struct, frozen=True):
-    """The model after a number of rounds, and what else all peers share.
+    """The model after a number of rounds, with any other state that all peers share.
 
     Attributes:
-        params: None if the peer may not disclose its model, or has none yet.
-        memory: the optimizer's state, if all peers make the same steps.
-        extra: plain data of an architecture.
+        params: None if the peer must not disclose its model, or has none yet.
+        memory: the optimizer state, if all peers take identical steps.
+        extra: architecture-specific plain data.
     """
 
     round: int
@@ -77,17 +77,17 @@ class RejoiningReplica(Replica):
         optional=True
     )
     reconnects: ClassVar[bool] = True
-    """Its node keeps dialling the nodes that have become unreachable."""
+    """Whether the node keeps trying to reconnect to unreachable nodes."""
     shares_optimizer: ClassVar[bool] = False
-    """Whether all replicas make the same steps, so that the optimizer's state is downloaded with the model."""
+    """Whether all replicas take identical steps, so that the optimizer state is downloaded with the model."""
     _changed: anyio.Event | None = None
 
     # ------------------------------------------------------------------------------------------- the one that is behind
 
     async def rejoin_peers(self) -> None:
-        """Download the model of a peer that is ahead, if this replica was away; call it before each round.
+        """Download the model of a peer that is ahead, if this replica was absent. Call this before each round.
 
-        A replica that is cut off from most of its peers first waits for as long as its node tries to reconnect.
+        A replica that is cut off from most of its peers first waits while its node tries to reconnect.
         """
         absences = self._absences
         if absences.missing:
@@ -100,7 +100,7 @@ class RejoiningReplica(Replica):
                 await self.download_model(source)
 
     async def catch_up(self, params: Tensors, round: int) -> Tensors:
-        """Return the model of a peer that has finished a round, from 0, for which this replica was too late.
+        """Return the model of a peer that has finished `round` (counted from 0), which this replica missed.
 
         Returns `params` if no other peer is left.
 
@@ -122,7 +122,7 @@ class RejoiningReplica(Replica):
         return params
 
     async def download_model(self, source: rc.RoleId) -> Tensors | None:
-        """Continue from the model of a peer and return it; return None if the peer fails or its model does not fit."""
+        """Download, load and return a peer's model; return None if the peer fails or its model is incompatible."""
         peers = self.peer_replicas
         deadline_s = None if self.deadline_s is None else PATIENCE * self.deadline_s
         asked = peers.only([source] if source in peers else []).within(quorum=0, deadline_s=deadline_s)
@@ -141,11 +141,11 @@ class RejoiningReplica(Replica):
         return params
 
     async def agree_on_skipping(self, model_round: int) -> int:
-        """Return the round up to which this replica skips, given that of the downloaded model."""
+        """Return the round that this replica skips to, given the round of the downloaded model."""
         return model_round
 
     async def adopt_model(self, found: CommonModel) -> None:
-        """Take over what another peer's `describe_model` has returned."""
+        """Load the model and state that another peer's `describe_model` returned."""
         state = self.state
         state.params = found.params
         state.stopping = found.stopping or state.stopping
@@ -153,7 +153,7 @@ class RejoiningReplica(Replica):
             state.memory = found.memory | _select_memory(state.memory, is_personal=True)
 
     async def skip_round(self) -> None:
-        """Count a round that the downloaded model includes."""
+        """Advance by one round without training, because the downloaded model already includes it."""
         self.state.round += 1
         if self.state.round >= min(self.state.downloaded_round, self.rounds):
             await self.report_round(self.state.round, self.current_params)
@@ -171,7 +171,7 @@ class RejoiningReplica(Replica):
         return max(self.state.round, self.state.downloaded_round)
 
     def describe_model(self) -> CommonModel:
-        """Return what a peer that is behind needs; subclasses add to it."""
+        """Return the model and state that a lagging peer downloads; subclasses can add to it."""
         memory = _select_memory(self.state.memory, is_personal=False) if self.shares_optimizer else NO_TENSORS
         return CommonModel(self.model_round, self.current_params, memory, stopping=self.state.stopping)
 
@@ -182,7 +182,7 @@ class RejoiningReplica(Replica):
 
     @rc.service(concurrent=True, allow="peer_replicas")
     async def wait_for_round(self, round: int) -> None:
-        """Return when this replica has the model after a round, from 1."""
+        """Wait until this replica has finished `round` (counted from 1)."""
         await self.wait_until(lambda: self.state.round >= round)
 
     async def report_round(self, round: int, params: Tensors) -> None:
@@ -231,7 +231,7 @@ class RejoiningReplica(Replica):
 
     @rc.service(concurrent=True)
     async def answer_greeting(self, greeting: PeerGreeting) -> PeerGreeting:
-        """Agree with the caller on the first round that neither has begun; they exchange again from then on."""
+        """Agree with the caller on the first round that neither has started; they resume exchanging in that round."""
         self._note_greeting(rc.caller(), greeting)
         self.resume_exchange(rc.caller(), self._next_round)
         return self._make_greeting(rc.caller())
@@ -250,7 +250,7 @@ class RejoiningReplica(Replica):
         return self.model_round
 
     def resume_exchange(self, who: rc.RoleId, round: int) -> None:
-        """Note that nothing is exchanged with a peer before a round, from 0."""
+        """Record that the exchange with a peer resumes in `round` (counted from 0)."""
         self.state.rejoined[who] = max(round, self.state.rejoined.get(who, 0))
 
 

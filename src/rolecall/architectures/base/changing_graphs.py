@@ -30,7 +30,7 @@ class _Drawn(NamedTuple):
 
 
 class ChangingGraph:
-    """A graph for each round, which every node derives from the run's seed without a message.
+    """A graph for each round, which every node derives from the run's seed without communication.
 
     A node that lags behind gets the graph of its own round. The nodes of one process share the sampled graphs.
     """
@@ -50,11 +50,11 @@ class ChangingGraph:
         return True
 
     def receivers_of(self, role: rc.Role, round: int) -> set[rc.RoleId]:
-        """Return whom a role sends to in a round, from 0."""
+        """Return the peers that a role sends to in a round (counted from 0)."""
         return self._graph(role, round).receivers[role.id]
 
     def senders_to(self, role: rc.Role, round: int) -> set[rc.RoleId]:
-        """Return who sends to a role in a round, from 0."""
+        """Return the peers that send to a role in a round (counted from 0)."""
         return self._graph(role, round).senders[role.id]
 
     def _graph(self, role: rc.Role, round: int) -> _Drawn:
@@ -98,7 +98,7 @@ def make_graph(topology: Any, role: str, count: int, has_labels: bool = True) ->
         return ChangingGraph(topology, name_members(role, count))
     match parse_changing(topology) if isinstance(topology, str) else None:
         case ("dynamic", None):
-            raise ConfigError("topology", "dynamic needs a random graph to draw", hint="Write dynamic(regular(4))")
+            raise ConfigError("topology", "dynamic needs a random graph to sample", hint="Write dynamic(regular(4))")
         case ("dynamic", text):
             return ChangingGraph(lambda round, ids, rng: text, name_members(role, count))
         case ("knn", k) if has_labels:

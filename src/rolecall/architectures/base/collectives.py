@@ -103,9 +103,9 @@ class AllReduceAggregator(rc.Role):
 
     @rc.service(concurrent=True)
     async def reform(self, among: list[rc.RoleId], formation: int) -> None:
-        """Sum with these members from now on. All get the same `formation`, which is larger than any before.
+        """Set the members of future sums. All must pass the same `formation`, larger than any earlier one.
 
-        Parts that were sent in earlier formations are ignored, so a step that has failed can be repeated.
+        Chunks that were sent in earlier formations are ignored, so a failed step can be repeated.
         """
         self._formed = among
         self._formation = formation
@@ -140,7 +140,7 @@ class AllReduceAggregator(rc.Role):
 
     @property
     def ring(self) -> rc.Group[AllReduceAggregator]:
-        """The members whose vectors are summed, in the order that all of them see."""
+        """The members whose vectors are summed, in an order that is the same on all of them."""
         return self._among or self.all or self.members
 
     @property
@@ -149,11 +149,11 @@ class AllReduceAggregator(rc.Role):
         return self.ring.rank(self.id)
 
     async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:
-        """Send a part of a sum to the member of this rank; `of` is the whole vector."""
+        """Send a chunk of a sum to the member of this rank; `of` is the whole vector."""
         await self.ring.at(rank).parts.put(PartialSum(step, hop, of.size, data, self._formation))
 
     async def receive(self, rank: int, step: int, hop: int, of: Vector) -> Vector:
-        """Wait for the part that the member of this rank sends; raise `WrongType` when its vector differs in length."""
+        """Wait for the chunk from the member of this rank; raise `WrongType` if its vector has another length."""
         source = self.ring.ids[rank % len(self.ring)]
         with OpenWait(self._host, "all-reduce", step + 1, lambda: [source]):
             part = await self.parts.take(_make_key(step, hop, self._formation), source=source)
@@ -162,7 +162,7 @@ class AllReduceAggregator(rc.Role):
         return part.data
 
     async def added(self, mine: Vector, theirs: Vector) -> Vector:
-        """Return the sum of two parts."""
+        """Return the sum of two chunks."""
         return await merging(self, mine, operator.add, mine, theirs)
 
 

@@ -17,7 +17,7 @@ __all__ = ("CatchUpPeer",)
 class CatchUpPeer(ElasticAllReduce, Peer):
     """A peer that calls `catch_up` when it has missed an all-reduce.
 
-    So even a peer that is always late ends with the others' model, and at most one of its rounds after them.
+    Even a peer that is always late therefore ends with the common model, at most one of its rounds after the others.
     """
 
     peer_replicas: rc.Group[RejoiningReplica] = rc.many("members")
@@ -26,7 +26,7 @@ class CatchUpPeer(ElasticAllReduce, Peer):
     _has_warned_of_rounding = False
 
     async def average_or_catch_up(self, params: Tensors, round: int) -> Tensors:
-        """Return the mean of all peers' models in a round, from 0, or else the result of `catch_up`."""
+        """Return the mean of all peers' models in a round (counted from 0); if too late for it, call `catch_up`."""
         mean = await self.average_models(params, round)
         return await self.catch_up(params, round) if mean is None else mean
 
@@ -52,7 +52,7 @@ class CatchUpPeer(ElasticAllReduce, Peer):
 
         if await merging(self, params, is_rounded_away):
             self._has_warned_of_rounding = True
-            text = "the codec rounds the model by more than round %d has changed it, so training may stall. %s"
+            text = "the codec's rounding error is larger than the model's change in round %d, so training may stall. %s"
             self.logger.warning(text, round, "Remove codec, or use more local steps")
 
     async def report_round(self, round: int, params: Tensors) -> None:

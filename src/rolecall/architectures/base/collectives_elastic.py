@@ -48,10 +48,10 @@ class GroupAverage(msgspec.Struct, frozen=True):
 
 
 class ElasticAllReduce(PartReducer, Matchmaker):
-    """Gives a role `all_reduce`, a mean over its relationship `members` that tolerates lost and late members.
+    """Adds `all_reduce` to a role: a mean over its relationship `members` that tolerates lost and late members.
 
-    Derive a worker from it, as in `class MyWorker(ElasticAllReduce, Peer)`, and relate `members` to all such workers.
-    The role's `deadline_s` limits the wait for the members of a group, and then the exchange of the tensors.
+    Derive a worker from it, as in `class MyWorker(ElasticAllReduce, Peer)`, and set `members` to all such workers.
+    The role's `deadline_s` limits the wait for the group's members, and separately the exchange of the tensors.
     The optional element `codec` compresses the tensors in both directions.
     """
 
@@ -70,16 +70,16 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         weight: float = 1.0,
         round: int | None = None,
     ) -> Tensors:
-        """Return the weighted mean of what the members give for a step, or `mine` if this member is too late.
+        """Return the weighted mean of the members' tensors for a step, or `mine` if this member is too late.
 
-        All members of the group get the same bits: those of `Tensors.mean` in the order of the members. So counters
-        take their largest value, and frozen tensors are not sent. If all weights are zero, each keeps its own values.
+        All members get a bitwise identical result: that of `Tensors.mean` in member order. Counters take their maximum,
+        and frozen tensors are not sent. If all weights are zero, each member keeps its own values.
 
         Args:
-            step: the same at all members, and larger at each call.
-            among: the members that are expected, this one included; by default all. Each of them passes the same.
-            weight: this member's weight. With zero it contributes nothing, and still gets the mean.
-            round: the round, from 1, under which excluded members are reported; by default `step + 1`.
+            step: must be the same on all members, and increase with each call.
+            among: the expected members, including this one; by default all. All must pass the same list.
+            weight: this member's weight. With zero, it contributes nothing but still receives the mean.
+            round: the round (counted from 1) for which excluded members are reported; by default `step + 1`.
 
         Raises:
             CallerError: `mine` is not finite, or the same group has failed three times.
@@ -96,7 +96,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         weight: float = 1.0,
         round: int | None = None,
     ) -> GroupAverage | None:
-        """Like `all_reduce`, but also return who is in the mean. Return None if this member is too late."""
+        """Like `all_reduce`, but also return the contributing members. Return None if this member is too late."""
         expected = None if among is None else tuple(sorted(set(among), key=natural_key))
         await self._check_arguments(mine, step, expected, weight)
         layout = hashlib.blake2b(msgspec.msgpack.encode(mine.spec), digest_size=8).hexdigest()
@@ -179,7 +179,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
 
     @survivors.on_leave
     async def abandon_exchange(self, who: rc.RoleId) -> None:
-        """Stop waiting for a mean that needs the parts of a member that has left."""
+        """Stop waiting for a mean that depends on a member that has left."""
         if self._exchange is not None and who in self._exchange[0].weights:
             self._exchange[1].cancel()
 
@@ -196,5 +196,5 @@ class ElasticAllReduce(PartReducer, Matchmaker):
 
     @rc.service(concurrent=True, allow="survivors")
     async def recall_average(self, step: int) -> GroupAverage | None:
-        """Return the result of a step, if that is the last one that this member has completed."""
+        """Return the result of a step if it is the last one that this member completed."""
         return self._last_average if step == self.finished_step else None

@@ -26,9 +26,9 @@ class SharedStepState(PeerState):
 
 
 class SharedStepPeer(CatchUpPeer):
-    """Makes the same optimizer step as all other peers in each round; subclasses say what each contributes.
+    """Takes the same optimizer step as all other peers in each round; subclasses define `contribute`.
 
-    A peer that has missed a step, because it was late or has restarted, downloads the model and the optimizer's state
+    A peer that has missed a step, because it was late or has restarted, downloads the model and the optimizer state
     from one that is ahead. It logs the round that it skips to as the metric `caught_up`.
     """
 
@@ -58,7 +58,7 @@ class SharedStepPeer(CatchUpPeer):
         return stepped.update.params
 
     async def compute_next_gradient(self, params: Tensors) -> tuple[Tensors, int]:
-        """Return the gradient of the peer's next good batch, with the buffers that it left, and the batch's size."""
+        """Return the next finite gradient with the updated buffers, and the size of its batch."""
         while (gradient := await self.try_gradient(params, self.state.batches)) is None:
             self.state.batches += 1
         values = await merging(self, params, gradient.values.replace, gradient.buffers)
@@ -73,5 +73,5 @@ class SharedStepPeer(CatchUpPeer):
 def refuse_local_steps(builder: str, common: Common) -> None:
     """Raise `ConfigError` where a builder that averages gradients was given several local steps."""
     if (local_steps := common.get("local_steps", 1)) != 1:
-        problem = f"local_steps is {local_steps}, but all workers make each step together"
+        problem = f"local_steps is {local_steps}, but all workers take each step together"
         raise ConfigError(builder, problem, hint="Remove it, or use moshpit or prsgd for local steps")

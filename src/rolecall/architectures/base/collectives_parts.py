@@ -93,25 +93,25 @@ class PartReducer(rc.Role):
         return await self.compute(average, cost=0)
 
     def pack(self, values: Tensors, rng: np.random.Generator | None) -> PackedValues:
-        """Return values as they are sent; `rng` is for the codec, if there is one."""
+        """Encode values for sending; `rng` is passed to the codec, if there is one."""
         if self.codec is None or rng is None or not values.only("trained").size:
             return PackedValues(values)
         return PackedValues(encoded=encode_model(self.codec, values, rng))
 
     def unpack(self, packed: PackedValues) -> Tensors:
-        """Return the values that were sent; raise `MalformedUpdate`."""
+        """Decode received values; raise `MalformedUpdate` if they are invalid."""
         if packed.encoded is None:
             return packed.plain
         if self.codec is None:
-            raise MalformedUpdate(f"{self.id} has no codec. Give all members the same")
+            raise MalformedUpdate(f"{self.id} has no codec. Give all members the same codec")
         values = decode_model(self.codec, packed.encoded)
         if not values.isfinite():
-            raise MalformedUpdate(f"{type(self.codec).__name__} made values that are not finite")
+            raise MalformedUpdate(f"{type(self.codec).__name__} produced values that are not finite")
         return values
 
 
 def make_dense_codec(given: Codec | str | None = None) -> Codec | None:
-    """Like `make_codec`; raise `ConfigError` for a codec that drops values or remembers its errors."""
+    """Like `make_codec`, but raise `ConfigError` for a sparse codec or one with error feedback."""
     problem = "does not keep every value, which an all-reduce in changing groups needs"
     return require_model_codec(make_codec(given), "codec", problem)
 

@@ -129,9 +129,9 @@ class CompressingClient(Worker, _Codecs):
 class CompressingServer(Tolerant, _Codecs):
     """Extends a role that calls workers: encodes the model, and decodes their results before they are validated.
 
-    A download codec that can encode a whole model does so, and the workers' changes are added to the exact one. Any
-    other encodes the model's change since the last round; the round then starts from what the clients decode. A client
-    receives the changes that it has missed, or the whole model if that is smaller.
+    If the download codec can encode a whole model, the encoded model is sent, and the workers' changes are added to the
+    exact one. Any other codec encodes the model's change since the last round, and the round starts from the model that
+    the clients decode. A client receives the changes that it has missed, or the whole model if that is smaller.
     """
 
     compressing_clients: rc.Group[CompressingClient] = rc.many("trainers")
@@ -252,10 +252,10 @@ def with_codecs(
     *,
     extensions: Mapping[str, type[rc.Role]] | None = None,
 ) -> rc.App:
-    """Return an application that compresses its messages; with either codec given, both are parameters.
+    """Return an application that compresses its messages. If either codec is given, both become parameters.
 
-    `extensions` says which roles get which extension, by how their names begin. By default `coordinator` is the server
-    and `trainer` the client.
+    `extensions` maps prefixes of role names to the extension that those roles get. By default, `coordinator` is the
+    server and `trainer` the client.
     """
     if upload is None and download is None:
         return app
@@ -282,6 +282,6 @@ def with_codecs(
 
 
 def make_model_codec(given: AnyCodec | None = None) -> Codec | None:
-    """Like `make_codec`, for downloads that must be whole models; raise `ConfigError` for a codec of changes."""
+    """Like `make_codec`, for downloads of whole models; raise `ConfigError` for a codec that encodes only changes."""
     problem = "encodes changes, and here the workers hold no common model to add them to"
     return require_model_codec(make_codec(given), "download", problem)

@@ -23,7 +23,7 @@ __all__ = ("ClientCoordinator", "Coordinator", "FederationState", "RoundCoordina
 
 
 class FederationState(msgspec.Struct):
-    """The rounds done and the global model after them; `stopping` is set only with early stopping."""
+    """The number of completed rounds and the global model; `stopping` is set only with early stopping."""
 
     round: int = 0
     params: Tensors | None = None
@@ -120,8 +120,8 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
 class Coordinator(ClientCoordinator[Update]):
     """Trains the model on the selected clients, and averages their updates.
 
-    Updates are added to a running mean as they arrive, and released. They are kept until all have arrived only where
-    something needs them together: a rule such as `Median`, or a subclass that overrides a method that receives them.
+    Updates are added to a running mean as they arrive, and then released. They are all kept in memory only if they are
+    needed together: by a rule such as `Median`, or by a subclass that overrides a method that receives them.
     """
 
     aggregator: CollectiveAggregator = rc.one()

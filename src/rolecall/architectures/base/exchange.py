@@ -59,9 +59,9 @@ class PeerCaller(Tolerant):
         *args: object,
         late: Late = "cancel",
     ) -> rc.Replies[M]:
-        """Call a service of some peers and return the answers that come within `deadline_s`.
+        """Call a service of some peers, and return the replies that arrive within `deadline_s`.
 
-        Peers that fail, are lost or are late are reported by name for `round`, from 1. A refusal is not a failure.
+        Peers that fail, are lost or are late are reported for `round` (counted from 1). A refusal is not a failure.
         """
         replies = await peers.within(quorum=0, deadline_s=self.deadline_s, late=late).call(channel, *args)
         failures = {who: error for who, error in replies.failures.items() if not isinstance(error, rc.Refused)}
@@ -88,16 +88,16 @@ class RoundExchange(PeerCaller):
         Args:
             value: `Tensors`, an array, plain data, or a `msgspec.Struct` of these. A peer that sends another type is
                 excluded.
-            round: from 0.
+            round: counted from 0.
             to: the receivers, a group of peers without this one.
             sources: the senders to wait for; by default those in `to`.
-            phase: a name for this exchange, where a round has several.
+            phase: a name for this exchange, if a round has several.
         """
         await self.send_value(value, round, to=to, phase=phase)
         return await self.receive_values(type(value), round, sources=to if sources is None else sources, phase=phase)
 
     async def send_value(self, value: object, round: int, *, to: rc.Group[Any], phase: str = "") -> None:
-        """Do the first half of `exchange`, so that the peer can compute while the value is sent."""
+        """Send without receiving (the first half of `exchange`), to overlap computation and communication."""
         await self.send_messages(RoundExchange.peer_messages, [(to, PeerMessage(round, phase, value))], round)
 
     async def send_values(
@@ -110,7 +110,7 @@ class RoundExchange(PeerCaller):
     async def receive_values(
         self, type_: type[M], round: int, *, sources: Iterable[rc.RoleId], phase: str = ""
     ) -> dict[rc.RoleId, M]:
-        """Do the second half of `exchange`, for values of this type."""
+        """Receive values of the given type (the second half of `exchange`)."""
         found: dict[rc.RoleId, M] = {}
         for who, message in (await self.collect_messages(self.peer_messages, round, sources, phase=phase)).items():
             try:
@@ -122,7 +122,7 @@ class RoundExchange(PeerCaller):
     async def send_messages(
         self, inbox: Callable[[Any], InboxEnd[M]], messages: Iterable[tuple[rc.Group[Any], M]], round: int
     ) -> None:
-        """Put each message into an inbox of its receivers; for peers with an inbox of their own, keyed by the round."""
+        """Put each message into an inbox of its receivers. For peers that declare their own inbox, keyed by round."""
 
         async def send(to: rc.Group[Any], message: M) -> None:
             try:
@@ -181,7 +181,7 @@ class RoundExchange(PeerCaller):
         return False
 
     def is_out_of_step(self, who: rc.RoleId, round: int) -> bool:
-        """Return whether no message is exchanged with a peer in a round, although it is alive."""
+        """Return whether a live peer is skipped in a round because it is at a different round."""
         return False
 
     def _in_step(self, group: rc.Group[Any], round: int) -> rc.Group[Any]:

@@ -19,8 +19,8 @@ class GraphPeer(Peer):
 
     With the element `changing_graph`, the relationship holds all peers, and `neighbours_in` picks those of a round.
 
-    A returning neighbour is at a different round than this peer. The two agree on the first round that neither has
-    begun, and exchange again from then on. The one that was away downloads a neighbour's model and skips to that round.
+    A returning neighbour is at a different round than this peer. The two resume exchanging in the first round that
+    neither has started. The returning peer downloads a neighbour's model and skips to that round.
     """
 
     neighbours: rc.Group[GraphPeer] = rc.many()
@@ -29,7 +29,7 @@ class GraphPeer(Peer):
     uses_changing_graph = True
 
     async def neighbours_in(self, round: int) -> rc.Group[GraphPeer]:
-        """Return the neighbours to send to in a round, from 0, without those that are lost."""
+        """Return the live neighbours to send to in a round (counted from 0)."""
         graph = self.changing_graph
         if graph is None:
             group = self.neighbours
@@ -43,7 +43,7 @@ class GraphPeer(Peer):
         return self._in_step(group, round)
 
     async def sources_in(self, round: int) -> rc.Group[GraphPeer]:
-        """Return the neighbours that send to this peer in a round: the same, unless the graph is directed."""
+        """Return the neighbours that send to this peer in a round: `neighbours_in`, unless the graph is directed."""
         if not isinstance(self.changing_graph, ChangingGraph):
             return await self.neighbours_in(round)
         return self._in_step(present_among(self.neighbours, self.changing_graph.senders_to(self, round)), round)
@@ -59,7 +59,7 @@ class GraphPeer(Peer):
 
     @rc.service(concurrent=True)
     async def agree_on_round(self, earliest: int) -> int:
-        """Return the round from which this peer exchanges with the caller, who skips the rounds before `earliest`."""
+        """Return the round in which the exchange with the caller resumes; the caller skips to `earliest`."""
         self.resume_exchange(rc.caller(), max(earliest, self._next_round))
         return self.state.rejoined[rc.caller()]
 

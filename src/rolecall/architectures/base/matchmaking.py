@@ -29,13 +29,13 @@ PATIENCE: Final = 10
 
 
 class JoinRequest(msgspec.Struct, frozen=True):
-    """A member is ready for an attempt at a step.
+    """A member's request to join the group for one attempt at a step.
 
     Attributes:
         among: the members that it expects, or None for all.
-        layout: a fingerprint of what it brings. Only members with the same one are grouped.
-        round: the round under which absent members are reported.
-        bandwidth: that of the member, for `divide_work`.
+        layout: a fingerprint of its tensors. Only members with the same fingerprint are grouped.
+        round: the round for which absent members are reported.
+        bandwidth: the member's bandwidth, for `divide_work`.
     """
 
     step: int
@@ -73,10 +73,10 @@ class _Ticket:
 
 
 class Matchmaker(Tolerant):
-    """Forms a group for each step, of the members that are ready in time.
+    """Forms a group for each step from the members that are ready in time.
 
-    `deadline_s` counts from when half of the expected members are ready, so that one fast member does not leave the
-    rest behind. With None, a group waits for every member that is not lost.
+    `deadline_s` starts when half of the expected members are ready, so that one fast member cannot cause the rest to be
+    excluded. With None, a group waits for every member that is not lost.
     """
 
     members: rc.Group[Matchmaker] = rc.many()
@@ -90,9 +90,9 @@ class Matchmaker(Tolerant):
         return await self._call_leader(request.step, request.among, lambda leader: leader.join_group(request))
 
     async def share_progress(self, step: int, amount: float) -> float:
-        """Publish how much this member has done towards a step, and return the total of all members.
+        """Publish this member's progress towards a step, and return the total of all members.
 
-        The total is infinite once a member has asked to join the step's group, so that all others follow it.
+        The total becomes infinite once a member has asked to join the step's group, so that all others join too.
         """
         return await self._call_leader(step, None, lambda leader: leader.tally_progress(step, amount))
 
@@ -127,7 +127,7 @@ class Matchmaker(Tolerant):
 
     @rc.service(concurrent=True, allow="members")
     async def join_group(self, request: JoinRequest) -> Verdict:
-        """Return the caller's group, or say that it is too late or has to ask again."""
+        """Return the caller's group, or a verdict that it is too late or must ask again."""
         tickets, caller = self._desk.tickets, rc.caller()
         if caller not in tickets or tickets[caller].request != request:
             tickets[caller] = _Ticket(request, anyio.current_time())
@@ -165,12 +165,12 @@ class Matchmaker(Tolerant):
         return self.deadline_s
 
     def divide_work(self, requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, float]:
-        """Return the fraction of a group's work that each role does; the leader decides. By default all do the same."""
+        """Return each role's fraction of a group's work; the leader decides. By default it is divided equally."""
         return dict.fromkeys(requests, 1 / len(requests))
 
     @members.on_leave
     async def stop_waiting_for(self, who: rc.RoleId) -> None:
-        """Form the groups that lacked only this member."""
+        """Form the groups that were waiting only for this member."""
         self._desk.tickets.pop(who, None)
         self._desk.progress.pop(who, None)
         for caller in self._desk.tickets:

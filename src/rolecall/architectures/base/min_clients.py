@@ -30,7 +30,7 @@ class ClientMinimum(msgspec.Struct, frozen=True):
 
 
 def make_client_minimum(min_clients: int | float | None, of: int, wait_s: float = 0.0) -> ClientMinimum | None:
-    """Return the element of a `MinimumGuard`; a float is a fraction `of` the clients of the application."""
+    """Return the element `client_minimum` of a `MinimumGuard`; a float is a fraction of the `of` clients."""
     if min_clients is None:
         return None
     given: object = min_clients
@@ -43,7 +43,7 @@ def make_client_minimum(min_clients: int | float | None, of: int, wait_s: float 
 
 
 class MinimumGuard(rc.Extension, RoundCoordinator):
-    """Extends a coordinator: raises `TooFewClients` instead of beginning a round with too few living clients."""
+    """Extends a coordinator: raises `TooFewClients` instead of starting a round with too few live clients."""
 
     client_minimum: ClientMinimum | None = rc.element(optional=True)
     counted_clients: rc.Group[rc.Role] = rc.many("trainers")
@@ -77,7 +77,7 @@ class MinimumGuard(rc.Extension, RoundCoordinator):
 
 
 class LeafMinimumGuard(MinimumGuard):
-    """The same for a tree, whose clients are the relationship `leaves`."""
+    """A `MinimumGuard` for a tree, which counts the members of the relationship `leaves`."""
 
     counted_clients: rc.Group[rc.Role] = rc.many("leaves")
 

@@ -66,10 +66,10 @@ class ParameterServer(RoundCoordinator, ServerLink):
     server migrates, start again from the current model.
 
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
-    leaves `clocks`, so nobody waits for it. It is tried again in the next round, then after 2, 4, 8... rounds.
+    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds.
 
     Args:
-        quorum: how many workers must be left: a number, or a float for a fraction of all that the run has had.
+        quorum: how many workers must remain: a count, or a float for a fraction of all workers seen so far.
         deadline_s: how long a job may take, None for no limit.
 
     Attributes:
@@ -92,15 +92,15 @@ class ParameterServer(RoundCoordinator, ServerLink):
     # ------------------------------------------------------------------------------------------ hooks
 
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
-        """Return whether an idle worker may start its next job now; it is asked again after each job of any worker."""
+        """Return whether an idle worker may start its next job now; called again after each job of any worker."""
         return True
 
     @abstractmethod
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
-        """Handle a valid push, made from a model that is `staleness` versions old; `set_model` changes the model."""
+        """Handle a valid push that is `staleness` versions old. Call `set_model` to update the model."""
 
     def candidates(self) -> Iterable[rc.RoleId]:
-        """Return the idle workers in the order in which `may_start` is asked; a generator sees each start."""
+        """Return the idle workers in the order in which `may_start` is called; a generator sees earlier starts."""
         return list(self.clocks.idle)
 
     def assign(self, worker: rc.RoleId) -> Job:
@@ -111,10 +111,10 @@ class ParameterServer(RoundCoordinator, ServerLink):
         """Forget a worker that has just been removed from `clocks`."""
 
     async def after_job(self) -> None:
-        """Run after each push or failure, before any worker starts: the place to close a barrier."""
+        """Run after each push or failure, before any worker starts. Barriers are implemented here."""
 
     def is_round_over(self) -> bool:
-        """Return whether the round ends with the job that has just ended."""
+        """Return whether the job that has just finished ends the round."""
         return self.jobs_done >= self._workers_in_round
 
     async def finish_round(self) -> None:
@@ -131,7 +131,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     @property
     def version(self) -> int:
-        """How often the model has changed."""
+        """The number of times the model has been updated."""
         return self.progress.version
 
     def set_model(self, params: Tensors) -> None:
@@ -140,7 +140,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self.progress.version += 1
 
     def run_in_background(self, function: Callable[[*Ts], Awaitable[None]], *args: *Ts) -> None:
-        """Run a function beside the server's loop, at most until that ends; an error in it ends the run."""
+        """Run a function concurrently with the server's loop, until that loop ends. An error in it ends the run."""
 
         async def run() -> None:
             try:
@@ -158,7 +158,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     @rc.task(resumable=True)
     async def run(self) -> None:
-        """Run the rounds that are left, then cancel the unfinished jobs."""
+        """Run the remaining rounds, then cancel the unfinished jobs."""
         await self._prepare()
         self._arrive, self._arrivals = anyio.create_memory_object_stream[_Arrival | Exception](math.inf)
         ended: BaseException | None = None

@@ -40,8 +40,8 @@ __all__ = ("ServerSettings", "parameter_server_app")
 class ServerSettings(Federated, total=False):
     """Options of the builders with a parameter server.
 
-    `upload` is the codec for pushes. `download` is that for the model, and must encode whole models, as `half` and
-    `quantize` do: workers hold different versions, and the server keeps none of them.
+    `upload` is the codec for pushes, and `download` the codec for the model. `download` must encode whole models, as
+    `half` and `quantize` do, because workers hold different versions and the server does not keep old ones.
     """
 
     upload: AnyCodec | None
@@ -68,12 +68,12 @@ def parameter_server_app(
     """Build an application of the roles `server/coordinator` and `client*/trainer`.
 
     Args:
-        name: that of the application.
+        name: the name of the application.
         common: the options that every builder with a server takes, such as `rounds`, `lr`, `test` and `upload`. The
             server gets `lr` if its constructor has that argument.
-        server_options, worker_options: further arguments of the two constructors. They become parameters of the
+        server_options, worker_options: extra arguments of the two constructors. They become parameters of the
             application, which `--set` overrides.
-        server_elements: the server's elements beside its model.
+        server_elements: the server's elements other than its model.
         pushes: what a worker pushes, if not its default; see `PushWorker`.
         shards: the number of nodes that a `GradientServer` divides the model's tensors among.
         defaults: the builder's defaults for `common`, where they differ from 100 rounds and a learning rate of 0.1.
@@ -89,7 +89,7 @@ def parameter_server_app(
     if worker_options.get("keep_optimizer"):
         require_kept_optimizer(model)
     if pushes == "gradient" and getattr(model, "has_personal_layers", False) is True:
-        hint = "Use an architecture whose workers make steps, such as fedavg or fedasync, or remove local="
+        hint = "Use an architecture whose workers train locally, such as fedavg or fedasync, or remove local="
         raise ConfigError(name, "personal layers would never be trained, since workers only push gradients", hint=hint)
     _check_shards(name, shards, server, model)
     usual = {"rounds": 100, "lr": 0.1, "quorum": 0.5, "deadline_s": None}

@@ -14,7 +14,7 @@ class Clocks(Mapping[rc.RoleId, int]):
     """The number of jobs that each active worker has finished. Excluded workers are not in it.
 
     Args:
-        counts: the clocks of all workers, excluded ones too. They are updated in place, as part of a role's state.
+        counts: the clocks of all workers, including excluded ones. They are role state, and updated in place.
     """
 
     def __init__(self, counts: dict[rc.RoleId, int]) -> None:
@@ -49,7 +49,7 @@ class Clocks(Mapping[rc.RoleId, int]):
 
     @property
     def idle(self) -> Collection[rc.RoleId]:
-        """The workers that have none, the one that has waited longest first."""
+        """The workers without a job, longest idle first."""
         return self._idle.keys()
 
     def admit(self, worker: rc.RoleId, at_least: int = 0) -> None:

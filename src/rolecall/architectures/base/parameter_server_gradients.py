@@ -59,11 +59,11 @@ class OptimizerMemory(msgspec.Struct):
 
 
 class GradientServer(ParameterServer):
-    """Applies the workers' gradients with the model's optimizer; subclasses say who waits, with `may_start`.
+    """Applies the workers' gradients with the model's optimizer; subclasses override `may_start` to make workers wait.
 
-    Gradients are added to a running mean, and the step is made when a worker is about to pull the model, or the round
-    ends. With n workers, the mean of k gradients gets `k / n` of the learning rate. So with SGD each gradient moves the
-    model by `lr / n * g` whenever it arrives, and a barrier gives exactly one step along the mean of all.
+    Gradients are added to a running mean, which is applied when a worker is about to pull the model or the round ends.
+    With n workers, the mean of k gradients gets `k / n` of the learning rate. With SGD, each gradient therefore moves
+    the model by `lr / n * g` whenever it arrives, and a barrier gives exactly one step along the mean gradient.
     """
 
     stepping = rc.State(OptimizerMemory)
@@ -82,7 +82,7 @@ class GradientServer(ParameterServer):
         return 1.0
 
     def scale_lr(self, gradients: int) -> float:
-        """Return the factor on the learning rate for a step along the mean of this many gradients."""
+        """Return the learning rate multiplier for a step along the mean of this many gradients."""
         return min(1.0, gradients / len(self.clocks))
 
     def fault(self, sent: Push, like: Tensors) -> str | None:

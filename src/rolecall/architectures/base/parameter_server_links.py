@@ -30,14 +30,14 @@ class PulledModel(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Push(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of a job. A subclass with more fields arrives as that subclass.
+    """The result of a job. Subclasses can add fields, and keep their type when they are sent.
 
     Attributes:
         values: a gradient, a model or the change of one, with the model's names and shapes; empty to send no tensors.
-        buffers: with a gradient or a change, the running statistics after training, which are never differences.
-        samples: what the result rests on, as in `Update`: the size of the data for epochs, else the samples read.
+        buffers: with a gradient or a change, the running statistics after training, as absolute values.
+        samples: the sample count, as in `Update`: the dataset size with epochs, otherwise the samples processed.
         loss, metrics: the means over the samples.
-        seconds: how long the job took on the worker. The worker fills in this and the rest.
+        seconds: how long the job took on the worker. The worker sets this and the following fields.
         version: the version of the model that the worker pulled last.
         encoded: with an upload codec, the trained tensors of `values`, until the server has decoded them.
         is_relative: whether `encoded` is the difference from the pulled model.

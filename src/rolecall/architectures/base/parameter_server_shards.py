@@ -69,7 +69,7 @@ class ParameterShard(ServerLink):
 
     @rc.service
     async def load(self, tensors: Tensors) -> None:
-        """Start from these tensors, and forget all unfinished jobs."""
+        """Load these tensors, and discard all unfinished jobs."""
         if self.state.memory and self.state.names not in (None, list(tensors)):
             self.logger.warning("it now holds different tensors, so its optimizer state is reset")
             self.state.memory = None
@@ -95,14 +95,14 @@ class ParameterShard(ServerLink):
 
     @rc.service
     async def release(self, workers: list[rc.RoleId]) -> None:
-        """Forget the jobs of excluded workers."""
+        """Discard the jobs of excluded workers."""
         self._require_loaded()
         for worker in workers:
             self._reserved.pop(worker, None)
 
     @rc.service
     async def pull(self, clock: int) -> PulledModel:
-        """Return the tensors for the caller's job; none if the shard has been restarted, and not loaded yet."""
+        """Return the tensors for the caller's job; empty if the shard has restarted and is not loaded yet."""
         return self._find_reservation(clock).pulled if self._is_loaded else PulledModel()
 
     @rc.service
@@ -124,7 +124,7 @@ class ParameterShard(ServerLink):
 
     @rc.service
     async def step(self, lr: float, staleness: int) -> None:
-        """Make a step along the running mean."""
+        """Take an optimizer step along the running mean."""
         self._require_loaded()
         gradient = await merging(self, self._tensors, self._mean.gradient_for, self._tensors, staleness)
         self._mean = GradientMean()
@@ -148,10 +148,10 @@ class _ShardsChanged(Exception):
 
 
 class ShardCoordinator(rc.Extension, GradientServer):
-    """Extends a `GradientServer`: leaves the gradients to the shards, and collects the model after each round.
+    """Extends a `GradientServer`: the shards apply the gradients, and it collects the model after each round.
 
-    When a shard is lost, returns or joins, the model of the last round is divided among the shards that there are, and
-    the round starts again. A shard keeps its optimizer state only if it gets the same tensors as before.
+    When a shard is lost, returns or joins, the model of the last round is redistributed among the live shards, and the
+    round restarts. A shard keeps its optimizer state only if it gets the same tensors as before.
     """
 
     shards: rc.Group[ParameterShard] = rc.many()

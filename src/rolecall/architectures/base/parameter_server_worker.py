@@ -26,14 +26,14 @@ Pushed: TypeAlias = Literal["gradient", "model", "change"]
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One piece of work for a worker. A subclass with more fields arrives as that subclass.
+    """One unit of work for a worker. Subclasses can add fields, and keep their type when they are sent.
 
     Attributes:
-        pull: whether the server's model is sent with the job; if not, the worker starts from `training.local`,
-            and an upload codec rounds the whole model instead of its change, which can lose small updates.
-        epochs, local_steps, batch_size: replace the worker's own settings for this job.
-        round: the server's round, from 1. The server fills in this and the next two.
-        clock: how many jobs the worker has had before; it selects the batches.
+        pull: whether the server's model is sent with the job. If not, the worker starts from `training.local`, and an
+            upload codec rounds the whole model instead of its change, which can lose small updates.
+        epochs, local_steps, batch_size: override the worker's own settings for this job.
+        round: the server's round, counted from 1. The server sets this and the following fields.
+        clock: the number of the worker's earlier jobs; it selects the batches.
         version: the version of the server's model.
     """
 
@@ -64,8 +64,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
     """Receives the model of a `ParameterServer`, trains, and pushes the result; subclasses override `compute_push`.
 
     Args:
-        pushes: "gradient" for that of one batch; "model" for the model after training; "change" for that model minus
-            the one that was pulled. A subclass that pushes models says so here, for the upload codec.
+        pushes: "gradient" (of one batch), "model" (the model after training), or "change" (that model minus
+            the pulled one). A subclass that pushes models must set this, because the upload codec depends on it.
         epochs: passes over the local data in a job, unless `local_steps` is given.
         local_steps: batches in a job.
         mu: the weight of the proximal term `mu / 2 * ||w - w_pulled||^2`.
@@ -100,7 +100,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     @rc.task
     async def work(self, pulled: PulledModel | None, job: Job) -> Push:
-        """Do a job, from the server's model or else from the worker's own."""
+        """Run a job, starting from the server's model if it was sent, and otherwise from the worker's own."""
         params = await self._pull(pulled, job) if job.pull else self.training.local
         if params is None:
             raise rc.Refused(f"{self.id} has no model of its own yet. Give its first job pull=True.")
@@ -124,7 +124,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         return push if self.pushes == "model" else await merging(self, params, _subtract, push, params)
 
     async def compute_gradient(self, params: Tensors, job: Job, batch: int) -> learn.Gradient:
-        """Return the gradient of the batch with this number, from 0; the caller reports the samples."""
+        """Return the gradient of the batch with this index; the caller reports the samples."""
         size = min(self._batch_size(job), max(1, len(self.data)))
         lr = learn.lr_at(self.lr, job.round)
         seed = self.seed("batches")

@@ -50,14 +50,14 @@ logger = logging.getLogger("rolecall.architectures")
 
 
 class Peer(RejoiningReplica, RoundExchange):
-    """Makes round after round at its own pace: derive, and say what a round is.
+    """Base class of nodes without a server, which run rounds at their own pace. Subclasses implement `one_round`.
 
     `exchange` sends a value to other peers and waits for theirs. A peer that restarts, joins late or was cut off
     downloads the model of one of its `peer_replicas`, and continues in that peer's round.
     """
 
     skips_rounds: ClassVar[bool] = True
-    """No checkpoint is taken while such a role has returned and is not yet in the round of the others."""
+    """Delays checkpoints while a role that has returned is still behind the others."""
 
     async def main(self) -> None:
         while self.state.round < self.rounds:
@@ -78,7 +78,7 @@ class Peer(RejoiningReplica, RoundExchange):
 
     @abstractmethod
     async def one_round(self, params: Tensors, round: int) -> Tensors:
-        """Return the node's next model, given the one it holds; rounds count from 0."""
+        """Return the node's next model, given its current one; rounds are counted from 0."""
 
     def is_out_of_step(self, who: rc.RoleId, round: int) -> bool:
         is_about_to_skip = any(finished > round + 1 for finished in self._absences.ahead.values())

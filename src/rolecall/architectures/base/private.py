@@ -39,9 +39,9 @@ _PLANNED_ROUNDS: Final = 100
 
 
 class SecretSampling(rc.Extension, ClientSelector):
-    """Extends a selector: with `CentralDP`, a `RandomSelector` takes its samples from the operating system.
+    """Extends a selector: with `CentralDP`, a `RandomSelector` uses the operating system's random number generator.
 
-    Sampling amplifies privacy only if it is secret, which the run's seed is not. Other selectors stay as they are.
+    Sampling amplifies privacy only if it is secret, and the run's seed is not. Other selectors are unaffected.
     """
 
     secure: SecureSum | None = rc.element(optional=True)
@@ -87,7 +87,7 @@ class PrivateTraining(rc.Extension, Learner):
 
     @rc.service
     async def set_clipping_bound(self, bound: float) -> None:
-        """Take the adaptive bound. The noise is proportional to it, so no bound weakens the guarantee."""
+        """Set the adaptive clipping bound. The noise is proportional to it, so the guarantee holds for any bound."""
         self.clipping.bound = bound
 
     @rc.task
@@ -146,7 +146,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     def _name_fixed_buffers(self, params: Tensors) -> None:
         if fixed := list_fixed_buffers(params.spec):
             names = ", ".join(fixed[:3]) + (f" and {len(fixed) - 3} more" if len(fixed) > 3 else "")
-            self.logger.warning("with privacy=, these buffers keep their values, whatever training does: %s", names)
+            self.logger.warning("with privacy=, these buffers are not updated by training: %s", names)
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         privacy = self.privacy
@@ -275,7 +275,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     def _require_own_methods(self, option: str, *names: str) -> None:
         for name in names:
             if overrides(self, Coordinator, (name,)):
-                problem = f"{type(self).__name__} overrides `{name}`, which handles updates as their clients made them"
+                problem = f"{type(self).__name__} overrides `{name}`, which handles the clients' individual updates"
                 raise ConfigError(option, problem, hint=f"Use the packaged coordinator, or remove {option}=")
 
 
@@ -292,7 +292,7 @@ def refuse_codecs(upload: object, download: object) -> None:
         problem = "masks cancel only in dense vectors of integers, which an upload codec would not keep"
         raise ConfigError("secure", problem, hint="Remove upload=; bits=32 halves uploads, in a smaller range")
     if download is not None:
-        raise ConfigError("secure", "a secure round sends the model whole", hint="Remove download=")
+        raise ConfigError("secure", "a secure round sends the model uncompressed", hint="Remove download=")
 
 
 def _require_large_samples(sampling: ClientSampling, least: int, accepted: float) -> None:

@@ -17,7 +17,7 @@ _Range = tuple[Callable[[Any], bool], str]
 _POSITIVE: _Range = (lambda value: value >= 1, "Give 1 or more")
 _COUNT: _Range = (lambda value: value >= 0, "Give 0 or more")
 _FINITE: _Range = (lambda value: 0 <= value < math.inf, "It must be finite, and must not be negative")
-_FRACTION: _Range = (lambda value: 0 < value <= 1, "It is above 0 and at most 1")
+_FRACTION: _Range = (lambda value: 0 < value <= 1, "It must be above 0 and at most 1")
 _RANGES: dict[str, _Range] = {
     "batch_size": _POSITIVE,
     "clients": _POSITIVE,
@@ -36,7 +36,7 @@ _RANGES: dict[str, _Range] = {
     "q": _FINITE,
     "quorum": (
         lambda value: 0 < value <= 1 or (value >= 0 and isinstance(value, Integral)),
-        "Give a fraction above 0 and at most 1, or an int for a number of answers",
+        "Give a fraction above 0 and at most 1, or an int for a number of replies",
     ),
     "rounds": _COUNT,
     "samples": _POSITIVE,
@@ -61,12 +61,12 @@ def check_at_least(who: object, least: float, **options: Any) -> None:
 
 def check_positive(who: object, at_most: float = math.inf, **options: Any) -> None:
     """Raise `ConfigError` for a number that is not above 0, not finite, or above `at_most`."""
-    hint = "Give a finite number above 0" if at_most == math.inf else f"It is above 0 and at most {at_most}"
+    hint = "Give a finite number above 0" if at_most == math.inf else f"It must be above 0 and at most {at_most}"
     _check(who, options, lambda value: 0 < value <= at_most and math.isfinite(value), hint)
 
 
 def check_count(who: object, least: int, **options: Any) -> None:
-    """Raise `ConfigError` for anything but a whole number from `least` on, also for None."""
+    """Raise `ConfigError` for None, and for anything but an integer of at least `least`."""
     for name, value in options.items():
         if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < least:
             raise _make_error(who, f"{name} is {value!r}", f"Give an integer, {least} or more")

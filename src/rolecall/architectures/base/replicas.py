@@ -69,7 +69,7 @@ class LocalTraining(msgspec.Struct, frozen=True):
     """How a node trains in a round.
 
     Attributes:
-        epochs: whole passes over its data, instead of `local_steps` batches.
+        epochs: full passes over its data, instead of `local_steps` batches.
         keep_optimizer: the optimizer keeps its state, such as momentum, from round to round.
     """
 
@@ -139,7 +139,7 @@ class Replica(RoundHooks, Worker):
         return self.state.params
 
     async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
-        """Return the mean gradient at `params` of batch number `step`, from 0, of `data` or else the node's own."""
+        """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data."""
         data = self.data if data is None else data
         batch = partial(gradient_at, self.model, params, data, step=step, **self._batch_settings(data, step))
         with self.busy():
@@ -173,14 +173,14 @@ class Replica(RoundHooks, Worker):
         return epochs * math.ceil(len(self.data) / resolve_batch_size(self.data, self.batch_size))
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        """Return `params` after the `local_steps` steps of a round, from 0, or after its epochs; see `run_steps`."""
+        """Return `params` after the local steps or epochs of a round (counted from 0); see `run_steps`."""
         if (epochs := self.local_training.epochs) is not None:
             seed = self.seed("epochs", round)
             return await self._run_training(params, round, self.data, epochs * len(self.data), epochs=epochs, seed=seed)
         return await self.run_steps(params, round, range(round * self.local_steps, (round + 1) * self.local_steps))
 
     async def run_steps(self, params: Tensors, round: int, steps: range, data: Dataset | None = None) -> Tensors:
-        """Return `params` after a step on each of the batches with these numbers, of `data` or else the node's own.
+        """Return `params` after one step on each batch with an index in `steps`, from `data` or the node's own data.
 
         Steps that end in NaN or infinite values, as after a bad batch, are discarded: the node keeps its earlier model.
         Raises `CallerError` if this happens again in the next round.
@@ -219,7 +219,7 @@ class Replica(RoundHooks, Worker):
         return min(resolve_batch_size(data, self.batch_size), len(data))
 
     async def finish_round(self, params: Tensors) -> None:
-        """Make `params` the node's model after one more round."""
+        """Store `params` as the node's model, and advance to the next round."""
         self.state.params = params
         self.state.round += 1
         await self.report_round(self.state.round, params)
@@ -229,7 +229,7 @@ class Replica(RoundHooks, Worker):
         return True
 
     def is_test_round(self, round: int) -> bool:
-        """Return whether the node reports and is tested after a round, from 1."""
+        """Return whether the node reports and is tested after a round (counted from 1)."""
         return round % self.test_every == 0 or round == self.rounds
 
     async def report_round(self, round: int, params: Tensors) -> None:

@@ -157,7 +157,7 @@ def _unmask(messages: Mapping[rc.RoleId, MaskedModel], like: Tensors, weight: fl
     total, checksum = np.zeros(averaged.size, encoding.dtype), np.zeros_like(create_checksum())
     for who, message in messages.items():
         if not have_layout(message.vectors, [total, checksum]):
-            raise SecureSumFailed(f"the masked model of {who} is missing, or of another size")
+            raise SecureSumFailed(f"the masked model of {who} is missing or has the wrong size")
         total += message.vectors[0]
         checksum += message.vectors[1]
     if checksum[0] != len(messages):

@@ -144,7 +144,7 @@ class FastestSelector(_ShareSelector):
 
 
 def round_half_up(value: float) -> int:
-    """Return the nearest whole number, halves up (Python rounds them to even)."""
+    """Return the nearest integer, halves up (Python rounds them to even)."""
     return int(value + 0.5)
 
 

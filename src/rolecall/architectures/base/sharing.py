@@ -38,20 +38,20 @@ class SharingPeer(Peer):
 
     @property
     def has_sharing_method(self) -> bool:
-        """Whether the peer sends something other than its model as it is."""
+        """Whether the peer uses a sharing method instead of sending its full model."""
         return self.sharing_method is not None
 
     def check_sharing_method(self) -> None:
-        """Raise `ConfigError` if the method is wrong for this kind of peer, which by default guarantees nothing."""
+        """Raise `ConfigError` if the method does not suit this peer, which by default provides no guarantees."""
         self.require_sharing(static_graph=False, lockstep=False, reliable=False)
 
     def require_sharing(self, *, static_graph: bool, lockstep: bool, reliable: bool) -> None:
-        """Raise `ConfigError` if the method needs more than this; see `rolecall.learn.sharing.SharingNeeds`."""
+        """Raise `ConfigError` if the method needs more guarantees; see `rolecall.learn.sharing.SharingNeeds`."""
         if self.sharing_method is not None:
             check_sharing(self._method, "sharing", static_graph=static_graph, lockstep=lockstep, reliable=reliable)
 
     async def encode_model(self, params: Tensors, round: int) -> Encoded | None:
-        """Return the message for a model in a round, from 0; None if the model itself is sent."""
+        """Encode a model for a round (counted from 0); return None if the full model is sent."""
         if not self.has_sharing_method:
             return None
         state = await self._start_sharing() if self.state.sharing_state is None else self.state.sharing_state
@@ -62,7 +62,7 @@ class SharingPeer(Peer):
     async def decode_models(
         self, messages: Mapping[rc.RoleId, object], like: Tensors, round: int
     ) -> dict[rc.RoleId, Any]:
-        """Decode the field `encoded` of each message of a round, from 0; exclude the senders of malformed ones."""
+        """Decode the field `encoded` of each message of a round; exclude the senders of malformed messages."""
         decoded: dict[rc.RoleId, Any] = {}
         for who, message in messages.items():
             encoded: Any = getattr(message, "encoded", None)
@@ -100,7 +100,7 @@ class SharingPeer(Peer):
 
 
 def make_optional_sharing(given: AnySharing) -> Sharing | None:
-    """Return the element `sharing_method`; None where whole models are sent as they are."""
+    """Return the element `sharing_method`, or None if full models are sent."""
     method = make_sharing(given)
     return None if type(method) is Full and method.codec is None else method
 

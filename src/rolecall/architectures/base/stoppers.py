@@ -110,13 +110,13 @@ class StoppingStatus(msgspec.Struct, frozen=True):
 
 
 class PeerEarlyStopper(_Stopper, Replica):
-    """Extends the workers of nodes without a server: all stop by the mean of their metrics.
+    """Extends the workers of nodes without a server: all stop early based on the mean of their metrics.
 
-    The first of `stopping_peers` judges each test, and the others copy its count, so that the next one takes over when
-    it is lost. Nodes in lockstep wait for the verdict, and end after the same round. Asynchronous nodes wait for
-    nobody: the judge takes the latest test of each, and they end after their next test.
+    The first of `stopping_peers` decides after each test. The others copy its patience counter, so that the next one
+    can take over if it is lost. Nodes in lockstep wait for the decision, and end after the same round. Asynchronous
+    nodes do not wait: the decision uses the latest test of each, and they end after their next test.
 
-    Nodes poll each other's status. A handler that waited for a round would keep its role from being paused or moved.
+    Nodes poll each other's status, because a handler that waited for a round would block pausing and migration.
     """
 
     stopping_peers: rc.Group[PeerEarlyStopper] = rc.many()

@@ -42,13 +42,13 @@ __all__ = (
 
 
 class PeriodicTests(RoundHooks):
-    """Base of testers that may skip rounds."""
+    """Base class of testers that run only every few rounds."""
 
     test_interval: int | None = rc.element(optional=True)
     """The number of rounds from one test to the next; the last round is always tested."""
 
     def is_test_due(self, round: int) -> bool:
-        """Return whether the model of a round, from 1, is tested."""
+        """Return whether the model of a round (counted from 1) is tested."""
         return not self.test_interval or round % self.test_interval == 0 or round == getattr(self, "rounds", None)
 
 
@@ -59,7 +59,7 @@ def make_test_interval(test_every: int) -> int:
 
 
 class Tester(PeriodicTests):
-    """Extends a role with rounds: tests the model of each round on test data of its own.
+    """Extends a role with rounds: tests the model of each round on the role's own test data.
 
     If nothing can depend on the result, a coordinator starts its next round while the test runs.
     """
@@ -68,7 +68,7 @@ class Tester(PeriodicTests):
     test_data: Dataset = rc.element()
 
     async def after_round(self, round: int, params: Tensors) -> None:
-        """Log accuracy, loss and further metrics of the round."""
+        """Log accuracy, loss and any other metrics of the round."""
         if not self.is_test_due(round):
             await super().after_round(round, params)
             return
@@ -174,9 +174,9 @@ class ClientValidator(ClientTester):
 
 
 class OnDemandValidator(ClientValidator):
-    """A `ClientValidator` for data that clients read when they are first called.
+    """A `ClientValidator` for data that clients load on their first call.
 
-    It asks only the first client and those that train, until one of them holds data out; from then on it asks all.
+    It asks only the first client and those that train, until one of them has held-out data; from then on it asks all.
     """
 
     async def select_testers(self) -> rc.Group[LocalTester]:
@@ -203,7 +203,7 @@ class HeldOutTester(RoundHooks):
     data: Dataset = rc.element()
 
     async def after_round(self, round: int, params: Tensors) -> None:
-        """Log `client_accuracy`, `client_loss` and further metrics of the round."""
+        """Log `client_accuracy`, `client_loss` and any other metrics of the round."""
         held_out: Dataset | None = getattr(self.data, "held_out", None)
         if held_out is not None and len(held_out):
             if isinstance(self.model, Scorable):
@@ -217,7 +217,7 @@ class HeldOutTester(RoundHooks):
 
 
 MOST_CLASSES = 1 << 16
-"""Whole numbers beyond this are targets, not labels."""
+"""Integers beyond this are targets, not labels."""
 
 
 class DataReport(msgspec.Struct, frozen=True):
@@ -239,7 +239,7 @@ class DataReporter(rc.Extension):
 
 
 def _numbered(data: Dataset) -> bool:
-    """Return whether the labels of a data set are the numbers of classes."""
+    """Return whether the labels of a dataset are the numbers of classes."""
     labels = class_labels(data.y)
     if labels is None or labels.dtype.kind not in "biu" or not labels.size:
         return False

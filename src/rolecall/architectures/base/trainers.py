@@ -255,9 +255,9 @@ class GradientTrainer(Worker):
 
 
 class ContinuousTrainer(GradientTrainer):
-    """Computes batch after batch and keeps the mean gradient, until it is told to finish.
+    """Accumulates the mean gradient over batches until `finish` is called.
 
-    Reports how many samples it has read, as the progress of the task and as a topic.
+    Reports the number of samples processed, both as the task's progress and on a topic.
     """
 
     progressed = rc.Topic(int)

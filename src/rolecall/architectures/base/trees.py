@@ -19,7 +19,7 @@ GRACE_S: Final = 60.0
 
 
 def derive_deadline(deadline_s: float | None = None, steps: Sequence[int] = ()) -> float | None:
-    """Return how long to wait for a head; `steps` are those of each layer from the lowest up to its own."""
+    """Return the deadline for a head, given the clients' deadline and the `steps` of each layer up to the head's."""
     if deadline_s is None:
         return None
     for count in steps:
@@ -38,29 +38,29 @@ class _TreeParent(Tolerant):
 
 
 class HeadReport(msgspec.Struct, frozen=True):
-    """The layer of a head, from 1, and its own living children."""
+    """The layer of a head (counted from 1), and its own live children."""
 
     layer: int
     children: list[rc.RoleId]
 
 
 class TreeHead(_TreeParent):
-    """Base of the inner nodes of a tree, which can be given other children while a head is missing."""
+    """Base class of the inner nodes (heads) of a tree, which can adopt the children of a lost head."""
 
     _assigned: Sequence[rc.RoleId] | None = None  # no state: it is sent again in each round
 
     def describe_head(self) -> HeadReport:
-        """Return the layer and the children that the head has of its own."""
+        """Return the head's layer and its own children, without adopted ones."""
         raise NotImplementedError
 
     @rc.service(concurrent=True)
     async def report_children(self) -> HeadReport:
-        """Return `describe_head()` at once."""
+        """Return `describe_head()` immediately, even while the head is training."""
         return self.describe_head()
 
     @rc.service(concurrent=True)
     async def assign_children(self, children: list[rc.RoleId] | None) -> list[rc.RoleId]:
-        """Train with these children from the next step on, or with None its own; return those that are not lost."""
+        """Set the children for the next steps (None restores the head's own), and return those that are alive."""
         self._assigned = children
         return self._list_assigned()
 
@@ -74,10 +74,10 @@ class TreeHead(_TreeParent):
 
 
 class TreeKeeper(_TreeParent):
-    """Base of coordinators that keep every living member of their tree under exactly one head.
+    """Base class of coordinators that keep every live member of their tree under exactly one head.
 
     The relationship `heads` names all inner nodes and `leaves` all clients; without them nothing is adopted. No message
-    is sent until their members change. Each adoption is logged with the metrics `adopted` and `by`.
+    is sent while the tree is complete. Each adoption is logged with the metrics `adopted` and `by`.
     """
 
     tree_heads: rc.Group[rc.Role] = rc.many("heads", optional=True)

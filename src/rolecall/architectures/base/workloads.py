@@ -102,7 +102,7 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
     """Return the element for the data of a client, for the pattern that names all of them, and how many there are.
 
     Args:
-        data: one data set for each client; or one for all, or its name, to be partitioned; or a function that reads
+        data: one dataset for each client; or one for all, or its name, to be partitioned; or a function that reads
             those of a client, and takes its `index` from 0.
         partition: how; see `rolecall.learn.partition`.
         clients: how many parts.
@@ -110,9 +110,9 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
     if isinstance(data, Sequence) and not isinstance(data, str):
         parts = [dataset_of(part) for part in cast("Sequence[object]", data)]
         if clients is not None and clients != len(parts):
-            raise ConfigError("data", f"found {len(parts)} data sets for {clients} clients", hint="Give one for each")
+            raise ConfigError("data", f"found {len(parts)} datasets for {clients} clients", hint="Give one for each")
         if not parts:
-            raise ConfigError("data", "there is no data set", hint="Give one for each client")
+            raise ConfigError("data", "there is no dataset", hint="Give one for each client")
         return rc.ElementSpec(factory=dataset_of, options={"given": {"$cycle": parts}}), len(parts)
     count = 10 if clients is None else clients
     check_ranges("data", clients=count)
@@ -123,7 +123,7 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
 
 
 def own_data(read: Callable[..., Any], index: int, seed: int = 0) -> Dataset:
-    """Return the data that a function loads for a client; raise `ConfigError` if it is not a data set.
+    """Return the data that a function loads for a client; raise `ConfigError` if it is not a dataset.
 
     The function gets its own random number generators, since other clients may be training at the same time.
     """
@@ -132,7 +132,7 @@ def own_data(read: Callable[..., Any], index: int, seed: int = 0) -> Dataset:
 
 
 def validated_shard(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int = 0) -> Dataset:
-    """Return a client's `shard` of a data set, with an equal part of the data set's `held_out` as its held-out data."""
+    """Return a client's `shard` of a dataset, with an equal part of the dataset's `held_out` as its held-out data."""
     held_out: Any = getattr(dataset_of(dataset), "held_out", None)
     found: Any = shard(dataset, partition, index, of, seed)
     found.held_out = part_of(held_out, np.arange(index, len(held_out), of))
@@ -140,7 +140,7 @@ def validated_shard(dataset: AnyDataset, partition: Partition, index: int, of: i
 
 
 def _known_data(share: rc.ElementSpec) -> list[Any] | None:
-    """Return the data sets, or their names, behind the element for the clients' data; None if only clients see them."""
+    """Return the datasets, or their names, behind the element for the clients' data; None if only clients see them."""
     if "dataset" in share.options:
         return [share.options["dataset"]]
     return list(share.options["given"]["$cycle"]) if "given" in share.options else None
@@ -178,12 +178,12 @@ def refer_to_partition(
 ) -> rc.ElementSpec:
     """Return the element for the clients' data with `partition` as a parameter; warn of one that has no effect.
 
-    The `held_out` of one data set for all is divided among the clients, unless it serves as the `test` data.
+    The `held_out` of one dataset for all is divided among the clients, unless it serves as the `test` data.
     """
     partition = common.get("partition", "iid")
     if "partition" not in share.options:
         if partition != "iid":
-            text = "partition: %s has no effect, since each client has its own data. Give one data set to partition it."
+            text = "partition: %s has no effect, since each client has its own data. Give one dataset to partition it."
             logger.warning(text, _shown(partition))
         return share
     has_held_out = getattr(share.options.get("dataset"), "held_out", None) is not None
@@ -193,7 +193,7 @@ def refer_to_partition(
 
 
 def test_element(data: AnyData, test: str | AnyDataset | None) -> rc.ElementSpec | None:
-    """Return the element for test data: what is given, or else the test part or `held_out` of one data set, if any."""
+    """Return the element for test data: what is given, or else the test part or `held_out` of one dataset, if any."""
     if test is None:
         test = data if isinstance(data, str) else getattr(data, "held_out", None)
     if test is None:
@@ -230,9 +230,9 @@ def _is_model(model: Any) -> bool:
 class Settings(TypedDict, total=False):
     """Options that every builder takes.
 
-    `lr` is the learning rate, or a function of the round, from 1. `partition` splits one data set among the clients
-    (`iid`, see `rolecall.learn.partition`). `test` is the data that models are tested on, by default the test part
-    of a named data set. `trainer`, `aggregator` and `selector` take the place of the architecture's own roles of that
+    `lr` is the learning rate, or a function of the round (from 1). `partition` splits one dataset among the clients
+    (`iid`, see `rolecall.learn.partition`). `test` is the data that models are tested on, by default the test split
+    of a named dataset. `trainer`, `aggregator` and `selector` replace the architecture's own roles of that
     kind: a class, or a `RoleSpec` with its options and elements. `early_stopping` ends the run when its tests no longer
     improve: an `EarlyStopping`, or an int for its patience.
 

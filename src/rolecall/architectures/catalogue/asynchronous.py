@@ -12,7 +12,7 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10},
     ),
     "fedbuff": Demo(
-        "FedBuff: clients train at their own pace, and the server makes a step for every few updates",
+        "FedBuff: clients train at their own pace, and the server takes a step every few updates",
         "fedbuff",
         {"rounds": 20, "buffer_size": 5, "epochs": 2, "batch_size": 32, "lr": 0.3},
         {"clients": 10},

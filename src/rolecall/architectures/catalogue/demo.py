@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 
 class Demo(NamedTuple):
-    """An architecture of the catalogue: a line on it, its module, and the options with which it learns the digits.
+    """A catalogue entry: an architecture's one-line description, its module, and its options for the digits demo.
 
-    `parameters` can be overridden by their names, `fixed` cannot.
+    `parameters` can be overridden by name; `fixed` options cannot.
     """
 
     shows: str

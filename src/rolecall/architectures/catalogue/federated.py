@@ -48,7 +48,7 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10},
     ),
     "etree": Demo(
-        "E-Tree learning: clusters of devices below a root on one of them, rebuilt while they learn",
+        "E-Tree learning: a tree of device clusters, which is rebuilt during training",
         "etree",
         {"rounds": 20, "organize_every": 5, "epochs": 2, "batch_size": 16, "lr": 0.2},
         {"nodes": 10},

@@ -12,13 +12,13 @@ DEMOS: dict[str, Demo] = {
         {"kind": "ring", "clients": 10},
     ),
     "butterfly-allreduce": Demo(
-        "synchronous SGD without a server: members swap halves of the gradients, pair after pair",
+        "synchronous SGD without a server: pairs of workers exchange halves of the gradients",
         "allreduce",
         {"rounds": 60, "batch_size": 32, "lr": 0.5},
         {"kind": "butterfly", "clients": 10},
     ),
     "tree-allreduce": Demo(
-        "synchronous SGD without a server: gradients are summed up a tree, and the sum comes down",
+        "synchronous SGD without a server: gradients are reduced up a tree, and the sum is broadcast",
         "allreduce",
         {"rounds": 60, "batch_size": 32, "lr": 0.5},
         {"kind": "tree", "clients": 10},
@@ -30,13 +30,13 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10},
     ),
     "moshpit": Demo(
-        "Moshpit SGD: nodes average in groups along the axes of a grid, which re-form without those that fail",
+        "Moshpit SGD: nodes average in groups along the axes of a grid; groups re-form after failures",
         "moshpit",
         {"rounds": 30, "local_steps": 4, "group_size": 4, "averages": 3, "batch_size": 32, "lr": 0.3},
         {"clients": 10},
     ),
     "dedloc": Demo(
-        "DeDLOC: peers accumulate one large batch at their own pace, and make the same step with it",
+        "DeDLOC: peers accumulate one large batch at their own pace, and take the same step with it",
         "dedloc",
         {"rounds": 70, "target_batch_size": 128, "batch_size": 32, "lr": 0.3},
         {"clients": 10},

@@ -30,7 +30,7 @@ DEMOS: dict[str, Demo] = {
         {"mode": "local", "clients": 10},
     ),
     "epidemic-timeout": Demo(
-        "Epidemic Learning without waiting: nodes send at random, and average what comes within a fixed time",
+        "Epidemic Learning without waiting: nodes send at random, and average what arrives within a fixed time",
         "epidemic",
         {"rounds": 120, "fanout": 4, "listen_s": 0.03, "batch_size": 32, "lr": 0.4},
         {"mode": "timeout", "clients": 10},

@@ -6,7 +6,7 @@ from rolecall.architectures.catalogue.demo import Demo
 
 DEMOS: dict[str, Demo] = {
     "prsgd": Demo(
-        "PR-SGD (local SGD): workers make several steps alone, then all average their models",
+        "PR-SGD (local SGD): workers take several local steps, then all average their models",
         "prsgd",
         {"rounds": 24, "local_steps": 6, "batch_size": 32, "lr": 0.3},
         {"clients": 10},
@@ -24,7 +24,7 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10},
     ),
     "selsync": Demo(
-        "SelSync: workers average only after steps in which a gradient has changed much",
+        "SelSync: workers average only after steps in which a gradient has changed significantly",
         "selsync",
         {"rounds": 80, "delta": 0.1, "batch_size": 32, "lr": 0.3},
         {"clients": 10},

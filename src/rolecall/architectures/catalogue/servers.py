@@ -36,7 +36,7 @@ DEMOS: dict[str, Demo] = {
         {"clients": 10, "devices": "edge"},
     ),
     "apdp": Demo(
-        "asynchronous PDP: workers keep accumulating while the server makes its step",
+        "asynchronous PDP: workers keep accumulating while the server takes its step",
         "apdp",
         {"rounds": 60, "samples": 128, "batch_size": 32, "lr": 0.3},
         {"clients": 10, "devices": "edge"},

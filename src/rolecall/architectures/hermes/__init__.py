@@ -1,11 +1,11 @@
 """Hermes (Basani et al. 2024): asynchronous training on heterogeneous devices, with few pushes.
 
-Each worker trains a model of its own on shards from a data server, and pushes it only when its held-out loss is
+Each worker trains its own model on shards from a data server, and pushes it only when its held-out loss is
 unusually low. The server averages it with the global model, each weighted by the inverse of its loss. A worker whose
-rounds are much slower or faster than the others' gets another shard size and batch size.
+rounds are much slower or faster than the others' gets a different shard size and batch size.
 
 We depart from the authors' code in these points. A cumulative gradient is the change of the model since the start, so
-any optimizer works. Losses are measured on a validation part, never on the test data. The allocation is solved in
+any optimizer works. Losses are measured on a validation set, never on the test data. The allocation is solved in
 closed form with a relative tolerance, and ignores each worker's first round.
 """
 

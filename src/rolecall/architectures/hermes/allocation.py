@@ -22,7 +22,7 @@ class WorkerLoad(msgspec.Struct, frozen=True):
 
 
 class RoundTiming(msgspec.Struct, frozen=True):
-    """How long a worker has computed in a round, and on what."""
+    """A worker's compute time in a round, and the workload that it was measured on."""
 
     seconds: float
     epochs: int
@@ -35,7 +35,7 @@ class RoundTiming(msgspec.Struct, frozen=True):
 
 
 class AllocationState(msgspec.Struct):
-    """Each worker's latest round time and its K for each batch size that it has used; the round time to aim at."""
+    """Each worker's latest round time, its K for each batch size that it has used, and the target round time."""
 
     seconds: dict[str, float] = {}
     step_s: dict[str, dict[int, float]] = {}
@@ -57,8 +57,8 @@ class Allocator:
 
     Args:
         tolerance: how far a round time may be from the target, as a fraction of it.
-        batch_sizes: those to choose from, beside the builder's `batch_size`. With `()`, only shard sizes change.
-        max_shard_size: the most samples that a worker has memory for; by default there is no limit.
+        batch_sizes: the candidates in addition to the builder's `batch_size`. With `()`, only shard sizes change.
+        max_shard_size: the maximum number of samples that fit in a worker's memory; by default unlimited.
         freeze_target: compute the median once, when all workers have reported, as the authors' code does. With False
             it follows the latest times.
     """
@@ -77,7 +77,7 @@ class Allocator:
             check_count("Allocator", 2, max_shard_size=self.max_shard_size)
 
     def record(self, state: AllocationState, worker: str, timing: RoundTiming, workers: Collection[str]) -> bool:
-        """Add a round to `state`; return whether its worker needs another workload. `workers` are those not lost."""
+        """Add a round to `state`; return whether its worker needs a new workload. `workers` are the live workers."""
         state.seconds[worker] = timing.seconds
         state.step_s.setdefault(worker, {})[timing.workload.batch_size] = timing.step_s
         others = [state.seconds[other] for other in workers if other != worker and other in state.seconds]
@@ -92,10 +92,11 @@ class Allocator:
     def choose(
         self, state: AllocationState, worker: str, timing: RoundTiming, *, batch_size: int, available: int
     ) -> WorkerLoad:
-        """Return the workload whose predicted time is within the tolerance of the target, or else nearest to it.
+        """Return the workload whose predicted time is within the tolerance of the target, or else closest to it.
 
-        Of several, the one whose batch size is nearest to `batch_size` is chosen, since the learning rate is for that.
-        A shard has at least one batch, and at most the `available` samples.
+        If several qualify, the one whose batch size is closest to `batch_size` is chosen, since the learning rate is
+        tuned
+        for that size. A shard has at least one batch, and at most `available` samples.
         """
         target_s = state.target_s or timing.seconds
         most = min(available, self.max_shard_size or available)

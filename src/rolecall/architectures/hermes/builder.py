@@ -45,30 +45,30 @@ def app(
     validation: float | AnyDataset = 0.05,
     **common: Unpack[ServerSettings],
 ) -> rc.App:
-    """Build Hermes; the options that are not listed are those of `fedavg.app`.
+    """Build a Hermes application; options that are not listed are those of `fedavg.app`.
 
-    A round of the run is as many local rounds as there are workers, from any of them.
+    A round of the run consists of as many local rounds as there are workers, no matter which workers run them.
 
     Args:
         epochs: passes over the shard in a local round; the paper uses 5.
-        batch_size, shard_size: those of each worker until the allocator changes them. By default, a shard is as large
-            as the worker's part of the data, and has at most 2,500 samples.
-        gate: when a worker pushes. With False it does after every local round, and holds nothing out of its shards.
+        batch_size, shard_size: each worker's initial sizes, which the allocator may change. By default, a shard is as
+            large as the worker's partition, up to 2,500 samples.
+        gate: decides when a worker pushes. With False, it pushes after every local round and holds no samples out.
         loss_weights: weight the global and the pushed model by the inverse of their losses; with False, equally.
-        allocation: how the round times are levelled. With False, all sizes stay as they are.
-        data_server: the server's node holds the training data, and sends the shards. With False, each worker draws
-            them from its own part. By default it is on for one data set, and off for data given for each client. A
-            worker's shards come from all samples if `partition` is "iid", and otherwise from its own part.
+        allocation: balances the workers' round times. With False, all sizes stay fixed.
+        data_server: the server's node holds the training data, and sends the shards. With False, each worker samples
+            them from its own partition. By default it is on for a single dataset, and off for per-client data. A
+            worker's shards come from all samples if `partition` is "iid", and otherwise from its own partition.
         prefetch: a worker fetches its next shard from the data server while it trains.
-        validation: the data that the server measures losses on: a data set, or the fraction of each client's training
-            data that is held out for it. For a fraction, the server's node must be able to read the clients' data.
+        validation: the data that the server measures losses on: a dataset, or the fraction of each client's training
+            data to hold out. With a fraction, the server's node must be able to read the clients' data.
         common: `upload` and `download` are "half" by default, and None sends models at their own precision.
     """
     common = {"upload": "half", "download": "half", **common}
     given: object = validation  # `data` may be a name, so users try one here too
     if isinstance(given, str):
         hint = "Give a fraction of the training data, or the samples themselves, such as an ArrayDataset"
-        raise ConfigError("hermes", f"validation is the text {given!r}", hint=hint)
+        raise ConfigError("hermes", f"validation is the string {given!r}", hint=hint)
     if "local_steps" in common:
         hint = "Give shard_size= and epochs="
         raise ConfigError("hermes", "local_steps is decided by the size of a worker's shard", hint=hint)
@@ -81,7 +81,7 @@ def app(
     test = common.get("test")
     if not is_fraction and validation is (getattr(data, "held_out", None) if test is None else test):
         hint = "Give other samples, or a fraction of the training data"
-        raise ConfigError("hermes", "validation is the test data, which would then steer the training", hint=hint)
+        raise ConfigError("hermes", "validation is the test data, which would leak into training", hint=hint)
     built = parameter_server_app(
         "hermes",
         HermesServer,
@@ -116,7 +116,7 @@ def app(
     elements = {**_make_element("gate", gate, "push_gate", PushGate), **worker.elements}
     if is_one_dataset(data) if data_server is None else data_server:
         of_server["data"] = rc.RoleSpec(DataServer, {}, {"samples": rc.ElementSpec(factory=read_pool, options=source)})
-        # A worker needs the data set only to test on what it holds out, or for a DataLoader's settings.
+        # A worker needs the dataset only to test on what it holds out, or for a DataLoader's settings.
         if isinstance(source["dataset"], str | ArrayDataset) and not clients_test(server):
             del elements["data"]
     worker = structs.replace(worker, options={**worker.options, **held_out, "client": "$ordinal"}, elements=elements)

@@ -23,7 +23,7 @@ FIRST_SHARD_SIZE: Final = 2500
 def check_validation(fraction: float) -> None:
     """Raise `ConfigError` for a fraction of the data that cannot be the validation part."""
     if not 0 <= fraction < 1:
-        hint = "Give a fraction of the training data from 0 to below 1, or a data set"
+        hint = "Give a fraction of the training data from 0 to below 1, or a dataset"
         raise ConfigError("hermes", f"validation is {fraction}", hint=hint)
 
 
@@ -64,7 +64,7 @@ class SamplePool:
 def read_pool(
     dataset: Any, clients: int, validation: float, *, partition: Partition = "iid", holds_out: bool = False, seed: int
 ) -> SamplePool:
-    """Return the training samples of all clients; those of one IID data set are shared."""
+    """Return the training samples of all clients; with an IID partition, all clients share one pool."""
     parts = [split_validation(part, validation)[0] for part in _read(dataset, clients, partition, holds_out, seed)]
     return SamplePool(parts, is_shared=is_one_dataset(dataset) and partition == "iid")
 
@@ -72,7 +72,7 @@ def read_pool(
 def read_validation(
     dataset: Any, clients: int, validation: float, *, partition: Partition = "iid", holds_out: bool = False, seed: int
 ) -> list[Dataset]:
-    """Return the validation samples of all clients, as one data set where they can be joined."""
+    """Return the validation samples of all clients, as one dataset where they can be joined."""
     parts = [split_validation(part, validation)[1] for part in _read(dataset, clients, partition, holds_out, seed)]
     parts = [part for part in parts if len(part)]
     if parts and is_one_dataset(dataset) and not isinstance(parts[0], ItemDataset):
@@ -86,7 +86,7 @@ def list_validation(dataset: Any, seed: int) -> list[Dataset]:
 
 
 def is_one_dataset(data: object) -> bool:
-    """Return whether a builder's `data` is one data set or its name, and not data for each client."""
+    """Return whether a builder's `data` is one dataset or its name, and not data for each client."""
     return isinstance(data, str) or not (isinstance(data, Sequence) or callable(data))
 
 
@@ -124,7 +124,7 @@ class DataServer(rc.Role):
 
     @rc.service(concurrent=True)
     async def fetch(self, client: int, size: int | None, seed: int) -> ShardReply:
-        """Return the shard that `seed` decides, for the client with this index."""
+        """Return a shard for the client with this index, sampled with `seed`."""
         samples = await self.compute(self._pack, client, size, seed, cost=0)
         self.log(shard_bytes=size_bytes(samples))
         return ShardReply(samples, self._pool.count_available(client))

@@ -35,9 +35,9 @@ class PushGate:
     """Opens when the z-score of a worker's loss, among its latest losses, is at most a threshold (HermesGUP).
 
     Args:
-        alpha: the first threshold, at most 0. With -1.3, the third round after a push is the first that can push.
+        alpha: the initial threshold, at most 0. With -1.3, the third round after a push is the first that can push.
         beta: the fraction by which the threshold moves toward 0 in each round, once the patience has run out.
-        patience: the number of rounds without a push from which on it moves; the paper's lambda.
+        patience: the number of rounds without a push after which the threshold moves; the paper's lambda.
         window: the number of losses that are kept.
         reset: return to `alpha` after a push. The authors' code does not, so its gate only ever becomes more lenient.
     """

@@ -32,7 +32,7 @@ class HermesState(msgspec.Struct):
 
 
 def weigh_push(global_loss: float, pushed_loss: float) -> float:
-    """Return the weight of a pushed model beside the global one, if each counts by the inverse of its loss."""
+    """Return the weight of a pushed model when it and the global model are weighted by their inverse losses."""
     if not math.isfinite(pushed_loss):
         return 0.0
     if not math.isfinite(global_loss):
@@ -78,7 +78,7 @@ class HermesServer(ParameterServer):
             require_shared_layers(self.model)
             self._validation = await self.validation_data(seed=partition_seed(self))
             if not self._validation:
-                hint = "Give validation= a fraction above 0 or a data set, or give loss_weights=False"
+                hint = "Give validation= a fraction above 0 or a dataset, or give loss_weights=False"
                 raise ConfigError(self.id, "there are no validation samples to measure losses on", hint=hint)
 
     def assign(self, worker: rc.RoleId) -> Job:
@@ -141,7 +141,9 @@ class HermesServer(ParameterServer):
 
     def _require_weights(self, global_loss: float, pushed_loss: float) -> None:
         if global_loss < 0 or pushed_loss < 0 or not (math.isfinite(global_loss) or math.isfinite(pushed_loss)):
-            problem = f"the validation losses are {global_loss} and {pushed_loss}, whose inverses cannot be weights"
+            problem = (
+                f"the validation losses are {global_loss} and {pushed_loss}, whose inverses cannot be used as weights"
+            )
             hint = "Let the model's test return a finite loss that is not negative, or give loss_weights=False"
             raise ConfigError(self.id, problem, hint=hint)
 

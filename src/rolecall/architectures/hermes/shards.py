@@ -35,13 +35,13 @@ class ArrayShard(msgspec.Struct, frozen=True, tag=True):
 
 
 class ItemShard(msgspec.Struct, frozen=True, tag=True):
-    """The items of a data set of torch or Hugging Face, after its transforms."""
+    """The items of a dataset of torch or Hugging Face, after its transforms."""
 
     items: Column
 
 
 def pack(parts: Sequence[Dataset]) -> ArrayShard | ItemShard:
-    """Return all samples of some parts of one data set; raise `ConfigError` for items that cannot be sent."""
+    """Return all samples of some parts of one dataset; raise `ConfigError` for items that cannot be sent."""
     of_items = [part for part in parts if isinstance(part, ItemDataset)]
     if of_items:
         return ItemShard(_pack_column([item for part in of_items for item in part.fetcher()(np.arange(len(part)))]))
@@ -51,7 +51,7 @@ def pack(parts: Sequence[Dataset]) -> ArrayShard | ItemShard:
 
 
 def unpack(shard: ArrayShard | ItemShard, like: Dataset | None = None) -> Dataset:
-    """Return a shard as a data set; items are batched with the collate function and loader options of `like`."""
+    """Return a shard as a dataset; items are batched with the collate function and loader options of `like`."""
     if isinstance(shard, ArrayShard):
         return ArrayDataset(shard.x, shard.y, shard.classes, name="shard")
     items = _unpack_column(shard.items)

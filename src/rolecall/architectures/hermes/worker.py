@@ -70,7 +70,7 @@ class HermesWorker(PushWorker):
 
     Args:
         client: the worker's index, from 0.
-        validation: the fraction of `data` that is the server's validation part, and is not trained on.
+        validation: the fraction of `data` that is reserved for the server's validation, and not trained on.
     """
 
     data: learn.Dataset = rc.element(optional=True)
@@ -105,7 +105,7 @@ class HermesWorker(PushWorker):
         self.client = client
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
-        """Do one local round."""
+        """Run one local round."""
         if job.pull:
             self.hermes.pulled = None if self.upload_codec is None else params
         asked_s = anyio.current_time()
@@ -146,7 +146,7 @@ class HermesWorker(PushWorker):
 
     def _ask_gate(self, loss: float) -> bool:
         if not math.isfinite(loss) and not self._has_warned:
-            text = "the held-out loss is %s, so the gate stays shut. Let evaluate= return a loss, or give gate=False."
+            text = "the held-out loss is %s, so the gate stays closed. Let evaluate= return a loss, or give gate=False."
             self.logger.warning(text, loss)
             self._has_warned = True
         is_open, self.hermes.gate = self.push_gate.decide(self.hermes.gate, loss)
@@ -177,7 +177,7 @@ class HermesWorker(PushWorker):
 
     @rc.task(concurrent=True)
     async def fetch(self, request: ShardRequest) -> ShardReply:
-        """Get a shard from a data server. It is a task of the worker, so that starting it takes no round trip."""
+        """Fetch a shard from a data server. This is the worker's own task, so starting it needs no round trip."""
         server = self.data_servers.choice(request.clock)
         return await server.fetch(self.client, request.shard_size, self.seed("shard", request.clock))
 
