@@ -21,9 +21,10 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.catching_up import RejoiningReplica, may_return, tolerates_losses, wait_for_majority
+from rolecall.architectures.base.catching_up import RejoiningReplica, wait_for_majority
 from rolecall.architectures.base.collectives import AllReduceAggregator, Vector
 from rolecall.architectures.base.collectives_elastic import ATTEMPTS
+from rolecall.architectures.base.host import may_return, tolerates_losses
 from rolecall.architectures.base.matchmaking import PATIENCE
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, peers_app
@@ -469,23 +470,21 @@ def app(
         problem = f"local_steps is {local_steps}, but the gradients are summed after every step"
         raise rc.errors.ConfigError("allreduce", problem, hint="Remove it, or use wagma or dpsgd for local steps")
     parameters = BuilderParameters("allreduce", rounds=60, lr=0.5)
+    deadline = {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)
     app = peers_app(
         f"{kind}-allreduce",
         AllReduceWorker,
         model,
         data,
         common,
-        options={} if deadline_s is None else parameters.refer(deadline_s=deadline_s),
+        options=deadline,
         beside={"aggregator": rc.RoleSpec(kinds[kind])},
         related={"aggregator": {"members": "node*/aggregator"}},
         parameters=parameters,
         unused=["local_steps"],
     )
     extensions = [] if common.get("early_stopping") is None else [StopsWithWorkers]
-    options = parameters.refer_to(common, "rounds") | (
-        {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)
-    )
-    coordinator = rc.RoleSpec(StepCoordinator, options, extensions=extensions)
+    coordinator = rc.RoleSpec(StepCoordinator, parameters.refer_to(common, "rounds") | deadline, extensions=extensions)
     rounds = common.get("rounds", 60)  # a worker of the user's may not refer to it
     return msgspec.structs.replace(
         app,

@@ -21,6 +21,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives_parts import refer_to_codec
+from rolecall.architectures.base.host import derive_data_seed
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, PeerState, peers_app
 from rolecall.architectures.base.ranges import check_at_least, check_positive
@@ -28,7 +29,7 @@ from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, apply_gradient, lr_at, seed_for
+from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, apply_gradient, lr_at
 from rolecall.learn.codecs import Codec
 from rolecall.learn.model import computation, resolve_batch_size
 
@@ -160,7 +161,7 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         if self.chunks is None or turn % self.chunks.count == 0:
             return self.data
         if self._chunk is None or self._chunk[0] != turn:
-            seed = seed_for(self._host.seed, "element", "data")
+            seed = derive_data_seed(self)
             self._chunk = turn, await self.compute(self.chunks.read, turn, seed, cost=0)
         return self._chunk[1]
 

@@ -22,9 +22,10 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.allreduce import ButterflyAllReduce
-from rolecall.architectures.base.catching_up import CommonModel, tolerates_losses
+from rolecall.architectures.base.catching_up import CommonModel
 from rolecall.architectures.base.changing_graphs import present_among
 from rolecall.architectures.base.collectives import AllReduceAggregator
+from rolecall.architectures.base.host import tolerates_losses
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Peer, peers_app

@@ -88,7 +88,7 @@ from rolecall.architectures.base.trainers import (
     Worker,
     WorkerStatus,
 )
-from rolecall.architectures.base.trees import TreeHead, TreeKeeper, derive_deadline
+from rolecall.architectures.base.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
 from rolecall.architectures.base.workloads import made_model, own_data, validated_shard
 
 __all__ = (
@@ -125,6 +125,7 @@ __all__ = (
     "GradientTrainer",
     "GraphPeer",
     "GroupAverage",
+    "HeadReport",
     "HeldOutTester",
     "Job",
     "JoinRequest",

@@ -16,6 +16,7 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.host import may_return
 from rolecall.architectures.base.matchmaking import PATIENCE
 from rolecall.architectures.base.replicas import Replica
 from rolecall.core.errors import CallerError
@@ -252,18 +253,6 @@ class RejoiningReplica(Replica):
     def resume_exchange(self, who: rc.RoleId, round: int) -> None:
         """Record that the exchange with a peer resumes in `round` (counted from 0)."""
         self.state.rejoined[who] = max(round, self.state.rejoined.get(who, 0))
-
-
-def may_return(role: rc.Role, who: rc.RoleId) -> bool:
-    """Return whether the node of a role is trying to reconnect to a lost one."""
-    host: Any = role._host  # pyright: ignore[reportPrivateUsage]
-    return host.node.network is not None and who in host.node.network.awaited
-
-
-def tolerates_losses(role: rc.Role) -> bool:
-    """Return whether a role has a deadline, or a configured policy under which the run survives a loss."""
-    host: Any = role._host  # pyright: ignore[reportPrivateUsage]
-    return getattr(role, "deadline_s", None) is not None or host.hosting.on_failure not in (None, "fail")
 
 
 async def wait_for_majority(

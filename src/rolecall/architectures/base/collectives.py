@@ -15,10 +15,10 @@ import numpy.typing as npt
 
 import rolecall as rc
 from rolecall.architectures.base.exchange import take_now
+from rolecall.architectures.base.host import record_wait
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
-from rolecall.runtime.hosting.waits import OpenWait
 
 __all__ = ("AllReduceAggregator", "PartialSum")
 
@@ -155,7 +155,7 @@ class AllReduceAggregator(rc.Role):
     async def receive(self, rank: int, step: int, hop: int, of: Vector) -> Vector:
         """Wait for the chunk from the member of this rank; raise `WrongType` if its vector has another length."""
         source = self.ring.ids[rank % len(self.ring)]
-        with OpenWait(self._host, "all-reduce", step + 1, lambda: [source]):
+        with record_wait(self, lambda: [source], step + 1, "all-reduce"):
             part = await self.parts.take(_make_key(step, hop, self._formation), source=source)
         if part.of != of.size:
             raise WrongType(f"all-reduce of step {step}: what {source} gives", f"{of.size:,} values", f"{part.of:,}")

@@ -16,6 +16,7 @@ from rolecall.architectures.base.collectives import Vector as Vector
 from rolecall.architectures.base.collectives import mean_of as mean_of
 from rolecall.architectures.base.collectives import vector_of as vector_of
 from rolecall.architectures.base.exchange import RoundExchange
+from rolecall.architectures.base.host import align_with_checkpoints
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.replicas import LocalTraining, check_local_training
 from rolecall.architectures.base.replicas import PeerState as PeerState
@@ -62,19 +63,13 @@ class Peer(RejoiningReplica, RoundExchange):
     async def main(self) -> None:
         while self.state.round < self.rounds:
             if self.lockstep and self.has_met_again():
-                self._align_with_checkpoints()
+                align_with_checkpoints(self, self.state.round)
             await self.safe_point()  # in skipped rounds too, because a checkpoint waits for equally many at all peers
             await self.rejoin_peers()
             if self.state.round < self.state.downloaded_round:
                 await self.skip_round()
             else:
                 await self.finish_round(await self.one_round(self.params, self.state.round))
-
-    def _align_with_checkpoints(self) -> None:
-        """Count safe points from the last checkpoint as the others do; a peer that has returned did not stop there."""
-        host: Any = self._host
-        if (gate := host.node.gate) is not None and gate.round is not None:
-            gate.begun[f"{self.id}.main"] = self.state.round - gate.round
 
     @abstractmethod
     async def one_round(self, params: Tensors, round: int) -> Tensors:

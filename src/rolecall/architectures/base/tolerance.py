@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 import rolecall as rc
 from rolecall.architectures.base.deferred import DeferredWork
+from rolecall.architectures.base.host import explain_silence, record_wait
 from rolecall.core.channels import Unbound
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import GroupCall
@@ -22,7 +23,6 @@ from rolecall.learn import Gradient, Update, WeightedMean
 from rolecall.learn.merging import InvalidUpdate, split_updates
 from rolecall.learn.metrics import Measured, mean_metrics, metrics_spread, odd_metrics
 from rolecall.learn.model import NO_TENSORS
-from rolecall.runtime.hosting.waits import OpenWait, explain_condition
 
 __all__ = ("RoundHooks", "Tolerant")
 
@@ -62,7 +62,7 @@ class Tolerant(rc.Role):
         self, missing: Callable[[], Iterable[rc.RoleId]], round: int | None, what: str
     ) -> AbstractContextManager[None]:
         """Record a wait other than a group call, so that the log and `status` can name the `missing` members."""
-        return OpenWait(self._host, what, round, missing)
+        return record_wait(self, missing, round, what)
 
     async def prepare_download(self, params: Tensors, round: int) -> Tensors:
         """Return the model that a round starts from; with a download codec, as the members will decode it."""
@@ -216,7 +216,7 @@ class Tolerant(rc.Role):
             known, new = {told_kind for _, told_kind in self._warned}, (who, kind) not in self._warned
             trace = "" if isinstance(error, rc.errors.RolecallError) or kind in known else _trace(error)
             if isinstance(error, rc.errors.DeadlineExceeded):
-                trace = f" ({explain_condition(cast(Any, self._host).node, who)})"
+                trace = f" ({explain_silence(self, who)})"
             level = logging.WARNING if new and len(self._warned) < WARNINGS else logging.INFO
             self.logger.log(level, "%s failed in round %d: %s%s", who, round, summary_of(error), trace)
             self._warned |= {(who, kind)}

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.host import is_lost
 from rolecall.architectures.base.tolerance import Tolerant, answered, regroup
 
-__all__ = ("TreeHead", "TreeKeeper", "derive_deadline")
+__all__ = ("HeadReport", "TreeHead", "TreeKeeper", "derive_deadline")
 
 Member = TypeVar("Member")
 
@@ -49,9 +51,9 @@ class TreeHead(_TreeParent):
 
     _assigned: Sequence[rc.RoleId] | None = None  # no state: it is sent again in each round
 
+    @abstractmethod
     def describe_head(self) -> HeadReport:
         """Return the head's layer and its own children, without adopted ones."""
-        raise NotImplementedError
 
     @rc.service(concurrent=True)
     async def report_children(self) -> HeadReport:
@@ -69,8 +71,7 @@ class TreeHead(_TreeParent):
         return own if self._assigned is None else regroup(own, self._list_assigned())
 
     def _list_assigned(self) -> list[rc.RoleId]:
-        directory = cast(Any, self._host).node.directory  # no relationship of the head names the orphans
-        return [child for child in self._assigned or () if directory.loss(child) is None]
+        return [child for child in self._assigned or () if not is_lost(self, child)]
 
 
 class TreeKeeper(_TreeParent):

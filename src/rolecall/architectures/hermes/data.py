@@ -9,11 +9,12 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.host import derive_data_seed
 from rolecall.architectures.base.workloads import own_data
 from rolecall.architectures.hermes.shards import ArrayShard, ItemShard, pack, unpack
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom
-from rolecall.learn import Dataset, ItemDataset, Partition, dataset_of, hold_out, seed_for, shard
+from rolecall.learn import Dataset, ItemDataset, Partition, dataset_of, hold_out, shard
 from rolecall.learn.data.views import part_of
 from rolecall.wire import size_bytes
 
@@ -90,11 +91,6 @@ def is_one_dataset(data: object) -> bool:
     return isinstance(data, str) or not (isinstance(data, Sequence) or callable(data))
 
 
-def partition_seed(role: rc.Role) -> int:
-    """Return the seed of the element `data`, so that the partition is that of any other architecture."""
-    return seed_for(role._host.seed, "element", "data")  # pyright: ignore[reportPrivateUsage]
-
-
 def _read(dataset: Any, clients: int, partition: Partition, holds_out: bool, seed: int) -> Iterator[Dataset]:
     for index in range(clients):
         if is_one_dataset(dataset):
@@ -120,7 +116,7 @@ class DataServer(rc.Role):
     _pool: SamplePool
 
     async def setup(self) -> None:
-        self._pool = await self.samples(seed=partition_seed(self))
+        self._pool = await self.samples(seed=derive_data_seed(self))
 
     @rc.service(concurrent=True)
     async def fetch(self, client: int, size: int | None, seed: int) -> ShardReply:

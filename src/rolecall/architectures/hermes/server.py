@@ -9,11 +9,11 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.host import derive_data_seed
 from rolecall.architectures.base.parameter_server import ParameterServer
 from rolecall.architectures.base.parameter_server_worker import Job, Push
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.hermes.allocation import AllocationState, Allocator, WorkerLoad
-from rolecall.architectures.hermes.data import partition_seed
 from rolecall.architectures.hermes.worker import HermesJob, HermesPush
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -76,7 +76,7 @@ class HermesServer(ParameterServer):
         await super().setup()
         if self.loss_weights:
             require_shared_layers(self.model)
-            self._validation = await self.validation_data(seed=partition_seed(self))
+            self._validation = await self.validation_data(seed=derive_data_seed(self))
             if not self._validation:
                 hint = "Give validation= a fraction above 0 or a dataset, or give loss_weights=False"
                 raise ConfigError(self.id, "there are no validation samples to measure losses on", hint=hint)

@@ -1,0 +1,59 @@
+"""What architectures need from the runtime beyond the public API of a role. No other module here uses `_host`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import Any
+
+import rolecall as rc
+from rolecall.learn import seed_for
+from rolecall.runtime.hosting.waits import OpenWait, explain_condition
+
+
+def _get_host(role: rc.Role) -> Any:
+    return role._host  # pyright: ignore[reportPrivateUsage]
+
+
+def derive_data_seed(role: rc.Role) -> int:
+    """Return the seed of the element `data`, so that a partition is that of any other architecture."""
+    return seed_for(_get_host(role).seed, "element", "data")
+
+
+def record_wait(
+    role: rc.Role, missing: Callable[[], Iterable[rc.RoleId]], round: int | None, what: str
+) -> AbstractContextManager[None]:
+    """Record a wait other than a group call, so that the log and `status` can name the `missing` members."""
+    return OpenWait(_get_host(role), what, round, missing)
+
+
+def explain_silence(role: rc.Role, who: rc.RoleId) -> str:
+    """Return whether a role that does not answer is hung or dead, in words."""
+    return explain_condition(_get_host(role).node, who)
+
+
+def is_lost(role: rc.Role, who: rc.RoleId) -> bool:
+    """Return whether another role has ended; no relationship needs to name it."""
+    return _get_host(role).node.directory.loss(who) is not None
+
+
+def may_return(role: rc.Role, who: rc.RoleId) -> bool:
+    """Return whether the node of a role is trying to reconnect to a lost one."""
+    network = _get_host(role).node.network
+    return network is not None and who in network.awaited
+
+
+def tolerates_losses(role: rc.Role) -> bool:
+    """Return whether a role has a deadline, or a configured policy under which the run survives a loss."""
+    return getattr(role, "deadline_s", None) is not None or _get_host(role).hosting.on_failure not in (None, "fail")
+
+
+def may_work_ahead(role: rc.Role) -> bool:
+    """Return whether the current routine may pass its next safe point with work of the last round unfinished."""
+    return bool(_get_host(role).may_work_ahead())
+
+
+def align_with_checkpoints(role: rc.Role, round: int) -> None:
+    """Count the safe points of `main` from the last checkpoint; a peer that has returned did not stop there."""
+    if (gate := _get_host(role).node.gate) is not None and gate.round is not None:
+        gate.begun[f"{role.id}.main"] = round - gate.round
