@@ -101,6 +101,25 @@ def test_neighbours_that_restart_together_from_different_rounds_do_not_wait_for_
     assert history.metrics[-1].time_s < ROUNDS + 4
 
 
+def test_adpsgd_peers_that_all_restart_together_keep_what_they_have_learned():
+    def learning_rate(round):
+        return 0.2 if round <= 2 else 0.0
+
+    class Uneven(adpsgd.ADPSGDWorker):
+        async def run_local_steps(self, params, round):
+            await anyio.sleep(1 if self.id.home == "node1" else 2)
+            return await super().run_local_steps(params, round)
+
+    app = adpsgd.app(MODEL, shares(2), trainer=Uneven, **OPTIONS | {"lr": learning_rate})
+    app = rc.with_policy(app, "rerun")
+    history = simulate(app, Crash("node1", how="reset"), Crash("node2", how="reset"), at_s=8.5)
+    assert logged(history, "caught_up")
+    # By the time of the crash the learning rate is 0 and the two models are equal, so nothing may change them.
+    expected = simulate(app).final.flat
+    for model in history.models.values():
+        np.testing.assert_allclose(model.flat, expected, rtol=1e-9)
+
+
 def test_a_returning_neighbour_does_not_see_a_model_that_secure_mixing_hides():
     seen = []
 
@@ -124,6 +143,16 @@ def test_the_model_of_a_run_is_not_that_of_a_peer_that_stays_cut_off(name):
     history = simulate(build_peers(name), Isolate("node1", how="silence"), at_s=2.5)
     held = models(history, "aggregator" if name == "adpsgd" else "worker")
     assert np.array_equal(history.final.flat, held["node2"]) and not np.array_equal(held["node1"], held["node2"])
+
+
+@pytest.mark.parametrize("has_peer_replicas", [False, True])
+def test_wagma_with_a_policy_warns_if_its_workers_cannot_catch_up(has_peer_replicas, caplog):
+    app = build_peers("wagma", rounds=1)
+    if not has_peer_replicas:  # as in the application files of earlier releases
+        relationships = {roles: named for roles, named in app.relationships.items() if roles != "node*/worker"}
+        app = structs.replace(app, relationships=relationships)
+    simulate(app, at_s=0)
+    assert ("Add `peer_replicas: node*/worker`" in caplog.text) != has_peer_replicas
 
 
 def test_wagma_with_a_deadline_keeps_its_numbers_while_nothing_fails():

@@ -8,6 +8,7 @@ import itertools
 import anyio
 import numpy as np
 import pytest
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import CATALOGUE, diloco, etree, fedasync, fedavg, hermes, hfl, ps, scaffold
@@ -128,6 +129,30 @@ def test_a_cell_that_returns_gets_its_devices_back():
     assert {who for (who,) in logged(history, "adopted")} == {"device4/trainer", "device5/trainer", "device6/trainer"}
     assert [trainers_of(history, step) for step in range(4, 13)] == [DEVICES] * 9
     assert [clients for round, clients in logged(history, "round", "clients") if round in (4, 12)] == [1, 2]
+
+
+@pytest.mark.parametrize("joins_late", [False, True])
+@pytest.mark.parametrize(
+    ("builder", "options", "head", "living"),
+    [
+        (hfl.app, {"cells": 3, "steps": 1}, "cell2", DEVICES),
+        (etree.app, {"clusters": (2,), "steps": (1,)}, "node4", ["node1", "node2", "node3", "node5", "node6"]),
+    ],
+)
+def test_the_children_of_a_head_that_is_missing_from_the_start_are_adopted(builder, options, head, living, joins_late):
+    app = rc.expand(build(builder, rounds=3, **options))
+    if joins_late:
+        app = structs.replace(app, nodes={**app.nodes, head: structs.replace(app.nodes[head], join="later")})
+
+    async def main():
+        async with rc.simulation(app) as sim:
+            if not joins_late:
+                sim.now(crash(head))
+            with anyio.fail_after(10_000):
+                return await sim.finished()
+
+    history = rc.simulate(main, seed=small.SEED, threads="inline")
+    assert [trainers_of(history, round) for round in (2, 3)] == [living] * 2
 
 
 TREES = [

@@ -219,7 +219,8 @@ def app(
         options = {"deadline_s": limits["deadline_s"], "steps": [*steps, 1][:layer]}
         return {"head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=options)}
 
-    first = msgspec.structs.replace(first, elements={**first.elements, **wait_for_layer(top)})
+    keeping = wait_for_layer(top) | {"head_count": rc.ElementSpec(value=int(sum(clusters)) + 1)}
+    first = msgspec.structs.replace(first, elements={**first.elements, **keeping})
     first = with_min_clients(first, common, count, parameters, LeafMinimumGuard)
     first = with_early_stopping(first, EarlyStopper, common, parameters)
     roles = {f"node[1-{count}]": {"leaf": leaf}, "node1": {"coordinator": first}}

@@ -153,9 +153,8 @@ def app(
     deadline = rc.ElementSpec(
         factory=derive_deadline, options={"deadline_s": own["deadline_s"], "steps": [own["steps"]]}
     )
-    first = structs.replace(
-        first, elements={**first.elements, "head_deadline_s": deadline}, extensions=[*first.extensions, CellKeeper]
-    )
+    keeping = {"head_deadline_s": deadline, "head_count": rc.ElementSpec(value=int(cells))}
+    first = structs.replace(first, elements={**first.elements, **keeping}, extensions=[*first.extensions, CellKeeper])
     first = with_min_clients(first, common, count, parameters, LeafMinimumGuard)
     equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
     macro = {

@@ -160,6 +160,12 @@ class WAGMAWorker(Matchmaker, Peer):
         if self.state.round == 0:
             await self.group.offer(Contribution(self.params, -1))
 
+    async def main(self) -> None:
+        if tolerates_losses(self) and not self.members:
+            hint = "Add `peer_replicas: node*/worker` to the relationships of the workers"
+            self.logger.warning("it cannot catch up, so the run may hang after a worker restarts. %s", hint)
+        await super().main()
+
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         trained = await self.run_local_steps(params, round)
         await self.group.offer(Contribution(trained, round))

@@ -85,6 +85,8 @@ class TreeKeeper(_TreeParent):
     callable_heads: rc.Group[TreeHead] = rc.many(optional=True)
     """Never configured: it only types the calls, so that a user's head need not be a `TreeHead`."""
     tree_leaves: rc.Group[rc.Role] = rc.many("leaves", optional=True)
+    head_count: int | None = rc.element(optional=True)
+    """The number of heads in the complete tree. Without it, the heads are asked for their children in round 1."""
     _whole_tree: tuple[Any, ...] | None = None
     """The members when every head last had just its own children."""
     _adopters: Mapping[rc.RoleId, rc.RoleId] = {}
@@ -92,7 +94,7 @@ class TreeKeeper(_TreeParent):
     async def repair_tree(self, round: int) -> None:
         """Before a round, give orphans to living heads, and give them back to a head that has returned."""
         members = (self.tree_heads.ids, self.tree_leaves.ids)
-        if round == 1:
+        if round == 1 and self.head_count is not None and len(self.tree_heads) >= self.head_count:
             self._whole_tree = members
         if members == self._whole_tree or not self.tree_heads:
             return
