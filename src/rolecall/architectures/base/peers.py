@@ -111,7 +111,7 @@ def neighbours(topology: str, of: str, parameters: BuilderParameters | None = No
 
 
 class Common(Settings, total=False):
-    """Options of the builders of these architectures, beside their own.
+    """Options that all builders without a server take.
 
     `rounds`, `local_steps`, `batch_size`, `lr` and `test_every` are those of `Replica`. `nodes` is another name for
     `clients`.
