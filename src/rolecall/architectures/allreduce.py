@@ -244,7 +244,7 @@ class StepCoordinator(Tolerant):
     """Calls all workers for each step; their gradients do not pass through it.
 
     Args:
-        deadline_s: how long a step waits for stragglers. A worker that is late or fails is excluded for one round; the
+        deadline_s: how long a step waits for late workers. One that is late or fails is excluded for one round; the
             exclusion doubles each time this happens.
     """
 
