@@ -39,7 +39,7 @@ def test_what_is_no_data_set_is_refused_with_what_to_give(data: Any) -> None:
     ):
         fedavg.app(MODEL, data)
     if not isinstance(data, (list, tuple)):
-        with pytest.raises(rc.errors.ConfigError, match="is not a data ?set"):
+        with pytest.raises(rc.errors.ConfigError, match=r"is not a data ?set"):
             gossip.app(MODEL, shares(2), test=data)
 
 
