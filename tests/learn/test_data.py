@@ -151,7 +151,7 @@ class TestShards:
         assert data.test_set(Mine()).name == "Mine"
 
     def test_what_is_no_data_set(self) -> None:
-        with pytest.raises(ConfigError, match=r"a list is not a data set\. Give the name of one"):
+        with pytest.raises(ConfigError, match=r"a list is not a dataset\. Give the name of one"):
             data.shard([1, 2], "iid", 0, 2)  # type: ignore[arg-type]
 
     @pytest.mark.parametrize(("index", "of"), [(2, 2), (-1, 2), (0, 0)])

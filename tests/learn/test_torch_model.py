@@ -729,7 +729,7 @@ class TestMistakes:
 
     def test_no_samples(self) -> None:
         model = TorchModel(plain)
-        with pytest.raises(CallerError, match="the data set is empty"):
+        with pytest.raises(CallerError, match="the dataset is empty"):
             model.fit(model.parameters(), blobs(0))
 
     @pytest.mark.parametrize(

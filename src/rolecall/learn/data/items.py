@@ -389,7 +389,7 @@ def _convert(given: object) -> Dataset:
         names = ", ".join(cast("Mapping[str, object]", given))
         raise ConfigError("dataset", f"a DatasetDict has several: {names}", hint="Give one, such as data['train']")
     hint = "Give the name of one, a Dataset or DataLoader of torch, or rolecall.learn.ArrayDataset(x, y)"
-    raise ConfigError("data set", f"a {type(given).__name__} is not a data set", hint=hint)
+    raise ConfigError("data set", f"a {type(given).__name__} is not a dataset", hint=hint)
 
 
 def is_of_torch(given: object, name: str) -> bool:

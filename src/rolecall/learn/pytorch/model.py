@@ -617,7 +617,7 @@ class TorchModel:
     def check(self, data: Dataset) -> None:
         """Raise `CallerError` for data this model cannot take; models of a fixed input shape check more."""
         if len(data) == 0:
-            raise CallerError(f"{self!r}: the data set is empty. Give it at least one sample.")
+            raise CallerError(f"{self!r}: the dataset is empty. Give it at least one sample.")
 
     def __repr__(self) -> str:
         values = sum(entry.size for entry in self._spec)
