@@ -31,6 +31,9 @@ RunOrRoles = Annotated[
 
 async def _move(printer: Printer, client: Client, role: RoleId, source: str, to: str, timeout_s: float | None) -> str:
     """Move a role, and print where it is and for how long it has taken no calls; return where."""
+    for why in (await client.check_move(role, [to])).values():
+        text = f"moving {role} to {to} weakens the privacy of the run: {why}"
+        printer.event("warning", {"role": role, "to": to, "text": text}, f"warning: {text}.")
     moved = await client.call(f"{source}/node", "move", {"role": role, "to": to, "timeout_s": timeout_s})
     pause_s, to = moved["pause_s"], moved["node"]
     facts = {"role": role, "from": source, "to": to, "pause_s": pause_s}
@@ -76,21 +79,8 @@ async def drain(
     Example:  rolecall drain edge1 --to edge2 --to edge3
     """
     async with targets.of(node).connected() as client:
-        known = client.nodes  # one that joins later is started when the first role comes
-        candidates = to or await client.nodes_to_ask()
-        there = {n: await client.roles_on(n) if n in known else [] for n in candidates if n != node}
-        leaving = [role for role in await client.roles_on(node) if role.name != "node"]
-        if not to:  # a node that all its roles have left was drained, and may be switched off at any time
-            homes = {role.home for roles in (leaving, *there.values()) for role in roles if role.name != "node"}
-            there = {n: roles for n, roles in there.items() if n not in homes or any(r.name != "node" for r in roles)}
-        if not there:
-            problem = "there is no other node for its roles that has not been drained"
-            raise ConfigError(f"node {node!r}", problem, hint="Name one with --to")
-        counts = {name: len(found) for name, found in there.items()}
-        for role in leaving:
-            target = min(counts, key=lambda name: counts[name])
+        for role, target in (await client.plan_drain(node, to or ())).items():
             await _move(printer, client, role, node, target, timeout_s)
-            counts[target] += 1
     printer.event("drained", {"node": node}, f"{node} has no roles.")
 
 
