@@ -225,10 +225,12 @@ def test_roles_move_and_are_found_where_they_are(rolecall: Rolecall, adding: dic
     assert rolecall("call", "n1/adder", "add", "numbers=[0]").code == 0
     assert rolecall("pause", "n1/adder").out == "n1/adder is paused.\n"
     assert rolecall("resume", "n1/adder").out == "n1/adder is resumed.\n"
+    assert rolecall("assign", "n1", "resident", "managed:Adder").code == 0  # an empty n1 would count as drained
     done = rolecall("drain", "n2")
     assert "n2/adder moved to n1; it was paused for " in done.out and done.out.endswith("n2 has no roles.\n")
     assert "has not been drained" in rolecall("drain", "n1").err
     assert rolecall("move", "n2/adder", "--to", "n2", "--timeout", "60").code == 0
+    assert rolecall("stop", "n1/resident").code == 0
 
 
 def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Rolecall, state: Path) -> None:
