@@ -31,6 +31,7 @@ def test_help_is_complete_and_has_an_example(rolecall: Rolecall, command: list[s
     done = rolecall(*command, "--help")
     assert done.code == 0
     assert "Example:  rolecall " in done.out
+    assert "<bool>" not in done.out
     assert rolecall(*command, "-h").out == done.out
 
 

@@ -6,9 +6,10 @@ import io
 import itertools
 import sys
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, new, node, run, shell, top, trace
 from rolecall.cli.options import report_failure
@@ -16,8 +17,25 @@ from rolecall.core.files import open_standard_streams
 from rolecall.observe.events import EventStream, Failure
 from rolecall.observe.failures import SHORT, ExitCode
 
+
+class _Commands(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _hide_flag_types(self, ctx)
+        return super().parse_args(ctx, args)
+
+
+def _hide_flag_types(command: Any, context: Any) -> None:
+    """Keep Typer from showing `<bool>` in the help of flags, which take no value."""
+    for parameter in command.get_params(context):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for subcommand in getattr(command, "commands", {}).values():
+        _hide_flag_types(subcommand, context)
+
+
 app = typer.Typer(
     name="rolecall",
+    cls=_Commands,
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
