@@ -4,7 +4,7 @@
 
 `cost` times whole commands in alternating order: `rolecall run` without a trace, and `rolecall run --dashboard` with
 the page open in Chromium on the same machine. `open` times from the start of `rolecall dashboard` until the page is
-drawn, in a browser that is already running. The exit code is 1 if a median misses its goal: 3 % and 2 s.
+drawn, in an idle browser. The exit code is 1 if a median misses its goal: 3 % and 2 s.
 It needs Playwright, and `chromium` on the PATH.
 """
 
@@ -22,10 +22,10 @@ import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, sleep
 
 import psutil
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser, Page, sync_playwright
 from ruamel.yaml import YAML
 
 COST_GOAL = 0.03
@@ -54,6 +54,17 @@ def write_application(directory: Path, clients: int) -> Path:
     return directory / "app.yaml"
 
 
+def open_tab(browser: Browser) -> Page:
+    """Return an empty tab once the browser is idle: a new window keeps it busy for a second or two."""
+    page = browser.new_page()
+    for _ in range(40):
+        before_s = read_cpu_s(psutil.Process().children(recursive=True))
+        sleep(0.5)
+        if read_cpu_s(psutil.Process().children(recursive=True)) - before_s < 0.05:
+            break
+    return page
+
+
 def time_run(app: Path, rounds: int, browser: Browser | None) -> tuple[float, str]:
     """Return the seconds of a run, and a text with the CPU time of its parts.
 
@@ -61,7 +72,7 @@ def time_run(app: Path, rounds: int, browser: Browser | None) -> tuple[float, st
     """
     command = [*ROLECALL, "run", str(app), "--seed=1", f"--set=rounds={rounds}", *(["--dashboard"] if browser else [])]
     environment = {**os.environ, "ROLECALL_TRACE": "1" if browser else "0"}
-    page = browser.new_page() if browser else None
+    page = open_tab(browser) if browser else None
     ended_cpu_s, browser_cpu_s = sum(os.times()[2:4]), read_cpu_s(psutil.Process().children(recursive=True))
     began_s = perf_counter()
     with subprocess.Popen(
@@ -121,7 +132,7 @@ def measure_opening(browser: Browser, directory: Path, repeats: int) -> bool:
     subprocess.run([*ROLECALL, "run", str(app), *options], cwd=directory, stdout=subprocess.DEVNULL, check=True)
     totals_s = []
     for _ in range(repeats):
-        page = browser.new_page()
+        page = open_tab(browser)
         began_s = perf_counter()
         with subprocess.Popen([*ROLECALL, "dashboard"], cwd=directory, stdout=subprocess.PIPE, text=True) as server:
             assert server.stdout is not None
