@@ -10,7 +10,7 @@ import msgspec
 import rolecall as rc
 from rolecall.architectures.base.aggregators import CollectiveAggregator
 from rolecall.architectures.base.deferred import DeferredWork
-from rolecall.architectures.base.host import may_work_ahead
+from rolecall.architectures.base.host import get_work_ahead_check
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, ask_optional, overrides
@@ -45,9 +45,9 @@ class RoundCoordinator(RoundHooks):
     async def run(self) -> None:
         """Run the remaining rounds."""
         params = self.state.params or self.model.parameters()
-        self._deferred = DeferredWork(lambda: may_work_ahead(self)) if self._is_packaged() else None
+        self._deferred = DeferredWork(get_work_ahead_check(self)) if self._is_packaged() else None
         while self.state.round < self.rounds:
-            if self._deferred is not None and not may_work_ahead(self):
+            if self._deferred is not None and not get_work_ahead_check(self)():
                 await self._deferred.finish()  # before a checkpoint, a pause or a move
             await self.safe_point()
             next_round = self._run_round(self.state.round + 1, params)

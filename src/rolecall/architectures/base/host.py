@@ -48,9 +48,13 @@ def tolerates_losses(role: rc.Role) -> bool:
     return getattr(role, "deadline_s", None) is not None or _get_host(role).hosting.on_failure not in (None, "fail")
 
 
-def may_work_ahead(role: rc.Role) -> bool:
-    """Return whether the current routine may pass its next safe point with work of the last round unfinished."""
-    return bool(_get_host(role).may_work_ahead())
+def get_work_ahead_check(role: rc.Role) -> Callable[[], bool]:
+    """Return a function that says whether the routine may pass its next safe point with work of a round unfinished.
+
+    It does not refer to the role, so the role can keep it without a cycle that would hold its models after the run.
+    """
+    check: Callable[[], bool] = _get_host(role).may_work_ahead
+    return check
 
 
 def align_with_checkpoints(role: rc.Role, round: int) -> None:
