@@ -110,7 +110,7 @@ def test_what_a_data_set_of_torch_lacks_is_named() -> None:
     alone = TensorDataset(TORCH.tensors[0])
     with pytest.raises(rc.errors.ApplicationFailed, match=r"its batches are list, not samples and labels"):
         rc.run_sync(fedavg.app(linear, alone, clients=2))
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"Number the labels that are texts: .*np\.unique"):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"Convert string labels to integers: .*np\.unique"):
         rc.run_sync(fedavg.app(linear, Named(), clients=2))
 
 

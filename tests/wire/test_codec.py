@@ -514,7 +514,7 @@ def test_array_headers_are_not_trusted(segments: list[bytes], message: str, decl
 def test_limits_are_named_with_what_to_do(limits: WireLimits, name: str) -> None:
     segments = encode([[model()], [model()]])
     assert decode(segments)
-    with pytest.raises(LimitExceeded, match=rf"`{name}`.*or raise Limits\({name}="):
+    with pytest.raises(LimitExceeded, match=rf"`{name}`.*or raise WireLimits\({name}="):
         decode(segments, limits=limits)
 
 

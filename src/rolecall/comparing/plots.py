@@ -138,6 +138,8 @@ def plot_summary(all_runs: RunsByName, path: str | Path | None, *, target: float
                 axes.text(0.98, row, "not reached", transform=place, ha="right", va="center", size=8, color="0.35")
         if key != "accuracy" and axes.dataLim.x1 > 10 * axes.dataLim.minposx:
             axes.set_xscale("log")
+        else:
+            axes.locator_params(axis="x", nbins=4)  # the panels are narrow, and small values have long labels
         axes.set_xlabel(f"{label}\nto accuracy {target:g}" if is_to_target else label)
         _style(axes)
         axes.grid(False, axis="y")

@@ -1,6 +1,6 @@
 """The message and the exit code for an error, the same in every output.
 
-`docs/reference/errors.md` has a section for each code.
+`docs/reference/errors.md` lists the codes.
 """
 
 from __future__ import annotations

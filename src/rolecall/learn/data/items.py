@@ -134,7 +134,7 @@ class ItemDataset:
         if isinstance(found, Sequence) and any(
             isinstance(part, list | tuple) and str in map(type, part) for part in found
         ):
-            cure = "Number the labels that are texts: names, y = np.unique(labels, return_inverse=True)"
+            cure = "Convert string labels to integers: names, y = np.unique(labels, return_inverse=True)"
         raise CallerError(f"{problem}. {cure}.")
 
     def subset(self, indices: npt.ArrayLike) -> ItemDataset:
