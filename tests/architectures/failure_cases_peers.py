@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .failure_cells import Case
+from .failure_cells import Case, decay
 
 STEPS = {"rounds": 32, "lr": 2.0, "batch_size": 128, "test_every": 3, "deadline_s": 0.6}
 """A step takes 0.26 simulated seconds."""
@@ -15,7 +15,7 @@ def on_peers(coordinator="node1", **options):
 
 CASES: dict[str, Case] = {
     "gossip": on_peers(),
-    "dpsgd": on_peers(),
+    "dpsgd": on_peers(lr=decay(2.5, 32)),
     "epidemic": on_peers(),
     "epidemic-local": on_peers(),
     "epidemic-timeout": on_peers(),
@@ -24,7 +24,7 @@ CASES: dict[str, Case] = {
     "prsgd": on_peers(rounds=20, local_steps=2, test_every=2, deadline_s=1.0),
     "cosgd": on_peers(),
     "easgd": on_peers("center", local_steps=1, rounds=40),
-    "selsync": on_peers(),
+    "selsync": on_peers(lr=decay(2.5, 32)),
     "gossip-pga": on_peers(period=4),
     "ring-allreduce": on_peers(),
     "butterfly-allreduce": on_peers(),

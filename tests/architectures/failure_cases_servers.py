@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from .failure_cells import Case
+from .failure_cells import Case, decay
 
 _EPOCHS = {"rounds": 14, "epochs": 1, "batch_size": 64, "lr": 1.5, "deadline_s": 1.0}
 _ALL_CLIENTS = _EPOCHS | {"fraction": 1.0}
 _GRADIENTS = {"rounds": 26, "batch_size": 128, "lr": 2.0, "deadline_s": 0.6}
-
-
-def _decay(first, rounds):
-    """Return a falling learning rate: with stale updates, the accuracy would swing by points from round to round."""
-    return lambda round: first * (1 - (round - 1) / rounds)
-
 
 CASES: dict[str, Case] = {
     "fedavg": Case(_ALL_CLIENTS),
@@ -21,19 +15,19 @@ CASES: dict[str, Case] = {
     "fednova": Case(_ALL_CLIENTS),
     "qfedavg": Case(_ALL_CLIENTS),
     "fedsgd": Case(_GRADIENTS),
-    "diloco": Case({"rounds": 14, "local_steps": 3, "batch_size": 64, "lr": _decay(0.05, 14), "deadline_s": 1.0}),
+    "diloco": Case({"rounds": 14, "local_steps": 3, "batch_size": 64, "lr": decay(0.05, 14), "deadline_s": 1.0}),
     "hfl": Case(_GRADIENTS | {"rounds": 14, "steps": 2}, "device2", "macro"),
     "etree": Case(_EPOCHS | {"rounds": 9, "organize_every": 3}, "node2", "node1"),
     "ps": Case(_GRADIENTS),
-    "asp": Case(_GRADIENTS | {"lr": _decay(0.5, 26)}),
-    "ssp": Case(_GRADIENTS | {"lr": _decay(2.5, 26)}),
+    "asp": Case(_GRADIENTS | {"lr": decay(0.5, 26)}),
+    "ssp": Case(_GRADIENTS | {"lr": decay(2.5, 26)}),
     "ebsp": Case(_GRADIENTS),
     "pdp": Case(_GRADIENTS | {"samples": 384}),
     "apdp": Case(_GRADIENTS | {"samples": 384}),
     "fedasync": Case(_EPOCHS),
     "fedbuff": Case(_EPOCHS | {"buffer_size": 3, "lr": 1.0}),
     "fedat": Case(_EPOCHS | {"mu": 0.01}),
-    "hermes": Case(_EPOCHS | {"lr": _decay(2.0, 14)}),
+    "hermes": Case(_EPOCHS | {"lr": decay(2.0, 14)}),
     "fedavg-compressed": Case(_ALL_CLIENTS | {"upload": "ef(topk(0.3))", "download": "ef(topk(0.3))"}, demo="fedavg"),
     "hfl-cell": Case(_GRADIENTS | {"rounds": 14, "steps": 2}, "device5", "cell2", demo="hfl"),
     "etree-head": Case(_EPOCHS | {"rounds": 9, "organize_every": None}, "node4", "node1", demo="etree"),

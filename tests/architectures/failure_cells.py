@@ -66,6 +66,11 @@ class Outcome:
         return [m.time_s for m in self.history.metrics if m.values.get("trained") and m.role.home == node]
 
 
+def decay(first, rounds):
+    """Return a falling learning rate: stale updates or local steps would swing the accuracy by points each round."""
+    return lambda round: first * (1 - (round - 1) / rounds)
+
+
 def build(name, case, seed):
     """Return the expanded application of a case."""
     contender = find_contender(name, case.demo or name)
