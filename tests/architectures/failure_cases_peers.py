@@ -20,7 +20,7 @@ CASES: dict[str, Case] = {
     "epidemic-local": on_peers(),
     "epidemic-timeout": on_peers(),
     "adpsgd": on_peers(lr=1.0, rounds=45),
-    "edgegossip": on_peers(rounds=24, test_every=2),
+    "edgegossip": on_peers(lr=decay(2.5, 24), rounds=24, test_every=2),
     "prsgd": on_peers(rounds=20, local_steps=2, test_every=2, deadline_s=1.0),
     "cosgd": on_peers(),
     "easgd": on_peers("center", local_steps=1, rounds=40),
