@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -14,8 +13,9 @@ import numpy as np
 from rolecall.comparing.runs import ComparedRun, align_seeds
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.imports import require_package
-from rolecall.observe.curve import save_png, use_whole_ticks
+from rolecall.observe.curve import use_whole_ticks
 from rolecall.observe.events import printable
+from rolecall.observe.notebook import render_png
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -172,14 +172,8 @@ def _new_figure(path: str | Path | None, width: float, height: float) -> Figure:
 
     figure = matplotlib.figure.Figure(figsize=(width, height), layout="constrained")
     # A notebook only learns to display figures once pyplot has been used.
-    vars(figure)["_repr_png_"] = partial(_render_png, figure)
+    vars(figure)["_repr_png_"] = partial(render_png, figure)
     return figure
-
-
-def _render_png(figure: Figure) -> bytes:
-    image = io.BytesIO()
-    save_png(figure, image, dpi=100)
-    return image.getvalue()
 
 
 def _style(axes: Axes) -> None:

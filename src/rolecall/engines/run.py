@@ -28,7 +28,7 @@ from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, Roleca
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.tracebacks import shorten_traceback
-from rolecall.engines.conductor.run_state import RunResult, RunState, leaving, left_by
+from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
 from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
@@ -216,11 +216,7 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         engine_class = getattr(found, ENGINES.get(engine, "MixedEngine"))
         ended = await engine_class(state, on_control, **options).run()
         if unsaved:
-            first = unsaved[0]
-            not_saved = ApplicationFailed(
-                first.role, f"saving its element {first.channel!r}", RolecallError(first.reason)
-            )
-            raise leaving(not_saved, ended)
+            raise leaving(describe_failed_save(unsaved[0]), ended)
         finished = history(ended)
         ended.release()
         return finished

@@ -65,11 +65,16 @@ def render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
 
 
-def render_figure(figure: Figure, description: str) -> str:
-    """Return a figure as an embedded PNG image."""
+def render_png(figure: Figure) -> bytes:
+    """Return a figure as a PNG image of the size for a notebook."""
     image = io.BytesIO()
     save_png(figure, image, dpi=_DPI)
-    source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
+    return image.getvalue()
+
+
+def render_figure(figure: Figure, description: str) -> str:
+    """Return a figure as an embedded PNG image."""
+    source = f"data:image/png;base64,{base64.b64encode(render_png(figure)).decode()}"
     return f'<img src="{source}" alt="{_escape(description)}" style="max-width: 100%">'
 
 

@@ -21,7 +21,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.randomness import catch_up
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.role import Role
-from rolecall.engines.conductor.run_state import RunState, leaving, left_by
+from rolecall.engines.conductor.run_state import RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.launchers.sim import ConductedWorld, WorldEngine
 from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 from rolecall.engines.placement.planner import add_placement
@@ -190,9 +190,7 @@ class Simulation:
             record.schedules.append(self.schedule)
         failure = None if self._task.cancelled() else self._task.exception()
         if error is None and failure is None and self._unsaved:
-            first = self._unsaved[0]
-            phase = f"saving its element {first.channel!r}"
-            failure = leaving(ApplicationFailed(first.role, phase, RolecallError(first.reason)), self._engine.result)
+            failure = leaving(describe_failed_save(self._unsaved[0]), self._engine.result)
         return self._with_history(failure) if isinstance(failure, Exception) else None
 
     def _with_history(self, failure: Exception) -> Exception:

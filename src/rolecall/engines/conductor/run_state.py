@@ -18,7 +18,7 @@ from rolecall.app.structure import role_ids
 from rolecall.core import errors
 from rolecall.core.files import script_name
 from rolecall.core.ids import RoleId
-from rolecall.core.records import Audited, LogLine, Metric, MetricValue, Observer, Record, RoleFailure
+from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, MetricValue, Observer, Record, RoleFailure
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.handle import CONDUCTOR
@@ -394,6 +394,12 @@ def _free_name(app: App) -> RoleId:
     while node in app.nodes:
         node += "_"
     return RoleId.of(node, CONDUCTOR.name)
+
+
+def describe_failed_save(letter: DeadLetter) -> errors.ApplicationFailed:
+    """Return the error for the dead letter of an element that could not be saved."""
+    phase = f"saving its element {letter.channel!r}"
+    return errors.ApplicationFailed(letter.role, phase, errors.RolecallError(letter.reason))
 
 
 def failure_of(role: str, phase: str, error: Exception) -> Exception:
