@@ -24,6 +24,10 @@ PACKAGES = ("rolecall", "rolecall.config", "rolecall.errors", "rolecall.learn", 
 SERVERS = ("fedavg", "fedprox", "fedsgd", "hfl")
 PEERS = ("dpsgd", "etree", "gossip", "adpsgd", "wagma")
 RESUMED = ("fedavg", "scaffold", "dpsgd")
+SECOND = "ccf39ca"
+LATER = ("ps", "ssp", "fedbuff", "qfedavg", "prsgd", "easgd", "diloco", "moshpit", "epidemic")
+"""Architectures that came after the second release, at least one of each family."""
+LATER_RESUMED = ("ps", "diloco", "moshpit", "qfedavg")
 
 
 def parameters_of(value):
@@ -87,7 +91,8 @@ def commands_of(group, words=()):
 def build(name, rounds):
     from rolecall.learn import FedAdam, LogisticRegression, Median
 
-    options = {"nodes": 2} if name not in (*SERVERS, "scaffold") else {"clients": 3}
+    options = {"nodes": 2} if name not in (*SERVERS, *LATER, "scaffold") else {"clients": 3}
+    options |= {"degree": 2} if name == "epidemic" else {}
     options |= {"topology": "complete"} if name in ("dpsgd", "gossip", "adpsgd") else {}
     options |= {"rule": Median(), "optimizer": FedAdam()} if name == "fedavg" and rounds > 2 else {}
     builder = importlib.import_module(f"rolecall.architectures.{name}").app
@@ -106,12 +111,13 @@ def record_files(commit, out):
 
     save = rc.App.save if commit == FIRST else rc.save
     names = (*SERVERS, *PEERS, *(("ring_allreduce", "tree_allreduce") if commit == FIRST else ("allreduce",)))
-    apps = {name: build(name, 2) for name in names}
+    is_later = commit not in (FIRST, SECOND)
+    apps = {name: build(name, 2) for name in (*names, *(LATER if is_later else ()))}
     apps["module"] = fedavg.app(importlib.import_module("stored_module").Net, "digits", clients=2, rounds=2, seed=3)
     losses = {}
     for name, app in apps.items():
         save(app, out / "apps" / f"{name}.yaml")
-        losses[name] = final_loss(rc.run_sync(out / "apps" / f"{name}.yaml"))
+        losses[name] = final_loss(rc.run_sync(out / "apps" / f"{name}.yaml", engine="sim" if is_later else "local"))
     (out / "losses.json").write_text(json.dumps(losses, indent=1) + "\n")
 
     os.chdir(out)
@@ -119,12 +125,26 @@ def record_files(commit, out):
     next(path for path in Path("runs").iterdir() if not path.is_symlink()).rename("run")
     shutil.rmtree("runs")
     Path("run", "curve.png").unlink(missing_ok=True)
-    for name in RESUMED if commit != FIRST else ():
+    if is_later:
+        record_exports(out)
+    for name in (*RESUMED, *(LATER_RESUMED if is_later else ())) if commit != FIRST else ():
         with tempfile.TemporaryDirectory() as directory:
             rc.run_sync(build(name, 3), checkpoints=directory)
             (out / "checkpoints" / name).mkdir(parents=True)
             shutil.copy(Path(directory, "last-checkpoint.safetensors"), out / "checkpoints" / name)
         rc.run_sync(build(name, 5)).final.save(out / "checkpoints" / f"{name}-after-5.safetensors")
+
+
+def record_exports(out):
+    """Save a comparison with its records, and the timeline that the release makes of its run's trace."""
+    import rolecall as rc
+    from rolecall.cli import main
+    from rolecall.learn import LogisticRegression
+
+    comparison = rc.compare(["fedavg", "ps"], LogisticRegression, "digits", clients=3, rounds=2, seeds=1, points=2)
+    comparison.save(out / "comparison.json")
+    (out / "comparison-records.json").write_text(json.dumps(comparison.records()) + "\n")
+    assert main(["trace", "run", "--out", "timeline.json"]) == 0
 
 
 def record(commit, out):

@@ -11,6 +11,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.cli import main
+from rolecall.comparing import Comparison
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
@@ -19,7 +20,7 @@ HERE = Path(__file__).parent
 APPS = sorted(HERE.glob("*/apps/*.yaml"))
 RUNS = sorted(HERE.glob("*/run"))
 CHECKPOINTS = sorted(path.parent for path in HERE.glob("*/checkpoints/*/last-checkpoint.safetensors"))
-ASYNCHRONOUS = ("adpsgd", "gossip", "wagma")  # their results depend on timing
+ASYNCHRONOUS = ("adpsgd", "gossip", "wagma", "ssp", "fedbuff")  # their results depend on timing
 
 pytestmark = [pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning"), pytest.mark.timeout(120)]
 
@@ -67,3 +68,16 @@ def test_a_checkpoint_resumes_to_the_model_of_an_uninterrupted_run(checkpoint, t
     history = rc.run_sync(beside("record").build(checkpoint.name, 5), checkpoints=copy, resume="last")
     assert min(metric.values.get("round", 5) for metric in history.metrics if "trained" in metric.values) > 3
     assert_close(history.final, rc.Tensors.load(checkpoint.parent / f"{checkpoint.name}-after-5.safetensors"))
+
+
+@pytest.mark.parametrize("path", sorted(HERE.glob("*/comparison.json")), ids=name_of)
+def test_a_saved_comparison_has_the_records_of_its_release(path):
+    expected = json.loads(path.with_name("comparison-records.json").read_text())
+    for found, record in zip(Comparison.load(path).records(), expected, strict=True):
+        assert record.items() <= found.items()
+
+
+@pytest.mark.parametrize("path", sorted(HERE.glob("*/timeline.json")), ids=name_of)
+def test_a_trace_gives_the_timeline_of_its_release(path, tmp_path):
+    assert main(["trace", str(path.with_name("run")), "--out", str(tmp_path / "timeline.json")]) == 0
+    assert json.loads((tmp_path / "timeline.json").read_text()) == json.loads(path.read_text())

@@ -43,8 +43,8 @@ def missing_parameters(value, wanted):
     return [name for name in wanted if name not in parameters]
 
 
-def test_both_first_releases_are_recorded():
-    assert {"c2b6e31", "ccf39ca"} <= set(RELEASES)
+def test_all_releases_are_recorded():
+    assert {"c2b6e31", "ccf39ca", "b932679"} <= set(RELEASES)
 
 
 @pytest.mark.parametrize("release", RELEASES)
