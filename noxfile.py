@@ -37,12 +37,12 @@ SMOKE_TESTS = (
     "tests/app/test_portable_objects.py",
     "tests/cli/test_doctor.py",
     "tests/core",
-    "tests/engines/test_sharing.py",
-    "tests/runtime/test_activity.py",
-    "tests/runtime/test_calls.py",
+    "tests/engines/launchers/test_sharing.py",
+    "tests/runtime/hosting/test_activity.py",
+    "tests/runtime/messaging/test_calls.py",
     "tests/sim/test_world.py",
-    "tests/wire/test_shared_segments.py",
-    "tests/wire/test_tls.py",
+    "tests/wire/transport/test_shared_segments.py",
+    "tests/wire/transport/test_tls.py",
 )
 """The tests that depend most on the version and the build of Python."""
 PORTABILITY_OPTIONS = ("--numprocesses=logical", "--dist=loadfile", "--timeout=120")

@@ -52,6 +52,8 @@ for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHU
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "every_loop: the test runs on asyncio's loop and on uvloop's")
+    config.addinivalue_line("markers", "integration: the test needs processes, containers, a browser or a download")
+    config.addinivalue_line("markers", "soak: the test takes long, and runs only with ROLECALL_SOAK=1")
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
@@ -61,8 +63,11 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items if SOAK else ():
-        item.add_marker(pytest.mark.timeout(3_600), append=False)  # before its own
+    for item in items:
+        if SOAK:
+            item.add_marker(pytest.mark.timeout(3_600), append=False)  # before its own
+        elif item.get_closest_marker("soak"):
+            item.add_marker(pytest.mark.skip(reason="runs in soak"))
 
 
 @pytest.hookimpl(wrapper=True)

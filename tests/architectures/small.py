@@ -14,7 +14,7 @@ from rolecall.architectures.base.workloads import AnyModel
 from rolecall.core.ids import natural_key
 from rolecall.learn import ArrayDataset, TorchModel, TrainingContext
 
-from . import serial
+from .references import serial
 
 SEED = 11
 

@@ -13,7 +13,7 @@ from rolecall.architectures import adpsgd, allreduce, dpsgd, fedavg, gossip, wag
 from rolecall.learn import FedAvgM
 from rolecall.learn.models import MLP
 
-from . import serial
+from .references import serial
 from .small import SEED, shares
 
 LARGE = rc.ElementSpec(class_=MLP, options={"inputs": serial.INPUTS, "classes": serial.CLASSES, "hidden": 140_000})

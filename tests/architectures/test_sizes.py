@@ -59,7 +59,7 @@ def test_every_architecture_is_in_the_table_to_choose_from() -> None:
     assert {name for name in architectures.CATALOGUE if not name.startswith("epidemic-")} <= listed
 
 
-@pytest.mark.parametrize("reference", sorted(Path(__file__).parent.glob("serial*.py")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("reference", sorted(Path(__file__).parent.glob("references/*.py")), ids=lambda path: path.stem)
 def test_a_serial_reference_imports_numpy_and_torch_alone(reference: Path) -> None:
     imported: set[str] = set()
     for node in ast.walk(ast.parse(reference.read_text())):

@@ -38,7 +38,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = [
     page
     for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-    if page.exists() and page.name != "containers.md"  # tests/engines/test_containers.py, with an engine, runs that one
+    if page.exists()
+    and page.name != "containers.md"  # test_containers.py, which has an engine, runs that one
 ]
 DIRECTIVES = {"not run", "file", "exits", "raises"}
 FENCE = re.compile(r"^(?P<indent> *)```(?P<language>\w*)[^\n]*$")

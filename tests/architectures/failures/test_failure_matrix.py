@@ -1,0 +1,50 @@
+"""Every demo architecture with every fault: the run ends, within 3 points of its undisturbed accuracy.
+
+By default a sample runs. `ROLECALL_SOAK=1` runs all cells with 20 seeds, and `ROLECALL_MATRIX_SEEDS=N` with N seeds.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from rolecall.architectures import CATALOGUE
+from tests.conftest import SOAK
+
+from . import failure_cases_peers, failure_cases_servers
+from .failure_cells import FAULTS, check_cell
+
+CASES = failure_cases_servers.CASES | failure_cases_peers.CASES
+SEEDS = int(os.environ.get("ROLECALL_MATRIX_SEEDS") or (20 if SOAK else 0))
+SAMPLE = {
+    "worker dies": ["etree-head"],
+    "worker returns": ["dpsgd"],
+    "worker joins late": ["gossip"],
+    "worker hangs": ["prsgd"],
+    "partition heals": ["scaffold"],
+    "coordinator dies": ["fedbuff"],
+}
+
+
+def list_cells():
+    for seed in range(SEEDS or 1):
+        for name in CASES:
+            family = "servers" if name in failure_cases_servers.CASES else "peers"
+            for fault in FAULTS:
+                if SEEDS or name in SAMPLE[fault]:
+                    yield pytest.param(name, fault, seed, id=f"{family}-{name}-{fault.replace(' ', '_')}-{seed}")
+
+
+@pytest.mark.parametrize(("name", "fault", "seed"), list(list_cells()))
+def test_a_run_recovers(name, fault, seed):
+    check_cell(name, CASES[name], fault, seed)
+
+
+def test_the_matrix_and_its_page_have_every_demo():
+    assert set(CATALOGUE) <= set(CASES)
+    page = (Path(__file__).parents[3] / "docs/algorithms/failures.md").read_text()
+    rows = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `")]
+    assert sorted(name for row in rows for name in re.findall("`([^`]+)`", row)) == sorted(CATALOGUE)

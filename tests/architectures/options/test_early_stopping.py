@@ -1,0 +1,234 @@
+"""`early_stopping=`: every architecture stops after the right round, also across failures, moves and checkpoints."""
+
+from __future__ import annotations
+
+import math
+import os
+from functools import partial
+
+import anyio
+import pytest
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedavg
+from rolecall.architectures.base import RoundHooks
+from rolecall.errors import ApplicationFailed, ConfigError
+from rolecall.learn import EarlyStopping
+from tests.architectures import families
+from tests.architectures.small import MODEL, shares
+
+from .test_builder_options import BUILDERS, PEERS
+
+SOAK = "ROLECALL_SOAK" in os.environ
+ASYNCHRONOUS = ("gossip", "adpsgd", "edgegossip")
+BY_TIMING = ("wagma", "rna", "fedbuff")  # the wait for a verdict changes which updates meet
+SAMPLE = (
+    "fedavg",
+    "fedsgd",
+    "hfl",
+    "etree",
+    "dpsgd",
+    "allreduce",
+    "wagma",
+    "ssp",
+    "fedat",
+    "hermes",
+    "easgd",
+    "dedloc",
+)
+IN_STEP = [name for name in (BUILDERS if SOAK else SAMPLE) if name not in ASYNCHRONOUS]
+F1 = [0.1, 0.5, 0.4, 0.7, 0.7, 0.6, 0.65, 0.9, 0.8, 0.8, 0.8, 0.8, 0.8]
+"""With a patience of 3, round 4 is the best and round 7 the last. With 4, these are rounds 8 and 12."""
+
+
+class Scripted(RoundHooks):
+    """Logs `f1`; on four nodes it is F1 only on average, since two of them improve for ever."""
+
+    async def after_round(self, round, params):
+        await super().after_round(round, params)
+        sign = 0 if self.id.name == "coordinator" else {"node1": 1, "node2": -1, "node3": 1, "node4": -1}[self.id.home]
+        self.log(round=round, f1=F1[min(round, len(F1)) - 1] + sign * round / 8)
+
+
+def build(name, stopping=None, rounds=40, **options):
+    options |= {"test_every": 1} if name in PEERS else {}
+    options |= families.NEEDS.get((name, "all"), {})
+    stopping = stopping or EarlyStopping(3, "f1", min_delta=1e-9, mode="max")
+    app = BUILDERS[name](MODEL, shares(4), rounds=rounds, early_stopping=stopping, seed=1, **options)
+    place = "node*/worker" if name in PEERS else "*/coordinator"
+    class_ = next(
+        spec.class_ for of in app.roles.values() for key, spec in of.items() if key == place.partition("/")[2]
+    )
+    app = rc.replace(app, place, rc.RoleSpec(class_, extensions=[Scripted]))
+    return structs.replace(app, nodes=dict.fromkeys(app.nodes, rc.NodeSpec(device="edge", network="wifi")))
+
+
+def last_rounds(history):
+    return {metric.role: metric.values["round"] for metric in history.metrics if "f1" in metric.values}
+
+
+@pytest.mark.parametrize("name", IN_STEP)
+def test_a_run_ends_with_the_model_of_the_round_in_which_the_patience_ran_out(name):
+    history = rc.run_sync(build(name), engine="sim", verify_messages=True)
+    assert history.status == "ok" and set(last_rounds(history).values()) == {7}
+    assert [metric.values["round"] for metric in history.metrics if "stopped_early" in metric.values] == [7]
+    assert [score for _, score in history.curve("stopping_score")] == pytest.approx(F1[:7])
+    assert history.best_round == 4
+    if name not in BY_TIMING:
+        assert history.digest == rc.run_sync(build(name, EarlyStopping(99), rounds=7), engine="sim").digest
+
+
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
+def test_asynchronous_nodes_all_stop_soon(name):
+    history = rc.run_sync(build(name, EarlyStopping(3, min_delta=1.0)), engine="sim", verify_messages=True)
+    assert len(last_rounds(history)) == 4 and all(3 <= round < 12 for round in last_rounds(history).values())
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("engine", ["local", "processes"])
+@pytest.mark.parametrize("name", ["fedavg", "dpsgd", "allreduce"] if SOAK else ["dpsgd"])
+def test_other_engines_stop_after_the_same_round(name, engine):
+    assert set(last_rounds(rc.run_sync(build(name), engine=engine)).values()) == {7}
+
+
+def test_an_int_is_the_patience_of_the_test_metric():
+    history = rc.run_sync(fedavg.app(MODEL, shares(3), rounds=50, early_stopping=2, seed=1))
+    curve = [accuracy for _, accuracy in history.curve("client_accuracy")]
+    assert len(curve) < 50 and curve.index(max(curve)) == len(curve) - 3
+
+
+@pytest.mark.parametrize("name", IN_STEP if SOAK else ["fedavg", "scaffold", "dpsgd", "allreduce"])
+def test_the_count_survives_checkpoints(name, tmp_path):
+    def run(*overrides, **options):
+        return last_rounds(rc.run_sync(build(name), engine="sim", overrides=overrides, checkpoint_every=1, **options))
+
+    assert set(run("rounds=6", checkpoints=tmp_path).values()) == {6}
+    assert set(run(resume=tmp_path).values()) == {7}
+    stopped = rc.run_sync(build(name), engine="sim", resume=tmp_path)
+    states = [getattr(state, "state", state) for state in stopped.states.values()]
+    assert {state.round for state in states if hasattr(state, "round")} == {7}
+    assert set(run("early_stopping.patience=4", resume=tmp_path).values()) == {12}
+
+
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
+def test_an_asynchronous_run_that_has_stopped_stays_stopped(name, tmp_path):
+    app = build(name, EarlyStopping(3, min_delta=1.0))
+    first = rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=2)
+    again = rc.run_sync(app, engine="sim", resume=tmp_path)
+    for role, round in last_rounds(first).items():
+        assert again.states[role].round == round
+
+
+def test_a_run_without_early_stopping_resumes_with_it(tmp_path):
+    rc.run_sync(dpsgd.app(MODEL, shares(2), rounds=2, test_every=1, lr=0.0), checkpoints=tmp_path)
+    history = rc.run_sync(dpsgd.app(MODEL, shares(2), test_every=1, lr=0.0, early_stopping=2), resume=tmp_path)
+    assert {state.round for state in history.states.values()} == {5}
+
+
+@pytest.mark.parametrize("lost", ["node1", "node3"])
+@pytest.mark.parametrize("name", ["dpsgd", "gossip"])
+def test_the_others_stop_together_whenever_a_node_is_lost(name, lost):
+    pace = {"period_s": 1.0} if name == "gossip" else {}  # or the others end before the loss is noticed
+    app = build(name, EarlyStopping(3, min_delta=1.0), topology="ring", **pace)
+    whole_s = rc.run_sync(app, engine="sim").metrics[-1].time_s
+
+    async def crash(at_s):
+        async with rc.simulation(app, heartbeat_timeout_s=2.0) as sim:
+            sim.at(at_s).crash(lost)
+            return await sim.finished()
+
+    moments = 60 if SOAK else 6
+    for moment in range(1, moments + 1):
+        rounds = last_rounds(rc.simulate(partial(crash, whole_s * moment / moments)))
+        left = [round for role, round in rounds.items() if role.home != lost]
+        assert left == [4] * 3 if name == "dpsgd" else len(left) == 3 and max(left) < 12
+
+
+def test_a_deadline_bounds_the_wait_for_a_slow_node():
+    async def main():
+        async with rc.simulation(build("dpsgd", EarlyStopping(3, min_delta=1.0), deadline_s=0.5)) as sim:
+            sim.at(0.0).slow("node3", 1000)
+            return await sim.finished()
+
+    history = rc.simulate(main)
+    assert set(last_rounds(history).values()) == {4}
+    ended = {metric.role.home: metric.time_s for metric in history.metrics}
+    assert ended["node1"] < ended["node3"] / 2
+
+
+def test_the_judge_may_move():
+    async def main():
+        async with rc.simulation(build("dpsgd")) as sim:
+            await anyio.sleep(0.1)
+            await sim.proxy("node1/node").move(rc.RoleId("node1/worker"), "node2")
+            assert max(metric.values.get("round", 0) for metric in sim.metrics) < 7
+            return await sim.finished()
+
+    assert set(last_rounds(rc.simulate(main)).values()) == {7}
+
+
+@pytest.mark.parametrize("name", [*IN_STEP, *ASYNCHRONOUS])
+def test_a_metric_that_is_not_logged_is_an_error(name):
+    with pytest.raises(ApplicationFailed, match=r"the metric 'val_loss' was not logged in round .*client_loss, .*f1"):
+        rc.run_sync(build(name, EarlyStopping(3, "val_loss")), engine="sim")
+
+
+def test_nodes_without_any_test_are_told_what_to_give():
+    data = [share.subset(range(3)) for share in shares(2)]
+    with pytest.raises(ApplicationFailed, match=r"no finite accuracy or loss of a test\. Give test data.*train_loss"):
+        rc.run_sync(dpsgd.app(MODEL, data, early_stopping=2))
+
+
+def last_round(stopping, name, values):
+    state = None
+    for round, value in enumerate(values, 1):
+        state = stopping.update(state, round, {} if value is None else {name: value})
+        if stopping.should_stop(state):
+            return round
+    return None
+
+
+@pytest.mark.parametrize(
+    ("stopping", "name", "values", "expected"),
+    [
+        (EarlyStopping(2), "accuracy", [0.1, 0.2, 0.2, 0.2, 0.9], 4),
+        (EarlyStopping(2), "client_loss", [3, 2, 2.5, 1, 1, 1], 6),
+        (EarlyStopping(2, "train_loss", min_delta=0.5), "train_loss", [3, 2.8, 2.4, 2.3, 2.0, 0], 5),
+        (EarlyStopping(1, "loss", mode="max"), "loss", [1, 2, 3], None),
+        (EarlyStopping(2, "rmse", mode="min"), "rmse", [3, math.nan, -math.inf], 3),
+        (EarlyStopping(2, "rmse", mode="min"), "rmse", [3, None, None, 4, None, 4], 6),
+    ],
+)
+def test_the_rule(stopping, name, values, expected):
+    assert last_round(stopping, name, values) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"patience": 0}, "patience is 0"),
+        ({"patience": True}, "patience is True"),
+        ({"patience": 2.5}, "patience is 2.5"),
+        ({"min_delta": -1}, "min_delta is -1"),
+        ({"min_delta": math.nan}, "min_delta is nan"),
+        ({"metric": "f1"}, "whether 'f1' should rise or fall"),
+        ({"metric": "f1", "mode": "up"}, "mode is 'up'"),
+        ({"mode": "min"}, "no metric is named"),
+    ],
+)
+def test_invalid_settings_are_refused(options, problem):
+    with pytest.raises(ConfigError, match=problem):
+        EarlyStopping(**options)
+
+
+def test_an_invalid_override_is_refused():
+    with pytest.raises(rc.errors.CallerError, match="patience is 0"):
+        rc.run_sync(build("fedavg"), overrides=["early_stopping.patience=0"])
+
+
+@pytest.mark.parametrize("metric", [None, "client_accuracy", "accuracy"])
+def test_stopping_by_the_test_data_beside_validation_data_is_reported(metric, caplog):
+    train, validation, test = shares(3)
+    rc.run_sync(fedavg.app(MODEL, [(train, validation)], test=test, rounds=2, early_stopping=EarlyStopping(2, metric)))
+    assert caplog.text.count("metric='client_accuracy'") == (metric is None)

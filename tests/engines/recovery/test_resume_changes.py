@@ -1,0 +1,153 @@
+"""A run is resumed by a program that has changed: in its frozen weights, its metric, its columns or its classes."""
+
+from __future__ import annotations
+
+import shutil
+
+import msgspec
+import numpy as np
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedavg
+from rolecall.engines.recovery.checkpoint_file import read_checkpoint, write_checkpoint
+from rolecall.errors import ConfigError
+from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel, read_tables
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+
+from tests.architectures.options.test_early_stopping import F1, build  # noqa: E402
+from tests.learn.data.folders import COLOURS, Folder, make_net  # noqa: E402
+
+X = np.random.default_rng(0).normal(size=(60, 3)).astype(np.float32)
+DATA = ArrayDataset(X, X.argmax(1))
+
+
+def network(start):
+    torch.manual_seed(start)  # as in a new process
+    return nn.Sequential(nn.Linear(3, 8).requires_grad_(False), nn.ReLU(), nn.Linear(8, 3))
+
+
+MODELS = {
+    "module": network,
+    "closure": lambda start: (lambda net: lambda: net)(network(start)),
+    "exchange": lambda start: TorchModel(network(start).requires_grad_(), exchange="2.*"),
+}
+
+
+def train(model, rounds, builder=fedavg, **options):
+    return rc.run_sync(builder.app(model, [DATA, DATA], test=DATA, rounds=rounds, seed=1), **options)
+
+
+@pytest.mark.parametrize(
+    ("kind", "builder", "engine"),
+    [*((kind, fedavg, "local") for kind in MODELS), ("module", dpsgd, "sim"), ("module", fedavg, "processes")],
+)
+def test_frozen_weights_are_restored(kind, builder, engine, tmp_path, caplog):
+    whole = train(MODELS[kind](0), 4, builder)
+    train(MODELS[kind](0), 2, builder, checkpoints=tmp_path)
+    resumed = train(MODELS[kind](1), 4, builder, resume=tmp_path, engine=engine)
+    assert resumed.final == whole.final == rc.Tensors.load(tmp_path / "model.safetensors")
+    assert resumed.best["0.weight"].tolist() == network(0)[0].weight.tolist()
+    assert "'0.weight'" in caplog.text
+
+
+def test_frozen_weights_of_a_checkpoint_without_their_checksums_are_restored(tmp_path):
+    train(network(0), 2, checkpoints=tmp_path)
+    file = tmp_path / "last-checkpoint.safetensors"
+    write_checkpoint(file, msgspec.structs.replace(read_checkpoint(file), frozen=None))
+    assert train(network(1), 4, resume=tmp_path).final == train(network(0), 4).final
+
+
+def test_other_frozen_weights_are_refused_without_the_saved_model(tmp_path):
+    first = train(network(0), 2, checkpoints=tmp_path)
+    (tmp_path / "model.safetensors").unlink()
+    with pytest.raises(ConfigError, match=r"frozen weights.*'0.weight'"):
+        train(network(1), 4, resume=tmp_path)
+    assert rc.Tensors.load(tmp_path / "best-model.safetensors") == first.best
+    assert train(network(0), 4, resume=tmp_path).resumed_round == 2
+
+
+HIGH, LOW = (EarlyStopping(50, "f1", mode=mode) for mode in ("max", "min"))
+
+
+@pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
+def test_the_best_model_follows_a_new_mode(name, tmp_path):
+    def run(stopping, rounds, **options):
+        return rc.run_sync(build(name, stopping, rounds), engine="sim", checkpoint_every=1, **options)
+
+    assert run(LOW, 4, checkpoints=tmp_path).best_round == 1
+    fourth = rc.Tensors.load(tmp_path / "model.safetensors")
+    resumed = run(HIGH, 7, resume=tmp_path)
+    assert (resumed.best_round, resumed.best) == (4, fourth) and max(F1[:7]) == F1[3]
+    assert rc.Tensors.load(tmp_path / "best-model.safetensors") == fourth
+    if name == "fedavg":
+        assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == 4
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("accuracy", None), ("loss", None), ("accuracy", "loss"), (None, "loss"), ("loss", 50)]
+)
+def test_the_best_model_follows_a_new_metric(before, after, tmp_path):
+    def run(metric, rounds, **options):
+        stopping = EarlyStopping(50, metric) if isinstance(metric, str) else metric
+        app = fedavg.app(network(0), [DATA], test=DATA, rounds=rounds, lr=0.5, early_stopping=stopping, seed=1)
+        return rc.run_sync(app, checkpoint_every=1, **options)
+
+    whole = run(after, 8, checkpoints=tmp_path / "whole")
+    run(before, 2, checkpoints=tmp_path)
+    resumed = run(after, 8, resume=tmp_path)
+    assert (resumed.best_round, resumed.best) == (whole.best_round, whole.best) and whole.best_round > 2
+    assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == whole.best_round
+
+
+@pytest.mark.parametrize(
+    ("changed", "says", "cure"),
+    [
+        ("b,a,y\n0,1,ill\n1,0,well\n", "feature 'a' was number 0 and is now 1", {"features": ["a", "b"]}),
+        ("a,b,y\n1,0,ill\n0,1,dead\n", "class 'ill' was number 0 and is now 1", {"classes": ["ill", "well", "dead"]}),
+    ],
+)
+@pytest.mark.parametrize("pooled", [False, True])
+def test_tables_with_other_numbers_are_refused(changed, says, cure, pooled, tmp_path):
+    pytest.importorskip("pyarrow")
+
+    def run(rounds, **options):
+        tables = read_tables(tmp_path / "*.csv", "y", **options)
+        app = fedavg.app(nn.Linear(2, 3), tables.pool() if pooled else tables, clients=2, rounds=rounds)
+        return rc.run_sync(app, checkpoints=tmp_path / "saved", resume="last")
+
+    (tmp_path / "1.csv").write_text("a,b,y\n1,0,ill\n0,1,well\n")
+    shutil.copy(tmp_path / "1.csv", tmp_path / "2.csv")
+    run(1)
+    (tmp_path / "1.csv").write_text(changed)
+    with pytest.raises(ConfigError, match=says):
+        run(2)
+    assert run(2, **cure).resumed_round == 1
+
+
+def test_folders_with_other_numbers_are_refused(tmp_path, caplog):
+    def run(names, rounds):
+        app = fedavg.app(make_net, lambda index: Folder(names), clients=2, rounds=rounds)
+        return rc.run_sync(app, checkpoints=tmp_path, resume="last")
+
+    run(COLOURS[:2], 1)
+    with pytest.raises(ConfigError, match="class 'green' was number 1 and is now 0"):
+        run(COLOURS[1:], 2)
+    assert run(COLOURS[::2], 2).resumed_round == 1
+    assert "class number 1 was 'green' and is now 'red'" in caplog.text
+
+
+def test_an_edited_graph_file_is_reported(tmp_path, caplog):
+    def run(edges, rounds):
+        (tmp_path / "graph.txt").write_text(edges)
+        app = dpsgd.app(make_net, [DATA] * 3, topology=f"file({tmp_path / 'graph.txt'})", rounds=rounds)
+        rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+
+    run("0 1\n1 2\n", 1)
+    run("1,2\n0,1\n", 2)
+    assert "graph.txt" not in caplog.text
+    run("0 1\n0 2\n", 3)
+    assert "the graph in graph.txt was 2 edges" in caplog.text
