@@ -9,6 +9,7 @@ import re
 import time
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.spec import (
@@ -29,11 +30,12 @@ from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.ids import is_pattern, matches, select
 from rolecall.runtime.hosting import context as runtime
 from rolecall.runtime.messaging.directory import NATIVE
-from rolecall.sim.models.devices import Device
-from rolecall.sim.models.network import LinkModel, NetworkModel
-from rolecall.sim.models.profiles import NETWORKS, check_profile, device_for, network_for
 from rolecall.wire.transport.connection import Pace
 from rolecall.wire.transport.identity import NodeIdentity
+
+if TYPE_CHECKING:  # imported where they are used: only an application that names a device or a network loads them
+    from rolecall.sim.models.devices import Device
+    from rolecall.sim.models.network import LinkModel, NetworkModel
 
 
 def role_ids(app: App) -> list[str]:
@@ -125,6 +127,9 @@ def patterns_of(target: Members) -> tuple[str, ...]:
 
 def network_of(app: App) -> NetworkModel:
     """Return the network model: the access line of each node, and the paths between them."""
+    from rolecall.sim.models.network import LinkModel, NetworkModel
+    from rolecall.sim.models.profiles import network_for
+
     rules = [(link.between[0], link.between[1], _link_model(link)) for link in app.paths]
     direct = LinkModel()
 
@@ -143,6 +148,9 @@ def network_of(app: App) -> NetworkModel:
 
 def _link_model(link: LinkSpec) -> LinkModel:
     """Return the model of a path: its profile, overridden by its numbers."""
+    from rolecall.sim.models.network import LinkModel
+    from rolecall.sim.models.profiles import NETWORKS, network_for
+
     line = network_for(link.network, "", 0) if link.network is not None else NETWORKS["direct"]
     return LinkModel(
         latency_s=2 * line.latency_s if link.latency_s is None else link.latency_s,
@@ -175,8 +183,12 @@ def pace_of(app: App, node: str) -> Callable[[NodeIdentity], Pace | None]:
 
 def device_of(app: App, node: str) -> Device | None:
     """Return a new device model for a node; None if the application names no device for it."""
-    name = app.nodes[node].device
-    return Device(device_for(name, node, app.seed or 0)) if name is not None else None
+    if (name := app.nodes[node].device) is None:
+        return None
+    from rolecall.sim.models.devices import Device
+    from rolecall.sim.models.profiles import device_for
+
+    return Device(device_for(name, node, app.seed or 0))
 
 
 # -------------------------------------------------------------------------------------------------------------- checks
@@ -234,6 +246,8 @@ def _check_nodes(app: App) -> None:
 
 def _check_profile(app: App, kind: str, profile: str | None, path: KeyPath) -> None:
     if profile is not None:
+        from rolecall.sim.models.profiles import check_profile
+
         check_profile(kind, profile, app.source.where(path))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 import time
@@ -331,10 +332,9 @@ class _RunLog:
 
     def clock(self) -> float:
         """Return the time of a line, in any thread: that of the simulation within one."""
-        from rolecall.sim.loop.loop import virtual_loop
+        from rolecall.runtime.hosting.event_loop import is_virtual_time
 
-        virtual = virtual_loop()
-        return time.monotonic() - self._began_s if virtual is None else virtual.time()
+        return asyncio.get_running_loop().time() if is_virtual_time() else time.monotonic() - self._began_s
 
     def record(self, line: LogLine) -> None:
         for observer in self._observers:

@@ -31,6 +31,7 @@ from rolecall.runtime.hosting.context import How
 from rolecall.runtime.hosting.node import RoleInfo
 from rolecall.wire.link.handshake import PROTOCOLS
 from rolecall.wire.proto.rolecall import v1 as proto
+from rolecall.wire.transport.h2_tuning import get_stream
 from rolecall.wire.transport.identity import new_nonce, printable
 
 logger = logging.getLogger(__name__)
@@ -85,7 +86,7 @@ class LegacyRoutes:
         if not request.nonce:
             # Today's client, or an old one without a nonce, which finds what it needs in fields that are now unused.
             return proto.HelloReply().parse(bytes(now) + bytes(reply))
-        self._old_connections.add(stream._stream.connection)
+        self._old_connections.add(get_stream(stream).connection)
         reply.node, reply.release, reply.proof = now.node, now.release, now.proof
         reply.protocol_min, reply.protocol_max = PROTOCOLS
         reply.incarnation = int.from_bytes(self._nonce[:_INCARNATION_BYTES])  # new with each life, as the nonce is
@@ -93,7 +94,7 @@ class LegacyRoutes:
 
     def _is_old_client(self, stream: Stream[Any, Any]) -> bool:
         if self._admission.secret is None:
-            return stream._stream.connection in self._old_connections
+            return get_stream(stream).connection in self._old_connections
         assert stream.metadata is not None
         return self._admission.is_proof(stream.metadata.get(service.PROOF_KEY), self._nonce)
 

@@ -21,6 +21,7 @@ from rolecall.control.registry import RunEntry, publish
 from rolecall.core.context import HERE
 from rolecall.core.errors import ConfigError, LifecycleError
 from rolecall.core.records import LogLine
+from rolecall.runtime.hosting.event_loop import is_virtual_time
 from rolecall.wire.transport.identity import new_secret
 from rolecall.wire.transport.sockets import format_address, keep_from_children
 
@@ -176,9 +177,7 @@ def accept_commands(handle: ControlHandle) -> None:
     Raises:
         ConfigError: the run is a simulation.
     """
-    from rolecall.sim.loop.loop import virtual_loop
-
-    if virtual_loop() is not None:
+    if is_virtual_time():
         problem = "a simulation runs in virtual time, so commands cannot reach it"
         raise ConfigError("on_control=accept_commands", problem, hint="Remove it, or use another engine")
     handle.tasks.append(_prepare_server(handle, handle.application or "run", "script", None))

@@ -17,6 +17,7 @@ import msgspec
 
 from rolecall.core.annotations import class_hints, members_of, side_by_side, type_name
 from rolecall.core.errors import DeclarationError, ElementError
+from rolecall.core.python_internals import is_protocol
 from rolecall.core.signatures import accepted_classes
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -157,7 +158,7 @@ def _fits(value: Any, wanted: Any) -> bool:
 def _missing(value: Any, wanted: Any) -> list[str]:
     """Return the members of a protocol that a value does not have."""
     protocol = typing.get_origin(wanted) or wanted
-    if not getattr(protocol, "_is_protocol", False):
+    if not is_protocol(protocol):
         return []
     import typing_extensions  # the one use of it, and slow to import
 

@@ -11,6 +11,7 @@ import msgspec
 
 from rolecall.core.annotations import function_hints, signature_of, type_name
 from rolecall.core.errors import DeclarationError, WrongArgument
+from rolecall.core.python_internals import is_protocol
 
 _UNCHECKED = (object,)
 
@@ -130,7 +131,7 @@ def _class_of(candidate: Any) -> tuple[type, ...]:
     """Return the class itself where `isinstance` can use it."""
     if not isinstance(candidate, type) or candidate is typing.Any:
         return _UNCHECKED
-    if getattr(candidate, "_is_protocol", False):
+    if is_protocol(candidate):
         return _UNCHECKED
     if typing.is_typeddict(candidate):
         return (dict,)

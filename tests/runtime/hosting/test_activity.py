@@ -152,8 +152,8 @@ class Without:
 
 @pytest.mark.parametrize("missing", ["_tasks", "_child_scopes", "_fut_waiter", "_callbacks"])
 async def test_without_a_private_attribute_no_role_is_taken_for_hung(waiting, missing, monkeypatch):
-    list_tasks = activity._list_tasks
+    list_tasks = activity.list_tasks
     async with waiting("future") as instance:
-        monkeypatch.setattr(activity, "_list_tasks", lambda scope, end_s: list_tasks(Without(scope, missing), end_s))
+        monkeypatch.setattr(activity, "list_tasks", lambda scope, end_s: list_tasks(Without(scope, missing), end_s))
         assert is_busy(instance)
         assert is_occupied(instance) or missing in ("_tasks", "_child_scopes")

@@ -8,8 +8,8 @@ from math import inf
 import anyio
 import pytest
 
-from rolecall.runtime.messaging import endpoints as deadlines
-from rolecall.runtime.messaging.endpoints import effective_deadline
+from rolecall.core import anyio_internals as deadlines
+from rolecall.core.anyio_internals import effective_deadline
 
 pytestmark = pytest.mark.every_loop
 
@@ -17,12 +17,12 @@ pytestmark = pytest.mark.every_loop
 @pytest.fixture(autouse=True, params=["this anyio", "another"])
 def _anyio(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Look into anyio's own states, or find that they are not as they were."""
-    found = deadlines._states_of_tasks()
+    found = deadlines._find_task_states()
     assert found is not None
     if request.param == "another":
         with monkeypatch.context() as other:
             other.delattr("anyio._backends._asyncio._task_states")
-            found = deadlines._states_of_tasks()
+            found = deadlines._find_task_states()
         assert found is None
     monkeypatch.setattr(deadlines, "_states", found)
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from rolecall.core.records import DEPLOYMENT, Record, Status, StatusChange
 from rolecall.engines.conductor.run_state import RunState
-from rolecall.sim.loop.loop import virtual_loop
+from rolecall.runtime.hosting.event_loop import is_virtual_time
 
 EVERY_S: Final = 3.0
 
@@ -41,7 +41,7 @@ class StartProgress:
         if time.monotonic() - self._shown_s < EVERY_S:
             return
         self._shown_s = time.monotonic()
-        is_logged = virtual_loop() is None
+        is_logged = not is_virtual_time()
         if is_logged:
             self._run.log("info", DEPLOYMENT, text)
         if (self._run.is_script or not is_logged) and sys.stderr.isatty():  # a command shows its log itself

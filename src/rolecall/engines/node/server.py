@@ -28,8 +28,9 @@ from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.transport.sockets import parse_address
 
 if TYPE_CHECKING:
-    from grpclib._typing import IServable
     from grpclib.events import RecvRequest
+
+    from rolecall.wire.transport.grpc import Servable
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +60,7 @@ class NodeServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Admin: TypeAlias = (
-    "Callable[[ControlHandle], tuple[Sequence[IServable], Callable[[RecvRequest], Coroutine[Any, Any, None]] | None]]"
+    "Callable[[ControlHandle], tuple[Sequence[Servable], Callable[[RecvRequest], Coroutine[Any, Any, None]] | None]]"
 )
 """Makes the administrative services of one life of a node, and what looks at each request for them."""
 

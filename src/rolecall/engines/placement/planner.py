@@ -24,7 +24,7 @@ from rolecall.engines.placement.monitor import UNLIMITED_SPEED
 from rolecall.engines.placement.policies import OffloadPolicy
 from rolecall.engines.placement.sampling import LoadSampler, LoadSink, log, open_sink
 from rolecall.engines.placement.settings import Offloading, read_offloading
-from rolecall.sim.loop.loop import virtual_loop
+from rolecall.runtime.hosting.event_loop import is_virtual_time
 
 if TYPE_CHECKING:
     from anyio.abc import TaskGroup
@@ -176,7 +176,7 @@ class PlacementPlanner:
     def _describe_spare(self, name: str, running: list[NodeLoad]) -> NodeLoad:
         """Return the load that a node is expected to have once it is started."""
         spare = partial(NodeLoad, time_s=self._handle.time_s, node=name, process=f"spare {name}", started=False)
-        if virtual_loop() is not None:
+        if is_virtual_time():
             if (device := device_of(self._app, name)) is None:
                 return spare(speed=UNLIMITED_SPEED)
             profile = device.profile

@@ -19,7 +19,7 @@ from rolecall.engines.handle import ControlHandle
 from rolecall.engines.placement.loads import LoadHistory, NodeLoad
 from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.engines.placement.usage import ContainerStatistics, ContainerUsage, NodeUsage
-from rolecall.sim.loop.loop import virtual_loop
+from rolecall.runtime.hosting.event_loop import is_virtual_time
 from rolecall.wire.link.timers import PeriodicTimer, daemon
 
 INTERVAL_S: Final = 2.0
@@ -109,6 +109,10 @@ class LoadSampler:
 
 async def _wait_while_idle(interval_s: float) -> None:
     """In a simulation, wait without running a task while nothing is scheduled, so that a deadlock is still reported."""
+    if not is_virtual_time():
+        return
+    from rolecall.sim.loop.loop import virtual_loop
+
     loop = virtual_loop()
     if loop is None or loop.scheduler.timers.foreground:
         return

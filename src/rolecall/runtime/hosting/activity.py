@@ -15,6 +15,9 @@ from types import AsyncGeneratorType, FrameType, MethodType
 from typing import Any, Final
 from weakref import WeakSet
 
+from rolecall.core.anyio_internals import list_tasks
+from rolecall.core.python_internals import count_callbacks, get_awaited_future, get_gathered
+
 ENDLESS_S: Final = 7 * 86_400.0
 """A sleep, a timeout or a modelled computation that is longer than this is taken to have no end."""
 
@@ -42,14 +45,14 @@ class ActivityProbe:
         now_s = asyncio.get_running_loop().time()
         scopes = [instance._tasks.cancel_scope for instance in instances if instance._tasks is not None]
         try:
-            tasks = [(task, end_s - now_s) for scope in scopes for task, end_s in _list_tasks(scope, inf)]
+            tasks = [(task, end_s - now_s) for scope in scopes for task, end_s in list_tasks(scope, inf)]
             found = [self._is_busy(task, timeout_s, least_s) for task, timeout_s in tasks]
         except (AttributeError, KeyError):  # another release of asyncio or anyio
             return True
         return any(found) or not self._awaited <= before
 
     def _is_busy(self, task: Any, timeout_s: float, least_s: float) -> bool:
-        frames, waiter = list(_list_frames(task)), task._fut_waiter
+        frames, waiter = list(_list_frames(task)), get_awaited_future(task)
         if not frames:
             return False
         modules = [str(frame.f_globals.get("__name__")) for frame in frames]
@@ -66,20 +69,20 @@ class ActivityProbe:
         module, function = modules[-1], frames[-1].f_code.co_name
         if (variable := _DURATIONS.get((module, function))) is not None:
             return (least_s if function == "sleep" else 0.0) < float(frames[-1].f_locals[variable]) < ENDLESS_S
-        if children := [waiter] if isinstance(waiter, asyncio.Task) else getattr(waiter, "_children", ()):
+        if children := [waiter] if isinstance(waiter, asyncio.Task) else get_gathered(waiter):
             found = [not isinstance(each, asyncio.Task) or self._is_busy(each, inf, least_s) for each in children]
             return any(found)
         if waiter is None or module.startswith(_PASSIVE) or (function == "__aexit__" and module.startswith("anyio.")):
             return False
         if module == owner:  # a bare future; one that an executor will resolve has a second callback
-            return len(waiter._callbacks or ()) > 1
+            return count_callbacks(waiter) > 1
         return function == _IN_THREAD or not owner.startswith("rolecall.")
 
 
 def is_occupied(instance: Any) -> bool:
     """Return whether a role is in a computation, a sleep or the user's code, and so not only waiting for messages."""
     with suppress(AttributeError):
-        for task, _ in _list_tasks(instance._tasks.cancel_scope, inf):
+        for task, _ in list_tasks(instance._tasks.cancel_scope, inf):
             for frame in list(_list_frames(task))[-2:]:
                 module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
                 if (module, function) in _DURATIONS or function == _IN_THREAD:
@@ -87,14 +90,6 @@ def is_occupied(instance: Any) -> bool:
                 if not module.startswith((*_LIBRARIES, "rolecall.")):
                     return True
     return False
-
-
-def _list_tasks(scope: Any, end_s: float) -> Iterator[tuple[Any, float]]:
-    """Yield the tasks within a cancel scope, each with the time at which it is cancelled."""
-    end_s = min(end_s, scope.deadline)
-    yield from ((task, end_s) for task in scope._tasks)
-    for child in scope._child_scopes:
-        yield from _list_tasks(child, end_s)
 
 
 def _list_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:

@@ -95,6 +95,11 @@ def run_on_loop(function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
     return results.pop()
 
 
+def is_virtual_time() -> bool:
+    """Return whether the running event loop is a simulation's, without importing the simulator."""
+    return getattr(asyncio._get_running_loop(), "is_virtual", False)
+
+
 def has_uvloop() -> bool:
     """Return whether uvloop is installed and loads."""
     try:

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 import anyio
 
+from rolecall.core.anyio_internals import effective_deadline
 from rolecall.core.channels import Bound
 from rolecall.core.context import CURRENT, Priority, prioritized
 from rolecall.core.declarations import declarations
@@ -21,7 +22,7 @@ from rolecall.core.groups import Within
 from rolecall.core.ids import RoleId
 from rolecall.runtime.hosting.waits import OpenWait
 from rolecall.runtime.messaging.directory import NATIVE, LocalRole
-from rolecall.runtime.messaging.endpoints import effective_deadline, request
+from rolecall.runtime.messaging.endpoints import request
 from rolecall.runtime.messaging.invocation import Invocation, cancel_and_wait, yield_to_deadline
 
 T = TypeVar("T")

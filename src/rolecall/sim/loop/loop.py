@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,8 +17,10 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NoReturn, TypeVar
 
+from rolecall.core.anyio_internals import patch_anyio, run_inline
 from rolecall.core.context import HERE, context_of, set_library
 from rolecall.core.errors import ConfigError
+from rolecall.core.python_internals import list_missing_loop_parts
 from rolecall.core.randomness import PrivateRandom
 from rolecall.runtime.hosting.event_loop import run_aside
 from rolecall.sim.loop.scheduler import DAEMON_TIMER, TIMER, Scheduler
@@ -29,9 +32,7 @@ from rolecall.sim.loop.tasks import (
     Stuck,
     Threads,
     arrangement,
-    patch_anyio,
     refuse,
-    run_inline,
     waiting_tasks,
 )
 from rolecall.wire.link.timers import DAEMON
@@ -64,14 +65,19 @@ class _DaemonTimer(asyncio.TimerHandle):
 class VirtualLoop(NumberingLoop):
     """Runs tasks in virtual time, which begins at 0; `simulate` documents the arguments."""
 
+    is_virtual = True  # for `is_virtual_time`
     _closed = True  # until `__init__` has succeeded: after a wrong argument there is nothing to close
 
     def __init__(
         self, seed: int = 0, *, order: str = "shuffled", threads: Threads = "refuse", instant_steps: int = INSTANT_STEPS
     ) -> None:
         arrange = arrangement(order, seed)
+        if missing := list_missing_loop_parts():
+            problem = f"simulations do not support this release (asyncio has no {', '.join(missing)})"
+            hint = "Use an earlier Python, or a later release of rolecall. The other engines run with it"
+            raise ConfigError(f"Python {sys.version.split()[0]}", problem, hint=hint)
+        patch_anyio(NumberingLoop, refuse)
         super().__init__()
-        patch_anyio()
         self.seed, self.threads = seed, threads
         self.explain: list[Callable[[], Sequence[str]]] = []
         """Functions that return lines about waiting calls and handlers, for `Stuck`."""

@@ -11,27 +11,12 @@ import itertools
 import random
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from importlib.metadata import version
 from types import CodeType
-from typing import Any, Final, Literal, NoReturn, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Literal, NoReturn, TypeAlias, get_args
 
+from rolecall.core.anyio_internals import run_inline as run_inline
 from rolecall.core.context import HERE
 from rolecall.core.errors import CallerError, ConfigError, RolecallError, nearest
-
-try:
-    from anyio._backends import _asyncio as backend
-    from anyio._core._eventloop import claim_worker_thread, threadlocals
-
-    _task_states = backend._task_states
-    _real_thread = backend.AsyncIOBackend.run_sync_in_worker_thread
-    _real_call_back = backend.AsyncIOBackend.run_sync_from_thread
-    _real_await_back = backend.AsyncIOBackend.run_async_from_thread
-except (ImportError, AttributeError) as error:
-    raise ConfigError(
-        f"anyio {version('anyio')}", f"simulations do not support this release ({error})",
-        hint="Install anyio 4.16, or a later release of rolecall. The other engines run with it",
-    ) from error  # fmt: skip
-
 
 # ------------------------------------------------------------------------------------------------------ serial numbers
 
@@ -56,23 +41,6 @@ class SerialTask(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self.serial
-
-    def __eq__(self, other: object) -> bool:
-        return self is other
-
-
-class _SerialScope(backend.CancelScope):
-    """A cancel scope that hashes by its serial number on a `NumberingLoop`, and by its address on any other loop."""
-
-    __slots__ = ("_hash",)
-
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        loop = asyncio._get_running_loop()
-        self._hash = next(loop.serials) if isinstance(loop, NumberingLoop) else object.__hash__(self)
-
-    def __hash__(self) -> int:
-        return self._hash
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -121,11 +89,18 @@ def task_of(handle: asyncio.Handle) -> asyncio.Task[object] | None:
 
 # -------------------------------------------------------------------------------------------------------------- threads
 
-T = TypeVar("T")
 Threads: TypeAlias = Literal["refuse", "inline"]
 THREADS: Final = get_args(Threads)
 
-_OUTSIDE: Final = ("/asyncio/", "/anyio/", "/rolecall/sim/", "/concurrent/", "/threading.py", "<frozen")
+_OUTSIDE: Final = (
+    "/asyncio/",
+    "/anyio/",
+    "/rolecall/sim/",
+    "/anyio_internals.py",
+    "/concurrent/",
+    "/threading.py",
+    "<frozen",
+)
 _REAL: Final = "Run it on a real engine, or move it into an element that the simulation replaces"
 
 
@@ -139,51 +114,6 @@ def refuse(what: str, hint: str = _REAL) -> NoReturn:
     on = f" on node {node}" if node is not None else ""
     line = f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
     raise NotSimulated(what, f"{name}{on} ({line})", hint)
-
-
-def run_inline(function: Callable[[], T]) -> T:
-    """Run the work of a worker thread in this thread; `anyio.from_thread.check_cancelled()` works inside."""
-    if hasattr(threadlocals, "current_token"):  # nested
-        return function()
-    task = asyncio.current_task()
-    state = _task_states.get(task) if task is not None else None
-    with claim_worker_thread(backend.AsyncIOBackend, asyncio.get_running_loop()):
-        threadlocals.current_cancel_scope = state.cancel_scope if state is not None else None
-        try:
-            return function()
-        finally:
-            del threadlocals.current_cancel_scope
-
-
-def patch_anyio() -> None:
-    """Give anyio serial cancel scopes, and inline threads on virtual loops; on other loops it works as before."""
-    backend.CancelScope = _SerialScope  # type: ignore[misc]
-    backend.AsyncIOBackend.run_sync_in_worker_thread = classmethod(_in_thread)  # type: ignore[assignment, method-assign]
-    backend.AsyncIOBackend.run_sync_from_thread = classmethod(_call_back)  # type: ignore[assignment, method-assign]
-    backend.AsyncIOBackend.run_async_from_thread = classmethod(_await_back)  # type: ignore[assignment, method-assign]
-
-
-async def _in_thread(
-    cls: Any, func: Callable[..., Any], args: tuple[Any, ...], abandon_on_cancel: bool = False, limiter: Any = None
-) -> Any:
-    loop = asyncio.get_running_loop()
-    if not isinstance(loop, NumberingLoop):
-        return await _real_thread(func, args, abandon_on_cancel=abandon_on_cancel, limiter=limiter)
-    await cls.checkpoint()
-    async with limiter or cls.current_default_thread_limiter():
-        return await loop.run_in_executor(None, func, *args)
-
-
-def _call_back(cls: Any, func: Callable[..., Any], args: tuple[Any, ...], token: Any) -> Any:
-    if isinstance(asyncio._get_running_loop(), NumberingLoop):
-        return func(*args)  # the event loop runs in this very thread
-    return _real_call_back(func, args, token)
-
-
-def _await_back(cls: Any, func: Callable[..., Any], args: tuple[Any, ...], token: Any) -> Any:
-    if isinstance(asyncio._get_running_loop(), NumberingLoop):
-        refuse("a coroutine to be awaited from a worker thread", "Do it before or after the work, on the event loop")
-    return _real_await_back(func, args, token)
 
 
 # --------------------------------------------------------------------------------------------------------------- errors

@@ -10,48 +10,49 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol
 
-from grpclib._typing import IServable
 from grpclib.client import Channel
 from grpclib.const import Cardinality
 from grpclib.const import Handler as Method
 from grpclib.events import RecvRequest, listen
 from grpclib.exceptions import StreamTerminatedError
-from grpclib.protocol import H2Protocol
-from grpclib.server import Server
 from grpclib.server import Stream as ServerStream
 from h2.exceptions import H2Error
 
 from rolecall.wire.transport.connection import Connection, ConnectionClosed
-from rolecall.wire.transport.h2_tuning import TunedProtocol, TunedStream, configuration
+from rolecall.wire.transport.h2_tuning import (
+    TunedChannel,
+    TunedProtocol,
+    TunedServer,
+    configuration,
+    get_protocol,
+    get_stream,
+)
 from rolecall.wire.transport.identity import LinkRefused, telling
 from rolecall.wire.transport.sockets import format_address, keep_from_children
 
 CONNECT: Final = "/rolecall.v1.Link/Connect"
 
 
-class _Channel(Channel):
-    """A channel of grpclib with our protocol, whose certificates name nodes and not hosts."""
+class Servable(Protocol):
+    """A gRPC service, as grpclib's server takes it."""
 
-    def _protocol_factory(self) -> H2Protocol:
-        original = super()._protocol_factory()
-        return TunedProtocol(original.handler, original.config, original.h2_config)
+    def __mapping__(self) -> Mapping[str, Method]: ...
 
 
 def open_channel(host: str, port: int, tls: ssl.SSLContext | None) -> Channel:
     """Return a channel for the administrative service of a node; close it after use."""
-    return _Channel(host, port, ssl=tls, config=configuration())
+    return TunedChannel(host, port, ssl=tls, config=configuration())
 
 
 def peer_certificate(channel: Channel) -> dict[str, Any] | None:
     """Return what the certificate of the other side says, None without TLS or before anything has been asked."""
-    protocol = channel._protocol
+    protocol = get_protocol(channel)
     if protocol is None:
         return None
-    assert isinstance(protocol, TunedProtocol)
     ssl_object = protocol.connection.transport.get_extra_info("ssl_object")
     found: dict[str, Any] | None = ssl_object.getpeercert() if ssl_object is not None else None
     return found
@@ -78,9 +79,7 @@ async def connect(host: str, port: int, tls: ssl.SSLContext | None) -> Connectio
     except BaseException:
         channel.close()
         raise
-    stream = call._stream
-    assert isinstance(stream, TunedStream)
-    return Connection(stream, release=channel.close)
+    return Connection(get_stream(call), release=channel.close)
 
 
 # --------------------------------------------------------------------------------------------------------- grpc server
@@ -102,22 +101,13 @@ class _LinkService:
         return {CONNECT: Method(self._connect, Cardinality.STREAM_STREAM, bytes, bytes)}
 
     async def _connect(self, stream: ServerStream[bytes, bytes]) -> None:
-        connection = Connection(cast(TunedStream, stream._stream))
+        connection = Connection(get_stream(stream))
         try:
             await stream.send_initial_metadata()
             await self._accept(connection)
             await connection.wait_closed()
         finally:
             connection.close("the connection has ended")
-
-
-class _Server(Server):
-    """grpclib's server, with our protocol."""
-
-    def new_protocol(self) -> TunedProtocol:
-        """Return a protocol for a new connection."""
-        original = self._protocol_factory()
-        return TunedProtocol(original.handler, original.config, original.h2_config)
 
 
 class Listener:
@@ -129,7 +119,7 @@ class Listener:
     def __init__(
         self,
         accept: Callable[[Connection], Awaitable[None]],
-        services: Sequence[IServable] = (),
+        services: Sequence[Servable] = (),
         check_request: Callable[[RecvRequest], Coroutine[Any, Any, None]] | None = None,
         *,
         tls: ssl.SSLContext | None,
@@ -138,7 +128,7 @@ class Listener:
     ) -> None:
         self.on_refused: Callable[[str, str], None] = lambda remote, why: None
         """Called with where somebody was who was refused a connection by TLS, and why."""
-        self._server = _Server([_LinkService(accept), *services], config=configuration())
+        self._server = TunedServer([_LinkService(accept), *services], config=configuration())
         if check_request is not None:
             listen(self._server, RecvRequest, check_request)
         self._tls, self._limit, self._handshake_s = tls, connections, handshake_s
@@ -181,9 +171,7 @@ class Listener:
         for protocol in list(self._protocols):
             protocol.connection.transport.abort()
             await protocol.connection.gone.wait()
-        for handler in self._server._handlers:
-            handler.close()
-            await handler.wait_closed()
+        await self._server.close_handlers()
         if self._plain is not None:
             await self._plain.wait_closed()
 

@@ -4,6 +4,9 @@ As shipped, h2 takes each DATA frame through some ten copies and, before handlin
 that nobody keeps. Here the DATA frames of a link, which are all but a few of its frames, are read and written
 directly, with the same accounting of windows; h2 sees everything else. The tests compare the short way with h2's own,
 so that they fail when a new version of h2 or grpclib counts differently.
+
+Every use of the private parts of h2 and grpclib is in this module. With an h2 that lacks the parts for the direct path,
+all frames go through its public API. grpclib has no public way to replace its protocol, so its version is bounded.
 """
 
 from __future__ import annotations
@@ -14,19 +17,21 @@ import struct
 import threading
 from asyncio import BaseTransport, Transport
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, Final, TypeAlias, cast
 
+from grpclib.client import Channel
 from grpclib.config import Configuration
 from grpclib.const import Status
 from grpclib.exceptions import GRPCError
 from grpclib.protocol import Connection, EventsProcessor, H2Protocol, Stream
+from grpclib.server import Server
 from grpclib.utils import Wrapper
 from h2.connection import H2Connection
 from h2.events import Event as H2Event
 from h2.events import UnknownFrameReceived
 from h2.exceptions import FrameTooLargeError, ProtocolError, StreamClosedError
 from h2.settings import SettingCodes, Settings
-from h2.stream import StreamState
 
 from rolecall.wire.transport.chunk import InboundBuffer
 from rolecall.wire.transport.identity import alert_text
@@ -47,7 +52,7 @@ _RECEIVE_BYTES: Final = 256 << 10
 _UNREAD_BYTES: Final = 16 << 20
 _REQUEST_S: Final = 30.0
 _JOINED_BYTES: Final = 32 << 10  # below this, joining pieces costs less than handing them over one by one
-_OPEN: Final = (StreamState.OPEN, StreamState.HALF_CLOSED_LOCAL)
+_OPEN: Final = ("OPEN", "HALF_CLOSED_LOCAL")
 
 _unpack_header = struct.Struct(">HBBBL").unpack
 _pack_header = struct.Struct(">HBBBL").pack
@@ -58,6 +63,25 @@ Buffer: TypeAlias = bytes | memoryview
 def configuration() -> Configuration:
     """Return the settings of grpclib for both ends of a link."""
     return Configuration(http2_connection_window_size=WINDOW_BYTES, http2_stream_window_size=WINDOW_BYTES)
+
+
+@cache
+def has_direct_path() -> bool:
+    """Return whether this release of h2 has the private parts that reading and writing DATA frames directly needs."""
+    h2 = H2Connection()
+    h2.initiate_connection()
+    h2.send_headers(1, [(":method", "POST"), (":path", "/"), (":scheme", "http"), (":authority", "probe")])
+    try:
+        stream = h2.streams[1]
+        inbound = (h2._inbound_flow_control_window_manager, stream._inbound_window_manager)
+        for window in inbound:
+            window.current_window_size -= 1
+        h2.outbound_flow_control_window -= 2
+        stream.outbound_flow_control_window -= 2
+        is_open = stream.state_machine.state.name in _OPEN
+    except (AttributeError, KeyError):
+        return False
+    return is_open and (h2.remote_flow_control_window(1), h2.local_flow_control_window(1)) == (65_534, 65_533)
 
 
 # ---------------------------------------------------------------------------------------------------- reading
@@ -109,7 +133,7 @@ class FrameReader:
         self._left, self._sink = length, None
         if kind == _DATA and not flags and stream_id in self.direct:
             stream = self._h2.streams.get(stream_id)
-            if stream is not None and stream.state_machine.state in _OPEN:
+            if stream is not None and stream.state_machine.state.name in _OPEN:
                 connection_window = self._h2._inbound_flow_control_window_manager
                 stream_window = stream._inbound_window_manager
                 if 0 < length <= min(connection_window.current_window_size, stream_window.current_window_size):
@@ -182,6 +206,26 @@ class FrameWriter:
         return taken
 
 
+class PlainFrameWriter(FrameWriter):
+    """Writes DATA frames through the public API of h2, which copies them several times."""
+
+    __slots__ = ()
+
+    def flush(self) -> None:
+        """See `FrameWriter`."""
+        h2 = self._h2
+        while size := min(
+            max(h2.local_flow_control_window(self._stream_id), 0), h2.max_outbound_frame_size, self.waiting_bytes
+        ):
+            if size == self.waiting_bytes:
+                frame, self._buffers = self._buffers, []
+            else:
+                frame = self._cut(size)
+            self.waiting_bytes -= size
+            h2.send_data(self._stream_id, b"".join(frame))
+            self._transport.write(h2.data_to_send())
+
+
 # ------------------------------------------------------------------------------- grpclib's classes, with the above
 
 
@@ -217,7 +261,8 @@ class TunedStream(Stream):
         """See grpclib."""
         super().init_stream(stream_id, connection)
         self.buffer: InboundBuffer = InboundBuffer(self._acknowledge)  # type: ignore[assignment]
-        self.writer = FrameWriter(self._h2_connection, self._transport, stream_id)
+        writer = FrameWriter if has_direct_path() else PlainFrameWriter
+        self.writer = writer(self._h2_connection, self._transport, stream_id)
 
     def _acknowledge(self, size: int) -> None:
         if self.id is not None and not self.connection.is_closing():
@@ -236,7 +281,8 @@ class TunedStream(Stream):
     def start_reading(self, sink: Callable[[memoryview], None], on_end: Callable[[], None]) -> None:
         """Call `sink` with all data from now on, past h2 and grpclib, and `on_end` at the regular end."""
         assert self.id is not None
-        self.connection.reader.direct[self.id] = self.buffer.add
+        if has_direct_path():
+            self.connection.reader.direct[self.id] = self.buffer.add
         self.buffer.hand_on(sink, on_end)
 
     @property
@@ -399,6 +445,39 @@ class TunedProtocol(H2Protocol, asyncio.BufferedProtocol):
         self.connection.gone.set()
         if self.on_lost is not None:
             self.on_lost(self)
+
+
+class TunedChannel(Channel):
+    """A channel of grpclib that uses `TunedProtocol`."""
+
+    def _protocol_factory(self) -> H2Protocol:
+        original = super()._protocol_factory()
+        return TunedProtocol(original.handler, original.config, original.h2_config)
+
+
+class TunedServer(Server):
+    """A server of grpclib that uses `TunedProtocol`, for connections that are accepted elsewhere."""
+
+    def new_protocol(self) -> TunedProtocol:
+        """Return a protocol for a new connection."""
+        original = self._protocol_factory()
+        return TunedProtocol(original.handler, original.config, original.h2_config)
+
+    async def close_handlers(self) -> None:
+        """Cancel the calls of all connections, and wait until they have ended."""
+        for handler in self._handlers:
+            handler.close()
+            await handler.wait_closed()
+
+
+def get_protocol(channel: Channel) -> TunedProtocol | None:
+    """Return the protocol of a `TunedChannel`, or None before it has connected."""
+    return cast(TunedProtocol | None, channel._protocol)
+
+
+def get_stream(call: Any) -> TunedStream:
+    """Return the HTTP/2 stream of a call, on the side of grpclib's client or of its server."""
+    return cast(TunedStream, call._stream)
 
 
 def _settings(client: bool) -> Settings:

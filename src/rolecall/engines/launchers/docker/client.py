@@ -1,4 +1,7 @@
-"""Connect to a Docker Engine, and find and remove what runs have left on it."""
+"""Connect to a Docker Engine, and find and remove what runs have left on it.
+
+Every use of the private parts of aiodocker and aiohttp is in this module.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import platform
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import datetime
-from typing import Final, Literal
+from typing import Any, Final, Literal
 from urllib.parse import urlsplit
 
 import anyio
@@ -85,8 +88,18 @@ def report_refusals(what: str) -> Iterator[None]:
 
 def get_engine_host(docker: aiodocker.Docker) -> str | None:
     """Return the host that an engine is reached at, None for a socket or pipe of this machine."""
-    address = urlsplit(docker._connection_info)  # `docker_host` says localhost for ssh://
+    address = urlsplit(
+        getattr(docker, "_connection_info", docker.docker_host)
+    )  # `docker_host` says localhost for ssh://
     return None if address.scheme in ("unix", "npipe") else address.hostname
+
+
+async def read_statistics(docker: aiodocker.Docker, container: str) -> Any:
+    """Return one sample of a container's statistics."""
+    # aiodocker's `stats` lacks `one-shot`, without which the engine waits a second for another sample.
+    if hasattr(docker, "_query_json"):
+        return await docker._query_json(f"containers/{container}/stats", params={"stream": "0", "one-shot": "1"})
+    return next(iter(await docker.containers.container(container).stats(stream=False)), None)
 
 
 def reason_of(error: BaseException) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from rolecall.engines.launchers.docker.client import read_statistics
 from rolecall.engines.placement.usage import ContainerUsage
 
 if TYPE_CHECKING:
@@ -16,8 +17,7 @@ _DEFAULT_PERIOD_US: Final = 100_000
 async def read_usage(docker: aiodocker.Docker, container: str) -> ContainerUsage | None:
     """Return the counters of a container, or None if it is not running. The engine may take a second to answer."""
     details = await docker.containers.container(container).show()  # each time: `docker update` changes the limits
-    # aiodocker's `stats` lacks `one-shot`, without which the engine waits for a second sample.
-    sample = await docker._query_json(f"containers/{container}/stats", params={"stream": "0", "one-shot": "1"})
+    sample = await read_statistics(docker, container)
     return parse_usage(sample or {}, details["HostConfig"])
 
 

@@ -10,26 +10,24 @@ Over the socket go MessagePack arrays, each after its length in four bytes.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import ctypes
 import faulthandler
 import gc
 import importlib
 import io
-import logging
 import os
 import select
 import signal
 import socket
 import sys
-import threading
 import traceback
-import weakref
 from collections.abc import Sequence
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 import msgspec
+
+from rolecall.core.python_internals import forget_exit_handlers, list_exit_steps
 
 SIZE_BYTES: Final = 4
 _LARGEST_BYTES: Final = 64 << 20
@@ -244,7 +242,7 @@ class _Server:
         for stream in (sys.stdout, sys.stderr):
             stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
         faulthandler.enable(all_threads=False)
-        _forget_endings()
+        forget_exit_handlers()
         _name_process(name)
         sys.argv[:] = [name]
 
@@ -293,19 +291,6 @@ def _flush() -> None:
 # ---------------------------------------------------------------------------------------------- the end
 
 
-def _forget_endings() -> None:
-    """Leave out what the process that this one was forked from would do at its end, but for the standard library's."""
-    atexit._clear()
-    atexit.register(logging.shutdown)
-    if "multiprocessing.util" in sys.modules:
-        atexit.register(sys.modules["multiprocessing.util"]._exit_function)
-    finalize: Any = weakref.finalize
-    for finalizer in list(finalize._registry):
-        finalizer.atexit = False
-    atexit.register(finalize._exitfunc)
-    finalize._registered_with_atexit = True
-
-
 def _flush_files() -> None:
     """Write the text that open files hold: the garbage collector may close the file below before the one above it."""
     for found in gc.get_objects():
@@ -315,7 +300,7 @@ def _flush_files() -> None:
 
 def _finish() -> None:
     """Do what Python does at the end of a process: wait for threads, call what is registered, close files."""
-    for step in (threading._shutdown, atexit._run_exitfuncs, _flush_files, gc.collect, _flush):  # type: ignore[attr-defined]
+    for step in (*list_exit_steps(), _flush_files, gc.collect, _flush):
         try:
             step()
         except BaseException:

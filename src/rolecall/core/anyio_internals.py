@@ -1,0 +1,158 @@
+"""Every use of anyio's private parts. This module can be imported with any release of anyio.
+
+Deadlines fall back to the public API. Simulations have no fallback, so `patch_anyio` refuses an unknown release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from importlib import import_module
+from math import inf
+from typing import Any, Final, NoReturn, TypeVar
+
+import anyio
+
+from rolecall.core.errors import ConfigError
+
+T = TypeVar("T")
+
+
+def _import_private(name: str) -> Any:
+    try:
+        return import_module(name)
+    except ImportError:
+        return None
+
+
+_backend: Final = _import_private("anyio._backends._asyncio")
+_eventloop: Final = _import_private("anyio._core._eventloop")
+
+# ------------------------------------------------------------------------------------------------------- cancel scopes
+
+
+def _find_task_states() -> Mapping[Any, Any] | None:
+    """Return anyio's states by task, or None if this release stores them or its cancel scopes differently."""
+    try:
+        scope, states, _ = _backend.CancelScope(), _backend._task_states, _backend.TaskState.cancel_scope
+    except AttributeError:
+        return None
+    is_known = all(hasattr(scope, name) for name in ("_cancel_called", "_deadline", "_shield", "_parent_scope"))
+    return states if is_known else None
+
+
+_states = _find_task_states()
+
+
+def effective_deadline(loop: asyncio.AbstractEventLoop) -> float:
+    """Return what `anyio.current_effective_deadline` returns in a task of `loop`, several times as fast.
+
+    Every call needs it, and the public function looks up its backend and the loop each time.
+    """
+    task = asyncio.current_task(loop)
+    if _states is None:
+        return inf if task is None else anyio.current_effective_deadline()
+    state: Any = None if task is None else _states.get(task)
+    scope: Any = None if state is None else state.cancel_scope
+    nearest = inf
+    while scope is not None:
+        if scope._cancel_called:
+            return -inf
+        if scope._deadline < nearest:
+            nearest = scope._deadline
+        if scope._shield:
+            break
+        scope = scope._parent_scope
+    return nearest
+
+
+def list_tasks(scope: Any, end_s: float) -> Iterator[tuple[Any, float]]:
+    """Yield the tasks within a cancel scope, each with its deadline; raise `AttributeError` in an unknown release."""
+    end_s = min(end_s, scope.deadline)
+    yield from ((task, end_s) for task in scope._tasks)
+    for child in scope._child_scopes:
+        yield from list_tasks(child, end_s)
+
+
+# --------------------------------------------------------------------------------------------------------- simulations
+
+_THREAD_METHODS: Final = ("run_sync_in_worker_thread", "run_sync_from_thread", "run_async_from_thread")
+
+
+def run_inline(function: Callable[[], T]) -> T:
+    """Run the work of a worker thread in this thread; `anyio.from_thread.check_cancelled()` works inside."""
+    threadlocals = _eventloop.threadlocals
+    if hasattr(threadlocals, "current_token"):  # nested
+        return function()
+    task = asyncio.current_task()
+    state = _backend._task_states.get(task) if task is not None else None
+    with _eventloop.claim_worker_thread(_backend.AsyncIOBackend, asyncio.get_running_loop()):
+        threadlocals.current_cancel_scope = state.cancel_scope if state is not None else None
+        try:
+            return function()
+        finally:
+            del threadlocals.current_cancel_scope
+
+
+def patch_anyio(virtual: type[Any], refuse: Callable[[str, str], NoReturn]) -> None:
+    """Make cancel scopes hash by serial number and run worker threads inline, on loops of the class `virtual` only.
+
+    Raises:
+        ConfigError: this release of anyio lacks a private part that simulations need.
+    """
+    needed = [(_backend, "CancelScope"), (_backend, "_task_states")]
+    needed += [(_eventloop, "claim_worker_thread"), (_eventloop, "threadlocals")]
+    needed += [(getattr(_backend, "AsyncIOBackend", None), name) for name in _THREAD_METHODS]
+    if missing := [name for owner, name in needed if not hasattr(owner, name)]:
+        from importlib.metadata import version  # slow to import
+
+        raise ConfigError(
+            f"anyio {version('anyio')}", f"simulations do not support this release (it has no {', '.join(missing)})",
+            hint="Install anyio 4.16, or a later release of rolecall. The other engines run with it",
+        )  # fmt: skip
+    _patch_once(virtual, refuse)
+
+
+@cache
+def _patch_once(virtual: type[Any], refuse: Callable[[str, str], NoReturn]) -> None:
+    real_thread, real_call_back, real_await_back = (getattr(_backend.AsyncIOBackend, name) for name in _THREAD_METHODS)
+
+    class SerialScope(_backend.CancelScope):  # type: ignore[misc, name-defined]
+        __slots__ = ("_hash",)
+
+        def __init__(self, *args: Any, **options: Any) -> None:
+            super().__init__(*args, **options)
+            loop: Any = asyncio._get_running_loop()
+            self._hash: int = next(loop.serials) if isinstance(loop, virtual) else object.__hash__(self)
+
+        def __hash__(self) -> int:
+            return self._hash
+
+        def __eq__(self, other: object) -> bool:
+            return self is other
+
+    async def run_in_thread(
+        cls: Any, func: Callable[..., Any], args: tuple[Any, ...], abandon_on_cancel: bool = False, limiter: Any = None
+    ) -> Any:
+        loop = asyncio.get_running_loop()
+        if not isinstance(loop, virtual):
+            return await real_thread(func, args, abandon_on_cancel=abandon_on_cancel, limiter=limiter)
+        await cls.checkpoint()
+        async with limiter or cls.current_default_thread_limiter():
+            return await loop.run_in_executor(None, func, *args)
+
+    def call_back(cls: Any, func: Callable[..., Any], args: tuple[Any, ...], token: Any) -> Any:
+        if isinstance(asyncio._get_running_loop(), virtual):
+            return func(*args)  # the event loop runs in this very thread
+        return real_call_back(func, args, token)
+
+    def await_back(cls: Any, func: Callable[..., Any], args: tuple[Any, ...], token: Any) -> Any:
+        if isinstance(asyncio._get_running_loop(), virtual):
+            what = "a coroutine to be awaited from a worker thread"
+            refuse(what, "Do it before or after the work, on the event loop")
+        return real_await_back(func, args, token)
+
+    _backend.CancelScope = SerialScope
+    for name, method in zip(_THREAD_METHODS, (run_in_thread, call_back, await_back), strict=True):
+        setattr(_backend.AsyncIOBackend, name, classmethod(method))

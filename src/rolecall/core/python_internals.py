@@ -1,0 +1,79 @@
+"""Every use of the standard library's private parts, except those of the simulator's own event loop (`sim/loop`)."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+# -------------------------------------------------------------------------------------------------------------- typing
+
+
+def is_protocol(cls: object) -> bool:
+    """Return whether a class is a protocol; `typing.is_protocol` needs Python 3.13."""
+    return bool(getattr(cls, "_is_protocol", False))
+
+
+def is_runtime_protocol(cls: object) -> bool:
+    """Return whether a protocol is marked `@runtime_checkable`."""
+    return bool(getattr(cls, "_is_runtime_protocol", False))
+
+
+# ------------------------------------------------------------------------------------------------------------- asyncio
+
+
+def get_awaited_future(task: Any) -> Any:
+    """Return the future that a task waits for, or None; raise `AttributeError` in an unknown release."""
+    return task._fut_waiter
+
+
+def get_gathered(future: Any) -> Sequence[Any]:
+    """Return the futures that a future of `asyncio.gather` waits for; none for any other future."""
+    return getattr(future, "_children", ())
+
+
+def count_callbacks(future: Any) -> int:
+    """Return the number of a future's callbacks; raise `AttributeError` in an unknown release."""
+    return len(future._callbacks or ())
+
+
+def list_missing_loop_parts() -> list[str]:
+    """Return the private parts of asyncio that the simulator's event loop needs, and this Python lacks."""
+    needed = {
+        asyncio.BaseEventLoop: ("_check_closed", "_run_once", "_timer_handle_cancelled", "_write_to_self"),
+        asyncio.TimerHandle: ("_callback", "_cancelled", "_context", "_run", "_scheduled"),
+    }
+    return [f"{cls.__name__}.{name}" for cls, names in needed.items() for name in names if not hasattr(cls, name)]
+
+
+# ----------------------------------------------------------------------------------------------------------- processes
+
+
+def list_interpreter_flags() -> list[str]:
+    """Return the command-line flags that start another interpreter with the settings of this one."""
+    flags: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    return flags
+
+
+def forget_exit_handlers() -> None:
+    """Drop the exit handlers that a forked process has inherited, except those of the standard library."""
+    atexit._clear()
+    atexit.register(logging.shutdown)
+    if "multiprocessing.util" in sys.modules:
+        atexit.register(sys.modules["multiprocessing.util"]._exit_function)
+    finalize: Any = weakref.finalize
+    for finalizer in list(finalize._registry):
+        finalizer.atexit = False
+    atexit.register(finalize._exitfunc)
+    finalize._registered_with_atexit = True
+
+
+def list_exit_steps() -> list[Callable[[], object]]:
+    """Return the steps with which Python ends a process: wait for threads, then call the exit handlers."""
+    return [threading._shutdown, atexit._run_exitfuncs]  # type: ignore[attr-defined]
