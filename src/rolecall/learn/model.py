@@ -21,7 +21,7 @@ from typing import (
 import msgspec
 
 from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelled
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
@@ -337,10 +337,11 @@ def train(
     data = dataset_of(data)
     batch_size = resolve_batch_size(data, batch_size)
     if _is_resumable(model):
-        return model.train(
+        trained = model.train(
             params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed, round=round,
             keep_optimizer=keep_optimizer, memory=memory, control=control,
         )  # fmt: skip
+        return _require_frozen(params, trained)
     if control is not None:
         hint = "Give it `train` and `apply_gradient` (see `rolecall.learn.Resumable`), or a torch module"
         raise ConfigError(type(model).__name__, "it cannot add control variates to its gradients", hint=hint)
@@ -349,8 +350,30 @@ def train(
         return _descended(cast(Differentiable, model), params, data, steps, lr, settings)
     settings |= {"epochs": epochs, "lr": lr}
     if mu:
-        return Trained(cast(Proximal, model).fit_proximal(params, data, mu=mu, **settings))
-    return Trained(cast(Trainable, model).fit(params, data, **settings))
+        return _require_frozen(params, Trained(cast(Proximal, model).fit_proximal(params, data, mu=mu, **settings)))
+    return _require_frozen(params, Trained(cast(Trainable, model).fit(params, data, **settings)))
+
+
+def _require_frozen(params: Tensors, trained: Trained) -> Trained:
+    """Return `trained` with the frozen tensors of `params` still marked so; raise `CallerError` if one has changed.
+
+    No mean includes them. The parts in an older checkpoint may differ from those that the model reports.
+    """
+    if not isinstance(params, Tensors) or not (frozen := params.only("frozen")):
+        return trained
+    after: object = getattr(getattr(trained, "update", None), "params", None)  # its receiver reports a wrong type
+    if not isinstance(after, Tensors) or [one.signature for one in after.spec] != [
+        one.signature for one in params.spec
+    ]:
+        return trained
+    for name, before in frozen.items():
+        if after[name].tobytes() != before.tobytes():
+            raise CallerError(
+                f"training has changed the tensor {name!r}, whose part is 'frozen', so the change would be lost. Give "
+                "it the part 'trained'. If the part comes from a checkpoint, start a new run from the saved model."
+            )
+    update = msgspec.structs.replace(trained.update, params=after.of_spec(params.spec, "the trained model"))
+    return msgspec.structs.replace(trained, update=update)
 
 
 def training(model: Parametric, params: Tensors, data: Dataset, **settings: Any) -> Callable[[], Trained]:

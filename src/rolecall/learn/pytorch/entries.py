@@ -53,10 +53,13 @@ class Entries(NamedTuple):
         return all(name in found for name in self.shared) and all(known)
 
 
-def entries(module: nn.Module, exchange: Patterns | None, local: Patterns) -> Entries:
+def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, may_unfreeze: bool = True) -> Entries:
     """Divide the entries of a module; freeze the parameters that neither travel nor stay with a client.
 
     Layers whose running statistics do neither stay in evaluation mode: a test normalises with those of the beginning.
+
+    A frozen parameter that `exchange` names is averaged, because it may change. It counts as trained if the user's
+    training code `may_unfreeze` it. Otherwise only `forward` can write to it, as to a running statistic.
 
     Raises `ConfigError` for a pattern that fits no entry, and where nothing is left that travels.
     """
@@ -70,6 +73,10 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns) -> En
             if name not in shared and name not in personal:
                 parameter.requires_grad_(False)
         whole = _parts(module)
+        values = module.state_dict()
+        for first in shared:
+            if whole[first] == "frozen" and values[first].is_floating_point():
+                whole.update(dict.fromkeys(names[first], "trained" if may_unfreeze else "statistics"))
     if not shared and (personal or exchange is not None):
         problem = f"exchange={exchange!r} and local={local!r} leave nothing to send"
         raise ConfigError("TorchModel", problem, hint="Share at least one layer between the clients")

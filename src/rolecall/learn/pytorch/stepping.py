@@ -32,12 +32,15 @@ def step_tensors(
     """
     known = dict(module.named_parameters())
     is_plain = all(type(value) is nn.Parameter and not vars(value) for value in known.values())
-    if not is_plain or any(entry.part == "trained" and entry.name not in known for entry in params.spec):
+    trained = {entry.name for entry in params.spec if entry.part == "trained"}  # a worker may have unfrozen some
+    if not is_plain or not trained <= known.keys():
         return None
     buffers = {dtype: np.frombuffer(raw, DTYPES[dtype]).copy() for dtype, raw in params.buffers()}
     views = layout_of(params.spec).views([*buffers.values()])
     parameters = {
-        name: nn.Parameter(_as_torch(views[name], value) if name in views else value.data, value.requires_grad)
+        name: nn.Parameter(
+            _as_torch(views[name], value) if name in views else value.data, value.requires_grad or name in trained
+        )
         for name, value in known.items()
     }
     optimizer = make_optimizer([*parameters.values()], lr)
