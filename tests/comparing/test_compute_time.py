@@ -31,7 +31,7 @@ class Uncallable(nn.Linear):
 
 
 def seconds_of_a_sample(model, data=DATA):
-    app = fedavg.app(model, [data], test=data, rounds=1, devices="edge", network="direct")
+    app = fedavg.app(model, [data], test=data, rounds=1, devices="edge", network="direct", server_network="direct")
     history = rc.run_sync(app, engine="sim", seed=0)
     return next(metric.time_s for metric in history.metrics if "trained" in metric.values) / len(data)
 

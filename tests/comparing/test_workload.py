@@ -32,7 +32,7 @@ def test_every_architecture_gets_the_same_model_and_hardware(name: str) -> None:
     specs = [spec for of in app.roles.values() for spec in of.values()]
     devices = [node.device for node in app.nodes.values() if node.device != "server"]
     assert devices == (["edge", "edge*0.5", "phone"] * 4)[:10]
-    assert {node.network for node in app.nodes.values()} == {"wifi"}
+    assert all(node.network == ("lan" if node.device == "server" else "wifi") for node in app.nodes.values())
     assert {str(spec.elements["model"].options) for spec in specs if "model" in spec.elements} == {
         "{'dataset': 'digits'}"
     }

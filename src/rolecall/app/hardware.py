@@ -12,7 +12,6 @@ from msgspec import structs
 from rolecall.app.spec import App, NodeSpec, with_fields
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range, select
-from rolecall.sim.models.profiles import MIXED_DEVICES, MIXED_NETWORKS, NETWORKS, check_profile
 
 Devices: TypeAlias = str | float | Sequence[str | float]
 Networks: TypeAlias = str | Sequence[str]
@@ -24,7 +23,12 @@ SERVER_NETWORK: Final = "lan"
 
 
 def with_hardware(
-    app: App, devices: Devices | None = None, network: Networks | None = None, *, clients: str | None = None
+    app: App,
+    devices: Devices | None = None,
+    network: Networks | None = None,
+    *,
+    server_network: str | None = None,
+    clients: str | None = None,
 ) -> App:
     """Return the application with a device and a network link for each node, for the engine `sim`.
 
@@ -34,14 +38,14 @@ def with_hardware(
         devices: a profile (`"phone"`), a mix (`"edge-mixed"`), a profile with a speed (`"phone*0.5"`), a speed relative
             to `edge` (`0.2`), or a list of these, which is repeated if it is shorter than the number of clients. Other
             nodes, such as servers, get the device `server` unless they have one.
-        network: a profile, a mix, or a list of these. Other nodes get the same profile if all clients have one, and
-            otherwise `lan`, unless they have one.
+        network: a profile, a mix, or a list of these, for the clients.
+        server_network: a profile for all other nodes, such as servers. By default they keep their own, or get `lan`.
         clients: a pattern of the clients' nodes. By default, those with an element `data`, or else a role `trainer`.
 
     Raises:
         ConfigError: a profile is unknown, a list is longer than the number of clients, or there are no clients.
     """
-    if devices is None and network is None:
+    if devices is None and network is None and server_network is None:
         return app
     ranges = {key: expand_range(key) for key in app.nodes}
     members = client_nodes(app, [name for names in ranges.values() for name in names], clients)
@@ -49,11 +53,12 @@ def with_hardware(
     if devices is not None:
         of_clients = _assign("device", _read_profiles("device", devices), members)
         nodes = {key: _set(nodes[key], "device", names, of_clients, SERVER_DEVICE) for key, names in ranges.items()}
-    if network is not None:
-        lines = _read_profiles("network", network)
-        of_clients = _assign("network", lines, members)
-        other = lines[0] if len(set(lines)) == 1 and lines[0] in NETWORKS else SERVER_NETWORK
-        nodes = {key: _set(nodes[key], "network", names, of_clients, other) for key, names in ranges.items()}
+    if network is not None or server_network is not None:
+        lines = {} if network is None else _assign("network", _read_profiles("network", network), members)
+        if server_network is not None:
+            others = {name for names in ranges.values() for name in names}.difference(members)
+            lines |= dict.fromkeys(others, _read_server_network(server_network))
+        nodes = {key: _set(nodes[key], "network", names, lines, SERVER_NETWORK) for key, names in ranges.items()}
     return with_fields(app, nodes=nodes)
 
 
@@ -73,6 +78,8 @@ def client_nodes(app: App, names: Sequence[str], pattern: str | None = None) -> 
 
 def _read_profiles(kind: str, given: Any) -> list[str]:
     """Return a list of valid profiles, from the option `devices` or `network`."""
+    from rolecall.sim.models.profiles import check_profile
+
     where = "devices" if kind == "device" else kind
     given = given.tolist() if hasattr(given, "tolist") else given
     items = list(given) if isinstance(given, Sequence) and not isinstance(given, str) else [given]
@@ -94,8 +101,20 @@ def _read_profiles(kind: str, given: Any) -> list[str]:
     return profiles
 
 
+def _read_server_network(given: Any) -> str:
+    from rolecall.sim.models.profiles import check_profile
+
+    if not isinstance(given, str):
+        hint = "Give one profile, such as 'datacenter'; it applies to every node that is not a client"
+        raise ConfigError("server_network", f"found {given!r}, expected the name of a network profile", hint=hint)
+    check_profile("network", given, "server_network")
+    return given
+
+
 def _assign(kind: str, profiles: Sequence[str], clients: Sequence[str]) -> dict[str, str]:
     """Return the profile of each client; a mix gets the client's index, which decides what is drawn from it."""
+    from rolecall.sim.models.profiles import MIXED_DEVICES, MIXED_NETWORKS
+
     if len(profiles) > len(clients):
         where = "devices" if kind == "device" else kind
         problem = f"found {len(profiles)} entries for {len(clients)} clients"
@@ -108,9 +127,9 @@ def _assign(kind: str, profiles: Sequence[str], clients: Sequence[str]) -> dict[
     return found
 
 
-def _set(node: NodeSpec, field: str, names: Sequence[str], of_clients: Mapping[str, str], other: str) -> NodeSpec:
+def _set(node: NodeSpec, field: str, names: Sequence[str], assigned: Mapping[str, str], other: str) -> NodeSpec:
     """Return the spec of a node, or of a range of nodes, with its device or its network."""
     own = getattr(node, field)
-    values = [of_clients.get(name) or own or other for name in names]
+    values = [assigned.get(name) or own or other for name in names]
     value: Any = values[0] if all(each == values[0] for each in values) else {"$cycle": values}
     return structs.replace(node, **{field: value})

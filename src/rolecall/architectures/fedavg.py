@@ -134,6 +134,7 @@ def app(
     clients: int | None = None,
     devices: Devices | None = None,
     network: Networks | None = None,
+    server_network: str | None = None,
     partition: Partition = "iid",
     quorum: int | float = 0.5,
     deadline_s: float | None = None,
@@ -165,6 +166,7 @@ def app(
         test_every: the number of rounds from one test to the next; the last round is always tested.
         devices, network: the clients' hardware on the engine `sim`: a profile, a mix, or a list with an entry for each
             client. A device can also be a relative speed: `devices=[1, 1, 0.2]`.
+        server_network: the server's network profile; `lan` by default.
         batch_size: by default that of the `DataLoader` that provides the data, or else 32.
         lr: the learning rate, or a function of the round: `lambda round: 0.1 * 0.99**round`.
         keep_optimizer: keep each client's optimizer state between rounds instead of resetting it.
@@ -193,6 +195,8 @@ def app(
     common: Federated = {"partition": partition, "test": test, "seed": seed, "early_stopping": early_stopping}
     common |= {"trainer": trainer, "aggregator": aggregator, "selector": selector}
     common |= {"devices": devices, "network": network, "test_every": test_every}
+    if server_network is not None:
+        common["server_network"] = server_network
     common |= {"min_clients": min_clients, "min_clients_wait_s": min_clients_wait_s}
     parameters = BuilderParameters("fedavg")
     share, count, tested = federated_data(model, data, clients, common, parameters)

@@ -128,6 +128,9 @@ def compare(
     network: Annotated[
         str, typer.Option("--network", metavar="NAME", help="The clients' network link, a mix, or a list.")
     ] = "wifi",
+    server_network: Annotated[
+        str | None, typer.Option("--server-network", metavar="NAME", help="The servers' network link; lan by default.")
+    ] = None,
     points: Annotated[int, typer.Option("--points", metavar="N", min=1, help="Evaluations per run.")] = 20,
     test_samples: Annotated[
         int, typer.Option("--test-samples", metavar="N", min=1, help="Samples per evaluation; the last one uses all.")
@@ -195,6 +198,7 @@ def compare(
             partition=partition,
             device=device,
             network=network,
+            server_network=server_network,
             lr=0.1 if lr is None and not tuned else lr,
             batch_size=32 if batch_size is None and not tuned else batch_size,
             tuned=tuned,

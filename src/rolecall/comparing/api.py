@@ -61,6 +61,7 @@ def compare(
     test: str | AnyDataset | None = None,
     devices: Devices = "edge",
     network: Networks = "wifi",
+    server_network: str | None = None,
     points: int = 20,
     test_samples: int = 2_000,
     keep_going: bool = False,
@@ -75,7 +76,7 @@ def compare(
         contenders: builders by name, or a list of them. A builder is a function of (model, data, **options) that
             returns an `rc.App`, such as `fedavg.app` or a `functools.partial` of it; `"module:function"`; a Python
             file that defines `app`; or a name in `rolecall demo --list`, which has the settings of that demo.
-        model, data, clients, partition, test, devices, network: as for `fedavg.app`.
+        model, data, clients, partition, test, devices, network, server_network: as for `fedavg.app`.
         seeds: the number of seeds, which are then 0, 1, ..., or a list of seeds.
         vary: the values of options to sweep, in all combinations. A contender that lacks an option runs without it,
             and `"name:option"` varies it for one contender.
@@ -99,6 +100,8 @@ def compare(
     if test is None and isinstance(data, str):
         test = data  # for builders that get it partitioned
     shared: dict[str, Any] = {"partition": partition, "test": test, "devices": devices, "network": network}
+    if server_network is not None:
+        shared["server_network"] = server_network
     is_list = isinstance(data, Sequence) and not isinstance(data, str)
     shared["clients"] = clients if clients is not None else len(data) if is_list else 10  # type: ignore[arg-type]
     work = SharedWork(model=model, data=data, options=shared | ({} if rounds is None else {"rounds": rounds}))

@@ -181,7 +181,7 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
     """Return the expanded application of one run, with its testers.
 
     A builder that does not take `clients` or `partition` gets a data set for each client, and one that does not apply
-    `devices` or `network` has them applied to its application.
+    `devices`, `network` or `server_network` has them applied to its application.
     """
     offered = _offered(variant.contender, work, variant.options, seed)
     built = call_builder(variant.contender, work.model, work.data, offered)
@@ -191,12 +191,14 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
         parts = [shard(work.data, scheme, index, count, data_seed) for index in range(count)]
         offered.pop("partition", None)
         built = call_builder(variant.contender, work.model, parts, offered)
-    applied_here = ("clients", "partition", "devices", "network")
+    applied_here = ("clients", "partition", "devices", "network", "server_network")
     app = expand(built.apply_rest({k: v for k, v in variant.options.items() if k not in applied_here}), seed=seed)
     nodes = app.nodes.values()
     devices = None if any(node.device for node in nodes) else _value(offered, "devices", None)
     network = None if any(node.network for node in nodes) else _value(offered, "network", None)
-    return with_hardware(app, devices, network)
+    is_applied = network is None and "server_network" not in built.refused
+    server_network = None if is_applied else _value(offered, "server_network", None)
+    return with_hardware(app, devices, network, server_network=server_network)
 
 
 def _value(options: Mapping[str, Any], key: str, default: Any) -> Any:

@@ -175,6 +175,7 @@ class ComparisonRunner:
         """Draw the figures, and return their paths."""
         report, work = self._report, self._specs[0].work
         title = f"{work.dataset}, {work.model}, {work.clients} clients, devices {work.device}, network {work.network}"
+        title += f" (server {work.server_network})" if work.server_network else ""
         title += f", {_budget(self._specs[0])} each"
         plots = [self._store.directory / "comparison.png", *report.plots]
         try:

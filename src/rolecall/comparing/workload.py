@@ -49,6 +49,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     partition: str
     device: str | None = None
     network: str | None = None
+    server_network: str | None = None
     lr: float | None = 0.1
     batch_size: int | None = 32
     tuned: bool = False
@@ -132,7 +133,7 @@ def shared_work(work: Workload) -> SharedWork:
     """Return a workload as builders take it."""
     about(work.dataset)  # refuses an unknown name before any run starts
     options: dict[str, Any] = {"clients": work.clients, "partition": work.partition, "test": work.dataset}
-    options |= {"lr": work.lr, "batch_size": work.batch_size}
+    options |= {"lr": work.lr, "batch_size": work.batch_size, "server_network": work.server_network}
     for key, text in (("devices", work.device), ("network", work.network)):
         is_list = text is not None and "," in text and not text.lstrip().startswith("[")
         options[key] = text and read_option(key, OptionText(f"[{text}]" if is_list else text))

@@ -40,10 +40,10 @@ def test_a_list_of_devices_is_repeated_in_the_order_of_the_data(name):
     assert [line.up_bps for _, line in found] == [12e6, 0.768e6] * 5
 
 
-def test_a_server_has_its_own_device_and_a_fast_line_unless_all_clients_share_one_profile():
+def test_a_server_has_its_own_device_and_line():
     mixed = fedsgd.app(MLP, "digits", devices="edge-mixed", network="edge-mixed").nodes["server"]
     assert (mixed.device, mixed.network) == ("server", "lan")
-    assert fedsgd.app(MLP, "digits", network="wifi").nodes["server"] == rc.NodeSpec(network="wifi")
+    assert fedsgd.app(MLP, "digits", network="wifi").nodes["server"] == rc.NodeSpec(network="lan")
 
 
 def test_a_slow_device_slows_a_synchronous_round_by_its_factor():

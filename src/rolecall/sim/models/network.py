@@ -1,8 +1,8 @@
 """A model of a network: latency, jitter, bandwidth and queueing between each two nodes.
 
 A message passes the access line of its sender, the link between the two nodes, and the access line of its receiver.
-Each adds latency and jitter, and has a bandwidth and a queue for each direction. All messages of a node share its
-access line; a link belongs to its pair. Delivery is reliable and in order, as over TCP: loss shows as delay.
+Each adds latency and jitter, and has a bandwidth for each direction. The connections of a node share its access line
+equally; a link belongs to its pair. Delivery is reliable and in order, as over TCP: loss shows as delay.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from heapq import heappop, heappush
 from math import ceil, inf, nextafter, sqrt
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -19,8 +20,6 @@ from rolecall.core.errors import ConfigError
 
 Trace: TypeAlias = tuple[tuple[float, float], ...]
 """Pairs of a time in seconds and the share of the nominal bandwidth from then on."""
-
-_SAME_S: Final = 1e-12  # closer times count as equal
 
 
 class Rate:
@@ -92,55 +91,81 @@ def check_trace(trace: Trace, period_s: float | None) -> None:
         raise ConfigError("period_s", f"{period_s:g} s does not reach past the last time of the trace")
 
 
-class Queue:
-    """Serves messages one after another at a rate; an early message fills the gaps between later ones."""
+class Line:
+    """One direction of an access line. Transfers get equal shares of its rate; single packets go ahead of them.
 
-    __slots__ = ("_ends", "_rate", "_starts")
+    All transfers advance at the same speed, so one counter of the bits served to each tells when any of them ends, and
+    an operation takes logarithmic time. The caller collects `finished` at `next_s`, and `now_s` never decreases.
+    """
+
+    __slots__ = ("_active", "_ends", "_number", "_served", "_spent_s", "rate")
 
     def __init__(self, rate: Rate) -> None:
-        self._rate = rate
-        self._starts: list[float] = []  # busy from each of these ...
-        self._ends: list[float] = []  # ... to each of these; sorted, disjoint
+        self.rate = rate
+        self._spent_s = 0.0  # the capacity up to this time has been given out
+        self._served = 0.0
+        self._active: dict[Any, tuple[float, int, Any]] = {}
+        self._ends: list[tuple[float, int, Any]] = []  # a heap by the final value of `_served`
+        self._number = 0
+
+    def send_ahead(self, bits: float, now_s: float) -> float:
+        """Send bits ahead of the transfers, after others that were sent this way; return when they have passed."""
+        if now_s > self._spent_s:
+            self._advance(now_s)
+        self._spent_s = self.rate.finish(self._spent_s, bits)
+        return self._spent_s
+
+    def join(self, transfer: Any, bits: float, now_s: float) -> None:
+        """Start a transfer of so many bits."""
+        self._advance(now_s)
+        if not self._active:
+            self._served = 0.0
+        self._number += 1
+        entry = self._active[transfer] = (self._served + bits, self._number, transfer)
+        heappush(self._ends, entry)
+
+    def leave(self, transfer: Any, now_s: float) -> None:
+        """Abandon a transfer, unless it has finished."""
+        self._advance(now_s)
+        self._active.pop(transfer, None)
+        self._drop_abandoned()
+
+    def remaining_bits(self, transfer: Any, now_s: float) -> float:
+        """Return how many bits of a transfer have not passed."""
+        entry = self._active.get(transfer)
+        if entry is None:
+            return 0.0
+        lately = self.rate.bits(self._spent_s, now_s) / len(self._active) if now_s > self._spent_s else 0.0
+        return entry[0] - self._served - lately
 
     @property
-    def bps(self) -> float:
-        """The nominal bandwidth."""
-        return self._rate.bps
+    def next_s(self) -> float:
+        """When the next transfer ends if nothing changes; infinite without transfers."""
+        if not self._ends:
+            return inf
+        return self.rate.finish(self._spent_s, max(self._ends[0][0] - self._served, 0.0) * len(self._active))
 
-    def reserve(self, from_s: float, bits: float, now_s: float) -> tuple[float, float]:
-        """Reserve time for a message that arrives at `from_s`; return when its service begins and ends.
+    def finished(self, now_s: float) -> list[Any]:
+        """Remove and return the transfers that have ended."""
+        done = []
+        while (end_s := self.next_s) <= now_s:
+            self._spent_s = end_s
+            self._served, _, transfer = heappop(self._ends)
+            del self._active[transfer]
+            self._drop_abandoned()
+            done.append(transfer)
+        return done
 
-        `now_s` never decreases, and `from_s` is not before it.
-        """
-        starts, ends = self._starts, self._ends
-        if ends and ends[0] <= now_s:
-            gone = bisect_right(ends, now_s)
-            del starts[:gone], ends[:gone]
-        if not ends or from_s > ends[-1]:
-            end_s = self._rate.finish(from_s, bits)
-            starts.append(from_s)
-            ends.append(end_s)
-            return from_s, end_s
-        return self._fill(from_s, bits)
+    def _advance(self, now_s: float) -> None:
+        if now_s > self._spent_s:
+            if self._active:
+                self._served += self.rate.bits(self._spent_s, now_s) / len(self._active)
+            self._spent_s = now_s
 
-    def _fill(self, from_s: float, bits: float) -> tuple[float, float]:
-        """Spread the message over the gaps from `from_s` on, and mark everything up to its end as busy."""
-        starts, ends = self._starts, self._ends
-        first = index = bisect_right(ends, from_s - _SAME_S)
-        at_s, begin_s, done_s = from_s, inf, inf
-        while True:
-            gap_end_s = starts[index] if index < len(starts) else inf
-            if at_s < gap_end_s:
-                begin_s = min(begin_s, at_s)
-                done_s = self._rate.finish(at_s, bits)
-                if done_s <= gap_end_s:
-                    break
-                bits -= self._rate.bits(at_s, gap_end_s)
-            at_s = max(at_s, ends[index])
-            index += 1
-        start_s = min(from_s, starts[first]) if first < len(starts) else from_s
-        starts[first:index], ends[first:index] = [start_s], [done_s]
-        return begin_s, done_s
+    def _drop_abandoned(self) -> None:
+        ends = self._ends
+        while ends and self._active.get(ends[0][2]) is not ends[0]:
+            heappop(ends)
 
 
 # -------------------------------------------------------------------------------------------------------------- pair
@@ -158,13 +183,13 @@ class Pair:
     """One direction between two nodes; created by `NetworkModel.pair`."""
 
     __slots__ = (
-        "_count", "_cut", "_down", "_jitter_s", "_key", "_last_s", "_network", "_queue", "_timeout_s",
-        "_up", "_version", "dst", "latency_s", "loss", "src",
+        "_count", "_cut", "_free_s", "_jitter_s", "_key", "_last_s", "_network", "_timeout_s", "_version", "dst",
+        "latency_s", "lines", "loss", "rate", "src",
     )  # fmt: skip
 
     def __init__(self, network: NetworkModel, src: str, dst: str) -> None:
         self._network, self.src, self.dst = network, src, dst
-        self._key = -1
+        self._key, self._free_s = -1, 0.0
         self._count, self._version, self._last_s, self._cut = 0, -1, 0.0, False
         self.configure()
 
@@ -175,9 +200,12 @@ class Pair:
         self._jitter_s = out.jitter_s + link.jitter_s + into.jitter_s
         self.loss = 1 - (1 - out.loss) * (1 - link.loss) * (1 - into.loss)
         self._timeout_s = max(TIMEOUT_MIN_S, 4 * (self.latency_s + self._jitter_s))
-        self._up, self._down = self._network.lines(self.src)[0], self._network.lines(self.dst)[1]
+        up, down = self._network.lines(self.src)[0], self._network.lines(self.dst)[1]
+        self.lines = tuple(line for line in (up, down) if line is not None)
+        """The lines with a limited bandwidth that the pair shares with others."""
         bps = self._bandwidth(link)
-        self._queue = Queue(Rate(bps, link.trace, link.period_s)) if bps is not None else None
+        self.rate = Rate(bps, link.trace, link.period_s) if bps is not None else None
+        """The limit of one connection, whatever the lines allow."""
 
     def _bandwidth(self, link: LinkModel) -> float | None:
         """Return the bandwidth of one connection over the link.
@@ -186,17 +214,21 @@ class Pair:
         (Mathis, Semke, Mahdavi and Ott, "The macroscopic behavior of the TCP congestion avoidance algorithm", 1997,
         eq. 3).
         """
-        trip_s = 2 * self.latency_s + self._jitter_s
+        trip_s = 2 * self.latency_s
         if not self.loss or not trip_s:
             return link.bandwidth_bps
         allowed = PACKET_BYTES * 8 / trip_s * MATHIS / sqrt(self.loss)
         return allowed if link.bandwidth_bps is None else min(allowed, link.bandwidth_bps)
 
     @property
+    def bps(self) -> float:
+        """The nominal bandwidth of one connection without other traffic; infinite without a limit."""
+        return min([line.rate.bps for line in self.lines] + [self.rate.bps if self.rate is not None else inf])
+
+    @property
     def in_flight_bytes(self) -> int:
         """The product of bandwidth and latency: how many bytes fill the way."""
-        narrowest = min((queue.bps for queue in (self._up, self._queue, self._down) if queue is not None), default=0.0)
-        return int(narrowest * self.latency_s / 8)
+        return int(bps * self.latency_s / 8) if (bps := self.bps) < inf else 0
 
     @property
     def cut(self) -> bool:
@@ -209,34 +241,33 @@ class Pair:
         self._version, self._cut = self._network.version, self._network.blocked(self.src, self.dst)
 
     def deliver_at(self, size_bytes: int, now_s: float) -> float | None:
-        """Return when a message sent now arrives, never before an earlier one; None while a cut blocks it."""
-        if self._version != self._network.version:
-            self._update_cut()
-        if self._cut:
-            return None
-        at_s = now_s + self.latency_s
-        if self._up is not None or self._queue is not None or self._down is not None:
-            at_s = self._queued(size_bytes * 8, now_s)
-        if self._jitter_s:
-            at_s += self._draw() * self._jitter_s
-        if self.loss:
-            at_s += self._resent_s(size_bytes)
-        if at_s < self._last_s:
-            at_s = self._last_s
-        self._last_s = at_s
-        return at_s
+        """Return when a message sent now arrives, never before an earlier one; None while a cut blocks it.
 
-    def _queued(self, bits: int, now_s: float) -> float:
-        """Return when the last bit arrives; each stretch forwards the first bits before it has the last."""
-        begin_s = end_s = now_s
-        for queue in (self._up, self._queue):
-            if queue is not None:
-                begin_s, done_s = queue.reserve(begin_s, bits, now_s)
-                end_s = max(end_s, done_s)
-        begin_s, end_s = begin_s + self.latency_s, end_s + self.latency_s
-        if self._down is not None:
-            end_s = max(end_s, self._down.reserve(begin_s, bits, now_s)[1])
-        return end_s
+        The answer is final, so the lines serve such messages in turn. Simulated connections share them instead.
+        """
+        if self.cut:
+            return None
+        bits, sent_s = size_bytes * 8, now_s
+        if self.rate is not None:
+            sent_s = self._free_s = self.rate.finish(max(now_s, self._free_s), bits)
+        for line in self.lines:
+            sent_s = max(sent_s, line.send_ahead(bits, now_s))
+        self._last_s = max(self._last_s, sent_s + self.delay_s(size_bytes))
+        return self._last_s
+
+    def delay_s(self, size_bytes: int, *, followed: bool = False) -> float:
+        """Draw the time from sending the last bit of a message to its arrival.
+
+        If it is `followed` by more data, a loss is noticed without a timeout, and only lowers the bandwidth.
+        """
+        delay_s = self.latency_s
+        if self._jitter_s:
+            delay_s += self._draw() * self._jitter_s
+        if self.loss:
+            resent_s = self._resent_s(size_bytes)  # always drawn, so that other traffic does not shift the draws
+            if not followed:
+                delay_s += resent_s
+        return delay_s
 
     def _resent_s(self, size_bytes: int) -> float:
         """Return the delay of a message by retransmissions of its last packets."""
@@ -327,7 +358,7 @@ class NetworkModel:
         self.version = 0
         """Changes with each cut and each healing."""
         self._access: dict[str, AccessLine] = {}
-        self._lines: dict[str, tuple[Queue | None, Queue | None]] = {}
+        self._lines: dict[str, tuple[Line | None, Line | None]] = {}
         self._pairs: dict[str, dict[str, Pair]] = {}
         self._cuts: dict[int, _Cut] = {}
         self._tokens = 0
@@ -338,7 +369,7 @@ class NetworkModel:
         """Set the access line of a node; messages under way are not affected."""
         self._access[node] = access
         up, down = (
-            Queue(Rate(bps, access.trace, access.period_s)) if bps is not None else None
+            Line(Rate(bps, access.trace, access.period_s)) if bps is not None else None
             for bps in (access.up_bps, access.down_bps)
         )
         if up is None and down is None:
@@ -365,8 +396,8 @@ class NetworkModel:
         link = self._default if isinstance(self._default, LinkModel) else self._default(src, dst)
         return self._access.get(src, _DIRECT), link, self._access.get(dst, _DIRECT)
 
-    def lines(self, node: str) -> tuple[Queue | None, Queue | None]:
-        """Return the queues of a node's access line, out and in; None where its bandwidth has no limit."""
+    def lines(self, node: str) -> tuple[Line | None, Line | None]:
+        """Return the directions of a node's access line, out and in; None where its bandwidth has no limit."""
         return self._lines.get(node, (None, None))
 
     def key(self, src: str, dst: str) -> int:

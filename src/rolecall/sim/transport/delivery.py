@@ -6,15 +6,18 @@ Both transports stand on them: a connection is two reliable, ordered directions 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import Any, Literal, Protocol, TypeAlias
 
 import msgspec
 
+from rolecall.core.context import context_of
 from rolecall.sim.loop.loop import VirtualLoop
-from rolecall.sim.loop.scheduler import Delivery
-from rolecall.sim.models.network import NetworkModel, Pair
+from rolecall.sim.loop.scheduler import ARRIVAL, DAEMON_ARRIVAL, Delivery, Kind
+from rolecall.sim.models.network import PACKET_BYTES, Line, NetworkModel, Pair
 from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.link.manager import LinkManager
+from rolecall.wire.link.timers import DAEMON
 
 CutKind: TypeAlias = Literal["reset", "silence"]
 """Effect of a cut on connections: they break at once, or carry nothing until the cut is healed."""
@@ -48,19 +51,72 @@ class PacketLog(Protocol):
         """Record a packet."""
 
 
-class Direction(Delivery):
-    """One direction of a connection: reliable, in order, and stopped by cuts."""
+class _LineTimer(Delivery):
+    """Ends the transfers of a line when their time has come, in the context of no node."""
 
-    __slots__ = ("_booked", "_ends", "_held", "_network", "_pair", "_scheduler", "_stale", "_under_way", "closed")
+    __slots__ = ("_due_s", "_line", "_scheduler")
+
+    def __init__(self, line: Line, loop: VirtualLoop) -> None:
+        context = context_of(None)
+        super().__init__((context, context))
+        self._line, self._scheduler, self._due_s = line, loop.scheduler, inf
+
+    def update(self) -> None:
+        """Wake up when the next transfer ends. A wake-up that has become too early only schedules the next."""
+        next_s = self._line.next_s
+        if next_s < self._due_s:
+            self._due_s = next_s
+            self._scheduler.timers.add(next_s, self, DAEMON_ARRIVAL)
+
+    def arrive(self) -> None:
+        """Pass on the transfers that have ended."""
+        now_s = self._scheduler.now_s
+        if now_s < self._due_s:
+            return
+        self._due_s = -inf  # one update will do for all transfers that start meanwhile
+        for direction in self._line.finished(now_s):
+            direction.passed_line()
+        self._due_s = inf
+        self.update()
+
+
+class _Chunk(msgspec.Struct):
+    """A chunk under way. It left its sender at `sent_s`, and takes the connection's own rate from `begin_s` on."""
+
+    size_bytes: int
+    callback: Callable[..., Any]
+    args: tuple[Any, ...]
+    kind: Kind
+    sent_s: float
+    begin_s: float = inf
+
+
+class Direction(Delivery):
+    """One direction of a connection: reliable, in order, and stopped by cuts.
+
+    One chunk at a time crosses the sender's and the receiver's line, on both at once, and its arrival is scheduled when
+    it has passed both. As in fq_codel (RFC 8290), a connection that was idle may send one packet ahead of the transfers
+    of others. That is also the cheap case, since its arrival is known at once.
+    """
+
+    __slots__ = (
+        "_ahead_bytes", "_ahead_s", "_awake", "_booked", "_crossing", "_ends", "_free_s", "_held", "_last_s", "_lines",
+        "_network", "_pair", "_scheduler", "_stale", "_under_way", "closed",
+    )  # fmt: skip
 
     def __init__(self, network: SimulatedNetwork, pair: Pair) -> None:
         super().__init__(network.loop.contexts(pair.dst))
         self._network, self._pair, self._scheduler = network, pair, network.loop.scheduler
-        self._under_way: list[tuple[int, Callable[..., Any], tuple[Any, ...]]] = []  # in order; a short list
+        self._under_way: list[_Chunk] = []  # in order; a short list
         self._held = False
         self._ends = b""  # the key for the packet log
         self._booked = 0  # arrivals that are scheduled
         self._stale = 0  # how many of them, from the next one on, a cut has overtaken
+        self._lines: tuple[Line, ...] = ()  # those of the first chunk that is not booked
+        self._crossing = 0  # how many of them it has not passed
+        self._awake = False  # whether chunks that are not booked keep the world alive
+        self._ahead_bytes, self._ahead_s = 0, 0.0  # sent ahead since the connection was idle, and until when
+        self._free_s = self._last_s = 0.0  # until when the connection's own rate is taken; the last arrival
         self.closed = False
         """Whether nothing arrives any more."""
 
@@ -68,6 +124,21 @@ class Direction(Delivery):
     def under_way(self) -> int:
         """How many chunks have not arrived, those held by a cut included."""
         return len(self._under_way)
+
+    @property
+    def arriving_bytes(self) -> int:
+        """How much of the next chunk has arrived, in whole packets: the sign of life that a slow line gives."""
+        if not self._under_way or self._held or self._pair.cut:
+            return 0
+        chunk, pair, now_s = self._under_way[0], self._pair, self._scheduler.now_s
+        if now_s - pair.latency_s <= chunk.begin_s:
+            return 0
+        bits = chunk.size_bytes * 8.0
+        if self._booked == self._stale and self._crossing:
+            bits -= max(line.remaining_bits(self, now_s) for line in self._lines)
+        if pair.rate is not None:
+            bits = min(bits, pair.rate.bits(chunk.begin_s, now_s - pair.latency_s))
+        return max(int(bits / 8) - 1, 0) // PACKET_BYTES * PACKET_BYTES
 
     def carry(self, size_bytes: int, callback: Callable[..., Any], *args: Any) -> None:
         """Call `callback(*args)` as the receiving node when so many bytes have arrived there."""
@@ -78,13 +149,17 @@ class Direction(Delivery):
             if not self._ends:
                 self._ends = log.ends(self._pair.src, self._pair.dst)
             log.packet(now_s, self._ends, size_bytes)
-        self._under_way.append((size_bytes, callback, args))
-        if not self._held:
-            self._send(size_bytes, now_s)
+        chunk = _Chunk(size_bytes, callback, args, DAEMON_ARRIVAL if DAEMON.get() else ARRIVAL, now_s)
+        self._under_way.append(chunk)
+        if not self._held and not self._crossing:
+            self._send(chunk, now_s)
+        if self._crossing and chunk.kind == ARRIVAL:
+            self._keep_awake(True)
 
     def close(self) -> None:
         """Drop the chunks that are under way, and carry no more."""
         self.closed = True
+        self._leave_lines()
         self._under_way.clear()
         self._network.held.pop(self, None)
 
@@ -94,19 +169,57 @@ class Direction(Delivery):
             return
         self._held = False
         self._network.held.pop(self, None)
-        now_s = self._scheduler.now_s
-        for size_bytes, _, _ in self._under_way:
-            self._send(size_bytes, now_s)
+        for chunk in self._under_way:
+            chunk.sent_s = self._scheduler.now_s
+        self._send_waiting()
+        self._keep_awake(self._crossing > 0)
 
-    def _send(self, size_bytes: int, now_s: float) -> None:
-        at_s = self._pair.deliver_at(size_bytes, now_s)
-        if at_s is None:
+    def _send_waiting(self) -> None:
+        while not self._crossing and not self._held and (index := self._booked - self._stale) < len(self._under_way):
+            self._send(self._under_way[index], self._scheduler.now_s)
+
+    def _send(self, chunk: _Chunk, now_s: float) -> None:
+        pair, bits = self._pair, chunk.size_bytes * 8
+        if pair.cut:
             self._hold()
+            return
+        chunk.begin_s = now_s
+        if pair.rate is not None:
+            chunk.begin_s = max(now_s, self._free_s)
+            self._free_s = pair.rate.finish(chunk.begin_s, bits)
+        if not pair.lines:
+            self._book(chunk, now_s)
+            return
+        self._ahead_bytes = chunk.size_bytes + (self._ahead_bytes if now_s <= self._ahead_s else 0)
+        if self._ahead_bytes <= PACKET_BYTES:
+            for line in pair.lines:
+                self._ahead_s = max(self._ahead_s, line.send_ahead(bits, now_s))
+            self._book(chunk, self._ahead_s)
         else:
-            if self._network.on_transfer is not None:
-                self._network.on_transfer(self._pair.src, size_bytes, now_s, at_s)
-            self._booked += 1
-            self._scheduler.arrive_at(at_s, self)
+            self._lines, self._crossing = pair.lines, len(pair.lines)
+            for line in pair.lines:
+                line.join(self, bits, now_s)
+                self._network.timer(line).update()
+
+    def passed_line(self) -> None:
+        """Note that the chunk on the lines has passed one of them."""
+        self._crossing -= 1
+        if self._crossing:
+            return
+        now_s, index = self._scheduler.now_s, self._booked - self._stale
+        self._ahead_s = now_s  # the connection is not idle, so the next chunk does not go ahead
+        self._book(self._under_way[index], now_s, followed=index + 1 < len(self._under_way))
+        self._send_waiting()
+        if not self._crossing:
+            self._keep_awake(False)
+
+    def _book(self, chunk: _Chunk, passed_s: float, *, followed: bool = False) -> None:
+        at_s = max(passed_s, self._free_s) + self._pair.delay_s(chunk.size_bytes, followed=followed)
+        at_s = self._last_s = max(at_s, self._last_s)
+        if self._network.on_transfer is not None:
+            self._network.on_transfer(self._pair.src, chunk.size_bytes, chunk.sent_s, at_s)
+        self._booked += 1
+        self._scheduler.timers.add(at_s, self, chunk.kind)
 
     def arrive(self) -> None:
         """Deliver the next chunk, unless a cut has stopped it; called by the scheduler."""
@@ -119,13 +232,27 @@ class Direction(Delivery):
         if self._pair.cut:  # since the chunk was sent
             self._hold()
             return
-        _, callback, args = self._under_way.pop(0)
-        callback(*args)
+        chunk = self._under_way.pop(0)
+        chunk.callback(*chunk.args)
 
     def _hold(self) -> None:
+        self._leave_lines()
         self._held = True
         self._stale = self._booked
         self._network.held[self] = None
+
+    def _leave_lines(self) -> None:
+        if self._crossing:
+            self._crossing = 0
+            for line in self._lines:
+                line.leave(self, self._scheduler.now_s)
+                self._network.timer(line).update()
+        self._keep_awake(False)
+
+    def _keep_awake(self, awake: bool) -> None:
+        """Count as pending work: the timers of lines are daemons, since they also serve heartbeats."""
+        self._scheduler.timers.foreground += awake - self._awake
+        self._awake = awake
 
 
 class SimulatedConnection:
@@ -171,6 +298,14 @@ class SimulatedNetwork:
         """The open connections, oldest first."""
         self.held: dict[Direction, None] = {}
         """The directions that hold chunks until a cut is healed."""
+        self._timers: dict[Line, _LineTimer] = {}
+
+    def timer(self, line: Line) -> _LineTimer:
+        """Return the timer of a line."""
+        found = self._timers.get(line)
+        if found is None:
+            found = self._timers[line] = _LineTimer(line, self.loop)
+        return found
 
     def connect(self, a: str, b: str, broken: Callable[[str, str], None]) -> SimulatedConnection:
         """Return a new connection; `broken(node, reason)` is called as each side when it breaks."""

@@ -54,8 +54,9 @@ class FramesConnection:
     """One end of a connection; implements `wire.transport.connection.Connection`, which documents its methods."""
 
     __slots__ = (
-        "_blocked", "_buffer", "_connection", "_direction", "_dropped", "_limits", "_other", "_receiver", "_transport",
-        "_waiter", "_window", "closed", "flying_bytes", "node", "reader", "received_bytes", "remote", "sent_bytes",
+        "_blocked", "_buffer", "_connection", "_direction", "_dropped", "_heard_bytes", "_limits", "_other",
+        "_read_bytes", "_receiver", "_transport", "_waiter", "_window", "closed", "flying_bytes", "node", "reader",
+        "remote", "sent_bytes",
     )  # fmt: skip
 
     certificate = None
@@ -76,7 +77,7 @@ class FramesConnection:
         self._dropped = self._blocked = False
         self.reader: ChunkReader | None = None
         self.closed: str | None = None
-        self.sent_bytes = self.received_bytes = self.flying_bytes = 0
+        self.sent_bytes = self._read_bytes = self._heard_bytes = self.flying_bytes = 0
 
     def join(self, other: FramesConnection) -> None:
         """Connect the two ends."""
@@ -116,6 +117,13 @@ class FramesConnection:
 
     # ------------------------------------------------------------------------------------------------- reading
 
+    @property
+    def received_bytes(self) -> int:
+        """Bytes received, as on a socket also those of a chunk that is still arriving."""
+        arriving = 0 if self._other is None else max(self._other._direction.arriving_bytes - OVERHEAD_BYTES, 0)
+        self._heard_bytes = max(self._heard_bytes, self._read_bytes + arriving)
+        return self._heard_bytes
+
     def _arrived(self, chunk: list[bytes], size: int) -> None:
         if (other := self._other) is not None:
             other.flying_bytes -= size
@@ -132,7 +140,7 @@ class FramesConnection:
                 self._receiver.set_result(None)
 
     def _hand_over(self, reader: ChunkReader, segments: list[memoryview], size: int) -> None:
-        self.received_bytes += size
+        self._read_bytes += size
         limits = self._limits
         try:
             if size > limits.frame_bytes or len(segments) > limits.segments:

@@ -25,6 +25,8 @@ HEADER_BYTES: Final = 52
 """Headers of IP and TCP for each write, and the size of an empty segment."""
 _HIGH_BYTES: Final = 256 << 10
 _LOW_BYTES: Final = 64 << 10
+_RECORD_BYTES: Final = 16 << 10
+"""A larger write arrives in parts of the size of a TLS record, so that the receiver sees a slow line work."""
 _HEARTBEAT_BYTES: Final = 200
 """A daemon task sends at most this much at once; larger writes carry data of other tasks too."""
 _SPLITS: Final = 0.03
@@ -49,7 +51,8 @@ class MemoryTransport(asyncio.Transport):
         self._serious = self._flushing = self._full = False
         self._closing = self._lost = self._ended = False
         self._high, self._low = _HIGH_BYTES, _LOW_BYTES
-        self._unread: deque[bytes] | None = None  # not None: reading is paused
+        self._unread: deque[bytes] = deque()
+        self._paused = False
 
     # ------------------------------------------------------------------------------------------ writing
 
@@ -80,7 +83,9 @@ class MemoryTransport(asyncio.Transport):
         if data:
             self._unsent_bytes += len(data)
             with daemon(not serious and len(data) <= _HEARTBEAT_BYTES):
-                self._carry(len(data), self._arrived, data)
+                for start in range(0, len(data), _RECORD_BYTES):
+                    record = data[start : start + _RECORD_BYTES]
+                    self._carry(len(record), self._arrived, record)
 
     def _carry(self, size: int, callback: Callable[..., None], *args: Any) -> None:
         self._direction.carry(size + HEADER_BYTES, callback, *args)
@@ -129,27 +134,30 @@ class MemoryTransport(asyncio.Transport):
     def _give(self, data: bytes) -> None:
         if self._closing or self._ended:
             return
-        if self._unread is not None:
-            self._unread.append(data)
-        elif isinstance(self._protocol, asyncio.BufferedProtocol):
-            _fill(self._protocol, data)
-        else:
-            self._protocol.data_received(data)  # type: ignore[attr-defined]
+        self._unread.append(data)
+        self._read()
+
+    def _read(self) -> None:
+        while self._unread and self.is_reading():
+            data = self._unread.popleft()
+            if isinstance(self._protocol, asyncio.BufferedProtocol):
+                _fill(self._protocol, data)
+            else:
+                self._protocol.data_received(data)  # type: ignore[attr-defined]
 
     def pause_reading(self) -> None:
         """Buffer received bytes."""
-        if self._unread is None:
-            self._unread = deque()
+        self._paused = True
 
     def resume_reading(self) -> None:
-        """Pass the buffered bytes to the protocol, and go on."""
-        kept, self._unread = self._unread or (), None
-        for data in kept:
-            self._give(data)
+        """Pass the buffered bytes to the protocol in the next turn, when a stream's reader waits for them."""
+        self._paused = False
+        if self._unread:
+            self._loop.call_soon(self._read)
 
     def is_reading(self) -> bool:
         """Whether received bytes go to the protocol."""
-        return self._unread is None and not self._closing
+        return not self._paused and not self._closing
 
     # ------------------------------------------------------------------------------------------ the end
 
