@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 import rolecall as rc
+from rolecall.core.privacy_account import Release, Spending
 from rolecall.learn import seed_for
 from rolecall.runtime.hosting.waits import OpenWait, explain_condition
 
@@ -55,6 +56,12 @@ def get_work_ahead_check(role: rc.Role) -> Callable[[], bool]:
     """
     check: Callable[[], bool] = _get_host(role).may_work_ahead
     return check
+
+
+async def record_release(role: rc.Role, release: Release, lost_rounds: int) -> Spending:
+    """Return what a role has spent with a release, once the conductor has it in the privacy ledger."""
+    spending: Spending = await _get_host(role).node.native.role.record_release(release, lost_rounds)
+    return spending
 
 
 def align_with_checkpoints(role: rc.Role, round: int) -> None:
