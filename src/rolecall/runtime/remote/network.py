@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
+from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
@@ -21,8 +22,9 @@ from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.transport.identity import LinkRefused, NodeIdentity, TlsFiles, Unreachable
 
 if TYPE_CHECKING:
-    from grpclib._typing import IServable
     from grpclib.events import RecvRequest
+
+    from rolecall.wire.transport.grpc import Servable
 
 GONE_CODES: Final = frozenset({"fenced", "forgotten", "restarted"})
 """Refusals by which the node that is meant is lost; any other may come from somebody else at that address."""
@@ -31,7 +33,7 @@ GONE_CODES: Final = frozenset({"fenced", "forgotten", "restarted"})
 class RemoteNodes(PeerLinks):
     """The roles on other nodes; takes the frames of their nodes."""
 
-    __slots__ = ("_heard", "_servers", "awaited", "roles")
+    __slots__ = ("_heard", "_servers", "awaited", "manager", "roles")
 
     def __init__(self, node: LocalNode, reach: Callable[[str], bool] = lambda peer: False) -> None:
         super().__init__(node, reach)
@@ -40,6 +42,16 @@ class RemoteNodes(PeerLinks):
         """The lost roles of nodes that may return; see `Relinker`."""
         self._servers: dict[str, PeerRequestServer] = {}
         self._heard: asyncio.Future[None] | None = None
+        self.manager: LinkManager | None = None
+
+    def transfer_s(self, roles: Iterable[RoleId]) -> float:
+        """Return when a handshake or a transfer with the node of any of these roles last made progress."""
+        if self.manager is None:
+            return -inf
+        peers = {remote.home for role in roles if (remote := self.roles.get(role)) is not None}
+        if any(peer in self._links and not isinstance(self._links[peer], Link) for peer in peers):
+            peers.update(self.manager.links)  # relayed messages take another link
+        return max(map(self.manager.transfer_s, peers), default=-inf)
 
     # ------------------------------------------------------------------------------------------ who is where
 
@@ -163,14 +175,14 @@ class NodeNetwork:
         on_unknown: Callable[[str], bool] = lambda peer: False,
         on_refused: Callable[[str, str], None] = lambda remote, why: None,
         on_silence: Callable[[Link, float, bool], None] = lambda link, silent_s, is_over: None,
-        services: Sequence[IServable] = (),
+        services: Sequence[Servable] = (),
         check_request: Callable[[RecvRequest], Coroutine[Any, Any, None]] | None = None,
     ) -> None:
         self._node, self.on_joined, self.on_lost, self.on_unknown = node, on_joined, on_lost, on_unknown
         self._contacts: dict[str, str] = {}
         self._relinker: Relinker | None = None
         self.network = node.network = RemoteNodes(node, self._reach)
-        self.manager = LinkManager(
+        self.manager = self.network.manager = LinkManager(
             NodeIdentity(node.name, node.incarnation),
             secret=secret, tls=tls, on_link=self._linked, on_lost=self._cut_off, limits=limits,
             services=services, check_request=check_request, on_refused=on_refused, on_silence=on_silence,
@@ -273,7 +285,7 @@ class NodeNetwork:
     def _mark_lost(self, peer: str, why: str, identity: NodeIdentity | None = None, *, may_return: bool) -> None:
         address = self._contacts.pop(peer, None) or (None if identity is None else identity.address)
         roles = {role: remote.listed for role, remote in self.network.roles.items() if remote.home == peer}
-        self.network.leave(peer, why)
+        self.network.leave(peer, f"{why} (the link between {self._node.name} and {peer})")
         if may_return and roles and Relinker.is_wanted(self._node):
             self._relinker = self._relinker or Relinker(self.network, self.manager, self._node.spawn)
             lost = {role: listed for role, listed in roles.items() if role not in self.network.roles}

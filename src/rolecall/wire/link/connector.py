@@ -8,6 +8,7 @@ import logging
 import os
 import ssl
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Final
 
 from rolecall.core.errors import ConfigError
@@ -19,6 +20,7 @@ from rolecall.wire.serialization.limits import Malformed
 from rolecall.wire.transport.connection import Connection, ConnectionClosed
 from rolecall.wire.transport.grpc import connect
 from rolecall.wire.transport.identity import FINAL_CODES, LinkRefused, NodeIdentity, Unreachable
+from rolecall.wire.transport.patience import Patience
 from rolecall.wire.transport.sockets import is_exhausted, is_loopback, out_of_descriptors, parse_address
 
 logger = logging.getLogger(__name__)
@@ -38,10 +40,11 @@ class Connector:
     """Makes connections for one node; `on_established` is called with each link and the connection that carries it."""
 
     __slots__ = (
-        "_expected_", "_handshaker", "_limits", "_numbers", "_on_established", "_reconnecting_", "_table", "connect",
-        "tls",
+        "_answered_s_", "_expected_", "_handshaker", "_limits", "_numbers", "_on_established", "_patience",
+        "_reconnecting_", "_table", "connect", "tls",
     )  # fmt: skip
 
+    _answered_s = OnUse(dict[str, float])
     _expected = OnUse(dict[tuple[str, int], list[asyncio.Future[Link]]])
     _reconnecting = OnUse(set[Link])
 
@@ -50,9 +53,11 @@ class Connector:
         handshaker: HandshakeDriver,
         table: LinkTable,
         limits: LinkLimits,
+        patience: Patience,
         on_established: Callable[[Link, Connection], None],
     ) -> None:
         self._handshaker, self._table, self._limits = handshaker, table, limits
+        self._patience = patience
         self._on_established = on_established
         self.tls: ssl.SSLContext | None = None
         self.connect: Callable[[str], Awaitable[Connection]] | None = None
@@ -65,21 +70,26 @@ class Connector:
             return link
         if self.connect is None:
             self._check_allowed(address)
-        number, problem, last = next(self._numbers), "", Exception()
+        problem, last = "", Exception()
         attempts = attempts or self._limits.dial_attempts
         for attempt in range(attempts):
             if attempt:
                 await asyncio.sleep(min(self._limits.dial_pause_s * 2 ** (attempt - 1), _PAUSE_MAX_S))
             try:
-                return await self._attempt(Intent(address, number, attempt, name=name))
+                # A new number, since the peer refuses one below that of a handshake that was abandoned meanwhile.
+                return await self._attempt(Intent(address, next(self._numbers), 0, name=name))
             except LinkedAlready as found:
                 if (link := await self._expect(found.peer)) is not None:
                     return link
-                problem = f"node {found.peer.name!r} was about to open the link itself, but did not"
+                problem, last = f"node {found.peer.name!r} was about to open the link itself, but did not", _Busy()
             except (LinkRefused, Malformed, ConnectionClosed, OSError) as error:
                 problem, last = self._problem(error, attempt), error
         is_refused, is_busy = isinstance(last, ConnectionRefusedError), isinstance(last, _Busy)
         raise Unreachable(address, attempts, problem, is_refused=is_refused, is_busy=is_busy)
+
+    def answered_s(self, name: str) -> float:
+        """Return when a node without a link last answered a step of a dial; minus infinity if it has not."""
+        return self._answered_s.get(name, -inf)
 
     def _check_allowed(self, address: str) -> None:
         host, _ = parse_address(address)
@@ -99,7 +109,7 @@ class Connector:
         if is_exhausted(error):
             raise out_of_descriptors("dial another node") from error
         if isinstance(error, TimeoutError):
-            return f"no answer within {self._limits.handshake_s:g} s"
+            return str(error) or "the connection timed out"
         if isinstance(error, OSError):
             return os.strerror(error.errno).lower() if error.errno else str(error) or type(error).__name__
         return str(error)
@@ -108,20 +118,32 @@ class Connector:
 
     async def _attempt(self, intent: Intent) -> Link:
         connection = None
+        timeout_s = self._patience.timeout_s(intent.address)
+
+        def note_answer(next_timeout_s: float) -> None:
+            nonlocal timeout_s
+            timeout_s = next_timeout_s
+            now_s = asyncio.get_running_loop().time()
+            if not timeout.expired():
+                timeout.reschedule(now_s + timeout_s)
+            if intent.name is not None:
+                self._answered_s[intent.name] = now_s
+
         try:
-            async with asyncio.timeout(self._limits.handshake_s):
+            async with asyncio.timeout(timeout_s) as timeout:
                 connection = await self._connect(intent.address)
-                link = await self._shake_hands(connection, intent)
+                note_answer(timeout_s)
+                link = await self._shake_hands(connection, intent, lambda: note_answer(self._patience.longest_s))
         except TimeoutError:
-            if connection is None:
-                raise
-            raise _Busy from None
+            self._patience.double(intent.address, timeout_s)
+            raise (TimeoutError if connection is None else _Busy)(f"no answer within {timeout_s:g} s") from None
+        self._patience.reset(intent.address)
         self._on_established(link, connection)
         return link
 
-    async def _shake_hands(self, connection: Connection, intent: Intent) -> Link:
+    async def _shake_hands(self, connection: Connection, intent: Intent, on_answer: Callable[[], None]) -> Link:
         try:
-            return await self._handshaker.dialled(connection, intent)
+            return await self._handshaker.dialled(connection, intent, on_answer)
         except BaseException as error:
             connection.close(f"{type(error).__name__} during the handshake")
             if isinstance(error, ConnectionClosed) and self.tls is not None and not connection.answered:
@@ -152,6 +174,7 @@ class Connector:
 
     def met(self, link: Link) -> None:
         """Tell whoever waits that a link has come about."""
+        self._answered_s.pop(link.peer.name, None)
         for waiter in self._expected.get(link.peer.life, ()):
             if not waiter.done():
                 waiter.set_result(link)

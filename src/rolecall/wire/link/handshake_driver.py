@@ -37,7 +37,8 @@ class LinkTable:
     """The links of one node, at most one to each name.
 
     When two nodes dial each other at the same time, the one with the smaller (name, incarnation) decides: until it
-    has confirmed its own dial it takes the other's, from then on it refuses it.
+    has confirmed its own dial it takes the other's, from then on it refuses it. A node that has accepted the other's
+    dial abandons its own, so the two never both hold a link that they have dialled.
     """
 
     __slots__ = ("_confirming_", "_fenced_", "_links_max", "_me", "_replaces", "links")
@@ -109,9 +110,13 @@ class LinkTable:
     def admit(self, peer: NodeIdentity, confirm: Confirm, address: str) -> AdmissionDecision:
         """Return what becomes of a connection that `peer`, having proven who it is, asks for; or `LinkRefused`."""
         self.check(peer, address)
+        if not confirm.resumed and peer.life in self._confirming and self._me.life < peer.life:
+            raise LinkRefused(address, "linked", f"node {self._me.name!r} has dialled node {peer.name!r} itself")
         link = self.links.get(peer.name)
         if link is None:
-            return self._unknown(peer, confirm, address)
+            if confirm.resumed:
+                raise self._forgotten(peer, address)
+            return AdmissionDecision()
         if link.peer.life != peer.life:
             if not self._replaces and (link.connected or link.silent_s < _ABSENT_S):
                 reason = f"node {self._me.name!r} is still linked with another incarnation of node {peer.name!r}"
@@ -126,13 +131,6 @@ class LinkTable:
         if confirm.resumed:
             raise self._forgotten(peer, address)
         return AdmissionDecision(ended=link, reason="it has begun a new session")
-
-    def _unknown(self, peer: NodeIdentity, confirm: Confirm, address: str) -> AdmissionDecision:
-        if confirm.resumed:
-            raise self._forgotten(peer, address)
-        if peer.life in self._confirming and self._me.life < peer.life:
-            raise LinkRefused(address, "linked", f"node {self._me.name!r} has dialled node {peer.name!r} itself")
-        return AdmissionDecision()
 
     def _forgotten(self, peer: NodeIdentity, address: str) -> LinkRefused:
         return LinkRefused(
@@ -160,6 +158,10 @@ class LinkedAlready(Exception):
     def __init__(self, peer: NodeIdentity) -> None:
         super().__init__(peer.name)
         self.peer = peer
+
+
+class _Overtaken(LinkedAlready):
+    """Raised when the peer's dial was accepted while this one waited for its last answer."""
 
 
 class Somebody(Protocol):
@@ -199,13 +201,15 @@ class HandshakeDriver:
 
     # ------------------------------------------------------------------------------------------------- dialling
 
-    async def dialled(self, connection: Connection, intent: Intent) -> Link:
-        """Return the link that `connection` carries, which this side has dialled.
+    async def dialled(self, connection: Connection, intent: Intent, on_answer: Callable[[], None]) -> Link:
+        """Return the link that `connection` carries, which this side has dialled; call `on_answer` at its `Welcome`.
 
         Raises `LinkedAlready`, `LinkRefused`, `Malformed` or `ConnectionClosed`; the other side has been told why.
         """
         try:
-            return await self._dialled(connection, intent)
+            return await self._dialled(connection, intent, on_answer)
+        except _Overtaken:
+            raise  # the peer's handshake is over, so a refusal would violate the protocol
         except LinkedAlready as found:
             connection.write(
                 encode_refused("linked", f"node {self._node.me.name!r} has a link to {found.peer.name!r} already")
@@ -217,7 +221,7 @@ class HandshakeDriver:
             connection.write(_refusal(error))
             raise
 
-    async def _dialled(self, connection: Connection, intent: Intent) -> Link:
+    async def _dialled(self, connection: Connection, intent: Intent, on_answer: Callable[[], None]) -> Link:
         shake = DiallingHandshake(
             self._node.known_by(connection), self._secret, intent.address, process=self._node.process
         )
@@ -225,12 +229,19 @@ class HandshakeDriver:
         peer = shake.welcomed(await connection.receive())
         _check_certificate(connection, peer, intent.address)
         _check_expected(peer, intent)
+        on_answer()
         async with self._turn(peer.life):  # two dials of ours must not cross
             self._table.check(peer, intent.address)
             known = self._table.to(peer)
             if intent.link is None and known is not None and (known.confirmed or known.connected):
                 raise LinkedAlready(peer)
+            if intent.link is not None and intent.link.connected and not intent.link.is_silent:
+                raise LinkRefused(intent.address, "linked", "the present connection works again")
+            before = (known, None if known is None else known.connection_number)
             established = await self._confirm(connection, shake, peer, intent)
+            accepted = self._table.to(peer)
+            if intent.link is None and accepted is not None and (accepted, accepted.connection_number) != before:
+                raise _Overtaken(peer)
             link = self._carry(connection, peer, intent, established)
         link.pid = local_pid(shake.peer_process)
         return link
@@ -294,25 +305,26 @@ class HandshakeDriver:
 
     # ------------------------------------------------------------------------------------------------ accepting
 
-    async def accepted(self, connection: Connection) -> Link:
-        """Return the link that `connection`, which the other side has dialled, now carries.
+    async def accepted(self, connection: Connection, on_answer: Callable[[], None]) -> Link:
+        """Return the link that `connection` carries, which the other side has dialled; call `on_answer` at its `Hello`.
 
         Raises `LinkRefused`, `Malformed` or `ConnectionClosed`; the other side has been told why, then.
         """
         try:
-            return await self._accepted(connection)
+            return await self._accepted(connection, on_answer)
         except RefusedByPeer:
             raise
         except (LinkRefused, Malformed) as error:
             connection.write(_refusal(error))
             raise
 
-    async def _accepted(self, connection: Connection) -> Link:
+    async def _accepted(self, connection: Connection, on_answer: Callable[[], None]) -> Link:
         shake = AcceptingHandshake(
             self._node.known_by(connection), self._secret, connection.remote, process=self._node.process
         )
         peer = shake.greeted(await connection.receive())
         _check_certificate(connection, peer, connection.remote)
+        on_answer()
         connection.write(shake.welcome())
         confirm = shake.confirmed(await connection.receive())
         link = self._admitted(peer, confirm, connection.remote)

@@ -34,6 +34,8 @@ _DOUBT_S: Final = 1.0
 """Length of a silence after which the kernel is asked for the process of a peer on this machine."""
 _SILENCE_S: Final = 5.0
 """Length of a silence that the owner is told of, unless a short timeout makes it a quarter of that."""
+_TRANSFER_BYTES: Final = 2_048
+"""Fewer bytes in transit are heartbeats and polls, which do not count as a transfer."""
 
 
 class Owner(Protocol):
@@ -63,10 +65,10 @@ class Link:
     """
 
     __slots__ = (
-        "_acknowledging", "_connection", "_early", "_flusher", "_flushing", "_heard_bytes", "_heard_s", "_loop",
-        "_on_frame", "_owner", "_received_before", "_room_wanted", "_sent_before", "_silence_s", "_unwritten",
-        "_waiting", "confirmed", "connection_number", "dialled", "ended", "lane", "number", "pace", "peer", "pid",
-        "session",
+        "_acknowledging", "_complete_bytes", "_connection", "_early", "_flusher", "_flushing", "_heard_bytes",
+        "_heard_s", "_loop", "_on_frame", "_owner", "_received_before", "_room_wanted", "_sent_before", "_silence_s",
+        "_spoke_bytes", "_spoke_s", "_unwritten", "_waiting", "confirmed", "connection_number", "dialled", "ended",
+        "lane", "number", "pace", "peer", "pid", "session", "transfer_s",
     )  # fmt: skip
 
     def __init__(
@@ -96,11 +98,14 @@ class Link:
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None
-        self._heard_s = self._loop.time()
+        self._heard_s = self._spoke_s = self._loop.time()
+        self.transfer_s = self._heard_s
+        """When the handshake ended, or an unfinished transfer in either direction last made progress."""
         self._silence_s = 0.0  # the length of the present silence when the owner was last told of it
         self._unwritten = 0
         self._flushing = self._acknowledging = False  # whether its turn is to come
-        self._heard_bytes = 0
+        self._heard_bytes = self._spoke_bytes = 0
+        self._complete_bytes = 0  # received on this connection up to the end of the last chunk
         self._sent_before = self._received_before = 0  # on earlier connections
         self._early: list[tuple[f.Frame, Sequence[memoryview]]] | None = []
         self._on_frame: FrameHandler | None = None
@@ -122,6 +127,11 @@ class Link:
     def silent_s(self) -> float:
         """How long nothing has been heard of the peer."""
         return self._loop.time() - self._heard_s
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether a silence that the owner was told of still lasts."""
+        return self._silence_s > 0
 
     @property
     def why_silent(self) -> str:
@@ -217,6 +227,7 @@ class Link:
         if self.pace is not None:
             connection = cast(Connection, PacedConnection(connection, self.pace))
         self._connection, self._heard_bytes = connection, -1  # the handshake is a sign of life
+        self._complete_bytes = 0
 
     def resume(self) -> None:
         """Read and write what has been waiting for a connection."""
@@ -252,6 +263,10 @@ class Link:
         if connection is not None and connection.received_bytes != self._heard_bytes:
             self._heard_bytes = connection.received_bytes
             self._heard(now_s)
+            if max(self._heard_bytes - self._complete_bytes, self.session.kept_bytes) > _TRANSFER_BYTES:
+                self.transfer_s = now_s
+        if connection is not None and connection.sent_bytes != self._spoke_bytes:
+            self._spoke_bytes, self._spoke_s = connection.sent_bytes, now_s
         silent_s = now_s - self._heard_s
         if self.pid is not None and (connection is None or silent_s > _DOUBT_S) and has_ended(self.pid):
             self.mark_lost(f"its process {self.pid} has ended")
@@ -264,17 +279,19 @@ class Link:
         if silent_s > max(2 * self._silence_s, min(_SILENCE_S, timeout_s / 4)):
             still, self._silence_s = self._silence_s > 0, silent_s
             self._owner.link_silent(self, silent_s, still=still)
-        if self._connection is not None and self._is_heartbeat_due(silent_s, min(_QUIET_S, timeout_s / 12)):
+        if self._connection is not None and self._is_heartbeat_due(now_s, min(_QUIET_S, timeout_s / 12)):
             self._send_about_connection(f.HeartbeatFrame(now_s))
 
-    def _is_heartbeat_due(self, silent_s: float, quiet_s: float) -> bool:
+    def _is_heartbeat_due(self, now_s: float, quiet_s: float) -> bool:
         """Return whether to ask for the round trip of what is on its way, or for a sign of life.
 
         A heartbeat and its answer are signs of both sides, so that one that asks is enough: the one that has dialled.
         """
         if not self.session.idle or self.session.round_trip_s == inf:
             return True
-        return silent_s > (quiet_s if self.dialled is not None else 2 * quiet_s)
+        if self._heard_bytes > self._complete_bytes and now_s - self._spoke_s > quiet_s / 2:
+            return True  # the peer's heartbeats wait behind the chunk that is arriving, so it gets no answers
+        return now_s - self._heard_s > (quiet_s if self.dialled is not None else 2 * quiet_s)
 
     def _heard(self, now_s: float) -> None:
         if self._silence_s:
@@ -341,6 +358,10 @@ class Link:
         except SharedMemoryLost as error:
             self._do_without(str(error))
             return
+        if (connection := self._connection) is not None:
+            if not received and sum(map(len, segments)) > _TRANSFER_BYTES:  # a piece, and more will follow
+                self.transfer_s = self._loop.time()
+            self._complete_bytes = connection.received_bytes
         if not self.confirmed:
             self.confirmed = True
             self._owner.link_confirmed(self)

@@ -25,11 +25,13 @@ from rolecall.wire.serialization.limits import Malformed
 from rolecall.wire.transport import identity
 from rolecall.wire.transport.connection import Connection, ConnectionClosed, Pace
 from rolecall.wire.transport.grpc import Listener
+from rolecall.wire.transport.patience import Patience
 from rolecall.wire.transport.sockets import format_address, is_wildcard, parse_address
 
 if TYPE_CHECKING:
-    from grpclib._typing import IServable
     from grpclib.events import RecvRequest
+
+    from rolecall.wire.transport.grpc import Servable
 
 logger = logging.getLogger(__name__)
 
@@ -47,8 +49,9 @@ class LinkManager:
 
     __slots__ = (
         "_buffer_pool", "_clock", "_closing", "_connections", "_connector", "_flusher", "_handshaker", "_listeners_",
-        "_on_link", "_on_lost", "_on_refused", "_on_silence", "_pace_of", "_secret", "_table", "_tasks_", "_ticker",
-        "_tls", "check_request", "heartbeat_timeout_s", "limits", "me", "process", "services", "shared_memory",
+        "_on_link", "_on_lost", "_on_refused", "_on_silence", "_pace_of", "_patience", "_secret", "_table", "_tasks_",
+        "_ticker", "_tls", "check_request", "heartbeat_timeout_s", "limits", "me", "process", "services",
+        "shared_memory",
     )  # fmt: skip
 
     _listeners = OnUse(list[Listener])
@@ -63,7 +66,7 @@ class LinkManager:
         on_link: Callable[[Link], None],
         on_lost: Callable[[identity.NodeIdentity, str], None],
         limits: LinkLimits | None = None,
-        services: Sequence[IServable] = (),
+        services: Sequence[Servable] = (),
         check_request: Callable[[RecvRequest], Coroutine[Any, Any, None]] | None = None,
         on_refused: Callable[[str, str], None] = lambda remote, why: None,
         on_silence: Callable[[Link, float, bool], None] = lambda link, silent_s, is_over: None,
@@ -83,7 +86,8 @@ class LinkManager:
         )  # else as if on other machines
         self._table = LinkTable(me, self.limits.links, replaces=self.limits.replaces)
         self._handshaker = HandshakeDriver(self, secret, self._table, self._new_link, self.shared_memory)
-        self._connector = Connector(self._handshaker, self._table, self.limits, self._established)
+        self._patience = Patience(self.limits.handshake_s, lambda: self.heartbeat_timeout_s)
+        self._connector = Connector(self._handshaker, self._table, self.limits, self._patience, self._established)
         self._flusher, self._buffer_pool = FlushScheduler(), BufferPool()
         self._clock = asyncio.get_running_loop().time
         self._ticker = PeriodicTimer(self.limits.heartbeat_s, self._tick, self._stalled)
@@ -113,6 +117,12 @@ class LinkManager:
     def links(self) -> dict[str, Link]:
         """The links there are, by the name of the peer, those without a connection at the moment included."""
         return {name: link for name, link in self._table.links.items() if link.confirmed}
+
+    def transfer_s(self, name: str) -> float:
+        """Return when a handshake or a transfer with a node last made progress; see `Link.transfer_s`."""
+        link = self._table.links.get(name)
+        answered_s = self._connector.answered_s(name)
+        return answered_s if link is None else max(answered_s, link.transfer_s)
 
     # ------------------------------------------------------------------------------------------------- connecting
 
@@ -194,15 +204,28 @@ class LinkManager:
     async def accept(self, connection: Connection) -> None:
         """Take a connection that another node has made; `listen` sees to those that come by gRPC."""
         remote = connection.remote
+        timeout_s = self._patience.timeout_s(remote)
+
+        def note_answer() -> None:
+            nonlocal timeout_s
+            timeout_s = self._patience.longest_s
+            if not timeout.expired():
+                timeout.reschedule(self._clock() + timeout_s)
+
         try:
-            async with asyncio.timeout(self.limits.handshake_s):
+            async with asyncio.timeout(timeout_s) as timeout:
                 if self._closing:
                     raise ConnectionClosed("this node is stopping")
-                link = await self._handshaker.accepted(connection)
-        except (identity.LinkRefused, Malformed, ConnectionClosed, TimeoutError) as error:
+                link = await self._handshaker.accepted(connection, note_answer)
+        except TimeoutError:
+            self._patience.double(remote, timeout_s)
+            self._log_failure(remote, TimeoutError(f"no handshake within {timeout_s:g} s"))
+            connection.close("the handshake timed out")
+        except (identity.LinkRefused, Malformed, ConnectionClosed) as error:
             self._log_failure(remote, error)
             connection.close(str(error))
         else:
+            self._patience.reset(remote)
             self._established(link, connection)
 
     def _log_failure(self, remote: str, error: Exception) -> None:
@@ -213,9 +236,6 @@ class LinkManager:
                 self._on_refused(remote, error.reason)
             who = "it has refused the link" if isinstance(error, identity.RefusedByPeer) else "refused"
             logger.log(level, "%s: %s: %s", remote, who, error.reason)
-        elif isinstance(error, TimeoutError):
-            logger.warning("%s: refused: no handshake within %g s", remote, self.limits.handshake_s)
-            self._on_refused(remote, f"no handshake within {self.limits.handshake_s:g} s")
         elif isinstance(error, ConnectionClosed):
             logger.info("%s: disconnected during the handshake: %s", remote, str(error))
         else:  # a handler may keep what it is given, and an error the whole connection

@@ -7,6 +7,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence
+from math import ceil
 from typing import Any, Final, Protocol, TypeAlias
 
 from grpclib.exceptions import GRPCError, StreamTerminatedError
@@ -61,6 +62,7 @@ class Connection:
         self.closed: str | None = None
         """Why the connection has ended, once it has."""
         self.sent_bytes = self.received_bytes = 0
+        self._ahead_bytes = 0  # of the next chunk, which `write_ahead` has sent
         stream.on_terminated = self.fail
         stream.on_writable = self._tell_writable
         if stream.terminated is not None:
@@ -115,8 +117,24 @@ class Connection:
         pieces, size = chunk_pieces(segments)
         pieces.insert(0, b"\0" + size.to_bytes(4, "big"))
         self.sent_bytes += size
+        size += _PREFIX_BYTES
+        if self._ahead_bytes:
+            pieces, size = _slice(pieces, self._ahead_bytes, size), size - self._ahead_bytes
+            self._ahead_bytes = 0
+        self._write(pieces, size)
+
+    def write_ahead(self, segments: Sequence[Segment], fraction: float) -> None:
+        """Send a fraction of what is left of a chunk, but not its end. The next `write` must be of the same chunk."""
+        pieces, size = chunk_pieces(segments)
+        pieces.insert(0, b"\0" + size.to_bytes(4, "big"))
+        left = size + _PREFIX_BYTES - self._ahead_bytes
+        if self.closed is None and (count := min(ceil(fraction * left), left - 1)):
+            self._ahead_bytes += count
+            self._write(_slice(pieces, self._ahead_bytes - count, self._ahead_bytes), count)
+
+    def _write(self, pieces: list[bytes | memoryview], size: int) -> None:
         try:
-            self._stream.writer.write(pieces, size + _PREFIX_BYTES)
+            self._stream.writer.write(pieces, size)
         except H2Error as error:
             self.fail(f"the stream is closed ({type(error).__name__})")
 
@@ -213,11 +231,23 @@ class Connection:
         await self._stream.connection.gone.wait()
 
 
+def _slice(pieces: Sequence[bytes | memoryview], start: int, stop: int) -> list[bytes | memoryview]:
+    """Return a range of the bytes of consecutive buffers, without a copy."""
+    found: list[bytes | memoryview] = []
+    for piece in pieces:
+        if part := memoryview(piece)[max(start, 0) : max(stop, 0)]:
+            found.append(part)
+        start, stop = start - len(piece), stop - len(piece)
+    return found
+
+
 Pace: TypeAlias = Callable[[int, float], float]
 """Says when so many bytes arrive that are sent at a time of the loop's clock: never before those sent earlier."""
 
 HELD_BYTES: Final = 16 << 20
 """What is taken in and held back: about what is on the way where there is much bandwidth and much latency."""
+TRICKLE_S: Final = 1.0
+"""The interval at which parts of a chunk are sent that takes longer, so that the peer does not see silence."""
 
 
 class PacedConnection:
@@ -247,11 +277,15 @@ class PacedConnection:
             self._wait()
 
     def _wait(self) -> None:
-        self._timer = self._loop.call_at(self._held[0][0], self._send) if self._held else None
+        self._timer = None
+        if self._held:
+            self._timer = self._loop.call_at(min(self._held[0][0], self._loop.time() + TRICKLE_S), self._send)
 
     def _send(self) -> None:
         """Write what is due, as far as the connection takes it."""
         now_s = self._loop.time()
+        if self._held and (left_s := self._held[0][0] - now_s) > 0 and self._connection.writable:
+            self._connection.write_ahead(self._held[0][1], TRICKLE_S / (TRICKLE_S + left_s))
         while self._held and self._held[0][0] <= now_s and self._connection.writable:
             _, segments, size = self._held.popleft()
             self._held_bytes -= size
