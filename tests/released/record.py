@@ -25,7 +25,7 @@ SERVERS = ("fedavg", "fedprox", "fedsgd", "hfl")
 PEERS = ("dpsgd", "etree", "gossip", "adpsgd", "wagma")
 RESUMED = ("fedavg", "scaffold", "dpsgd")
 SECOND = "ccf39ca"
-LATER = ("ps", "ssp", "fedbuff", "qfedavg", "prsgd", "easgd", "diloco", "moshpit", "epidemic")
+LATER = ("ps", "ssp", "fedbuff", "qfedavg", "prsgd", "moshpit", "epidemic")
 """Architectures that came after the second release, at least one of each family."""
 LATER_RESUMED = ("ps", "diloco", "moshpit", "qfedavg")
 
@@ -91,8 +91,8 @@ def commands_of(group, words=()):
 def build(name, rounds):
     from rolecall.learn import FedAdam, LogisticRegression, Median
 
-    options = {"nodes": 2} if name not in (*SERVERS, *LATER, "scaffold") else {"clients": 3}
-    options |= {"degree": 2} if name == "epidemic" else {}
+    options = {"nodes": 2} if name not in (*SERVERS, *LATER, *LATER_RESUMED, "scaffold") else {"clients": 3}
+    options |= {"clients": 6} if name == "epidemic" else {}
     options |= {"topology": "complete"} if name in ("dpsgd", "gossip", "adpsgd") else {}
     options |= {"rule": Median(), "optimizer": FedAdam()} if name == "fedavg" and rounds > 2 else {}
     builder = importlib.import_module(f"rolecall.architectures.{name}").app
@@ -125,6 +125,8 @@ def record_files(commit, out):
     next(path for path in Path("runs").iterdir() if not path.is_symlink()).rename("run")
     shutil.rmtree("runs")
     Path("run", "curve.png").unlink(missing_ok=True)
+    for path in (*Path("run").glob("*.json"), Path("run", "app.yaml")):  # the paths of this machine mean nothing elsewhere
+        path.write_text(path.read_text().replace(str(out), ".."))
     if is_later:
         record_exports(out)
     for name in (*RESUMED, *(LATER_RESUMED if is_later else ())) if commit != FIRST else ():

@@ -1,0 +1,33 @@
+name: dpsgd
+parameters: {epochs: null, keep_optimizer: true, topology: complete, sharing: null, deadline_s: null, 
+    partition: iid, rounds: 2, lr: 0.3, local_steps: 1, batch_size: 32, test_every: 10}
+nodes:
+  node[1-2]: {}
+roles:
+  node[1-2]:
+    worker:
+      class: rolecall.architectures.dpsgd:DPSGDNode
+      options: {rounds: '${rounds}', lr: '${lr}', local_steps: '${local_steps}', batch_size: '${batch_size}', 
+          test_every: '${test_every}', deadline_s: '${deadline_s}'}
+      elements:
+        model: {class: rolecall.learn.models:LogisticRegression}
+        data:
+          factory: rolecall.learn:shard
+          options: {dataset: digits, partition: '${partition}', index: $ordinal, of: $count}
+        local_training:
+          class: rolecall.architectures.base:LocalTraining
+          options: {epochs: '${epochs}', keep_optimizer: '${keep_optimizer}'}
+        changing_graph:
+          factory: rolecall.architectures.base:make_graph
+          options: {topology: '${topology}', role: worker, count: $count, has_labels: true}
+        sharing_method:
+          factory: rolecall.architectures.base:make_optional_sharing
+          options: {given: '${sharing}'}
+        test_data:
+          factory: rolecall.learn:test_set
+          options: {dataset: digits}
+      extensions: [rolecall.architectures.base:Tester]
+relationships:
+  node*/worker:
+    neighbours: {topology: '${topology}', of: node*/worker}
+seed: 3
