@@ -116,3 +116,18 @@ def test_files_are_shown_by_site_and_class(rolecall: Rolecall, tmp_path: Path) -
     targets = rolecall("data", "show", file, "--label", "x", "--set", "features=[y]", "--set", "missing=0")
     assert "line 2, column 'y': 'cat' is not a number" in targets.err
     assert "Add --label COLUMN" in rolecall("data", "show", file).err
+
+
+def test_advice_about_tables_is_spelled_as_the_command_takes_it(rolecall, tmp_path, caplog):
+    pytest.importorskip("pyarrow")
+    (file := tmp_path / "test=1.csv").write_text("1,p1,0\n0,p2,3\n")
+
+    def show(*options):
+        done = rolecall("data", "show", file, *options)
+        return " ".join((done.out + done.err).split())
+
+    assert "set --label, --set separator= or --set header=False" in show("--label", "y")
+    assert "--set \"ignore=['1']\"" in show("--label", "0", "--set", "header=False")
+    assert "client1 test=1 2 1 1" in show("--label", "0", "--set", "header=False", "--set", "ignore=['1']")
+    file.write_text("id,x,y\n1,2,0\n")
+    assert "--set \"ignore=['id']\", or list them in --set features=" in show("--label", "y") + caplog.text

@@ -30,6 +30,7 @@ from rolecall.app.spec import App, KeyPath, SourceMap, with_source
 from rolecall.app.values import ReferenceWithDefault, plain, separate_own_parameters
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
+from rolecall.core.file_formats import warn_of_other_format
 from rolecall.core.files import write_whole
 
 INCLUDES_LIMIT = 10  # how deep one file may include another
@@ -179,6 +180,7 @@ def save(app: App, path: str | os.PathLike[str]) -> None:
     """
     text, path = dump(_with_public_paths(written(app))), Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
+    warn_of_other_format(path, "YAML", ".yaml", ".yml")
     write_whole(path, [text.encode()])
 
 

@@ -40,6 +40,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rolecall.app.edge_lists import MemberNames, parse_edges, parse_pairs
 from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.file_formats import read_at_most
 from rolecall.core.ids import natural_key
 
 if TYPE_CHECKING:
@@ -208,7 +209,7 @@ def _read(topology: _Topology) -> str:
     path = Path(topology.arguments[0]).absolute()
     try:
         with path.open("rb") as file:
-            content = file.read(_FILE_LIMIT_BYTES + 1)
+            content = read_at_most(file, _FILE_LIMIT_BYTES + 1)
     except OSError as error:
         if path in _last_read:
             return _last_read[path]

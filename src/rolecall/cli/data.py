@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -107,7 +111,9 @@ def count_table_labels(
 
     from rolecall.learn import read_tables, shard
 
-    tables = read_tables(files, label, **_parse_table_options(options))
+    given = _parse_table_options(options)
+    with _advice_as_flags():
+        tables = read_tables(files, label, **given)
     sites = [({"site": name}, data) for name, data in zip(tables.clients, tables, strict=True)]
     if partition is not None or clients is not None:
         whole, count = tables.pool(), clients or 10
@@ -125,6 +131,34 @@ def count_table_labels(
     ]
 
 
+@contextmanager
+def _advice_as_flags() -> Iterator[None]:
+    """Spell the options that the errors and warnings of `read_tables` recommend as this command takes them."""
+    from rolecall.learn import read_tables
+
+    keys = "|".join(list(inspect.signature(read_tables).parameters)[2:])
+
+    def respell(text: str) -> str:
+        text = re.sub(rf" ({keys})=(\[.*?\](?=[.,]|$))", r' --set "\1=\2"', text.replace(" label=", " --label"))
+        return re.sub(rf" ({keys})=", r" --set \1=", text)
+
+    def respell_record(record: logging.LogRecord) -> bool:
+        record.msg, record.args = respell(record.getMessage()), ()
+        return True
+
+    loggers = [logging.getLogger(f"rolecall.learn.data.{name}") for name in ("tables", "table_checks")]
+    for logger in loggers:
+        logger.addFilter(respell_record)
+    try:
+        yield
+    except DataError as error:
+        error.args = (respell(str(error)),)
+        raise
+    finally:
+        for logger in loggers:
+            logger.removeFilter(respell_record)
+
+
 def _parse_table_options(texts: list[str]) -> dict[str, Any]:
     from rolecall.app.conversion import read
     from rolecall.learn import read_tables
@@ -135,7 +169,7 @@ def _parse_table_options(texts: list[str]) -> dict[str, Any]:
         key, equals, value = text.partition("=")
         if not equals or key not in known:
             raise ConfigError(f"--set {text}", "expected KEY=VALUE", hint=f"The keys are {', '.join(known)}")
-        is_yaml = key == "missing" or (key in ("features", "ignore", "classes") and value.startswith("["))
+        is_yaml = key in ("missing", "header") or (key in ("features", "ignore", "classes") and value.startswith("["))
         options[key] = read(value, f"--set {text}").tree if is_yaml else value
     return options
 

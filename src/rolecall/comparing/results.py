@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import csv
+import io
 import math
 from collections.abc import Iterable, Sequence
+from numbers import Number
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, Final
@@ -14,8 +16,9 @@ from msgspec import json, structs
 
 from rolecall.comparing.meter import Point
 from rolecall.comparing.plots import Spread, plot_curves, plot_summary
-from rolecall.comparing.runs import ComparedRun, align_seeds, read_runs
-from rolecall.core.errors import CallerError, ConfigError, DataError, nearest
+from rolecall.comparing.runs import ComparedRun, align_seeds, read_json, read_runs
+from rolecall.core.errors import CallerError, ConfigError, nearest
+from rolecall.core.file_formats import names_other_format
 from rolecall.core.files import write_whole
 from rolecall.observe.events import aligned
 from rolecall.observe.notebook import render_block, render_figure, render_table, render_text
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
 
 COSTS: Final = ("samples", "time_s", "bytes", "messages")
 AXES: Final = ("round", *COSTS)
+_SEPARATORS: Final = {".csv": ",", ".tsv": "\t"}
 
 
 class Comparison:
@@ -154,16 +158,26 @@ class Comparison:
         return plot_summary(self.by_name(), path, target=self.target if target is None else target, title=title)
 
     def save(self, path: str | Path) -> None:
-        """Write the points to a `.csv` file, or everything to a JSON file for `Comparison.load`."""
-        if Path(path).suffix.lower() != ".csv":
-            write_whole(Path(path), [json.encode(_Stored(self.runs, self.target)), b"\n"])
+        """Write the points to a `.csv` or `.tsv` file, or everything to a JSON file for `Comparison.load`.
+
+        In a table, text that a spreadsheet would evaluate, such as `+momentum`, gets a leading apostrophe.
+
+        Raises:
+            ConfigError: the suffix is that of another format, such as `.xlsx`.
+        """
+        path = Path(path)
+        if names_other_format(path, ".json", *_SEPARATORS):
+            hint = "Use .csv or .tsv for a spreadsheet, .json for Comparison.load, or Comparison.plot for a figure"
+            raise ConfigError(str(path), f"a comparison cannot be saved as {path.suffix}", hint=hint)
+        if (separator := _SEPARATORS.get(path.suffix.lower())) is None:
+            write_whole(path, [json.encode(_Stored(self.runs, self.target)), b"\n"])
             return
         records = self.records()
         columns = dict.fromkeys(("name", "seed", *Point.__struct_fields__, *(key for row in records for key in row)))
-        with Path(path).open("w", newline="", encoding="utf-8") as file:
-            writer = csv.DictWriter(file, columns)
-            writer.writeheader()
-            writer.writerows(records)
+        rows = [list(columns), *([row.get(key) for key in columns] for row in records)]
+        text = io.StringIO()
+        csv.writer(text, delimiter=separator).writerows(map(_escape_formula, row) for row in rows)
+        write_whole(path, [text.getvalue().encode()])
 
     @classmethod
     def load(cls, path: str | Path) -> Comparison:
@@ -176,11 +190,8 @@ class Comparison:
         if path.is_dir() and not (path / "comparison.json").exists():
             return cls(read_runs(path))
         file = path / "comparison.json" if path.is_dir() else path
-        try:
-            stored = json.decode(file.read_bytes(), type=_Stored)
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            hint = "Give a JSON file written by Comparison.save, or the output directory of rolecall compare"
-            raise DataError(file, f"this is not a saved comparison ({error})", hint=hint) from None
+        hint = "Give a JSON file written by Comparison.save, or the output directory of rolecall compare"
+        stored = read_json(file, _Stored, "a saved comparison", hint)
         return cls(stored.runs, stored.target)
 
     def __repr__(self) -> str:
@@ -205,6 +216,12 @@ class Comparison:
 class _Stored(msgspec.Struct):
     runs: list[ComparedRun]
     target: float | None = None
+
+
+def _escape_formula(cell: object) -> object:
+    """Return a cell that a spreadsheet shows as it is; numbers stay numbers."""
+    is_formula = not isinstance(cell, Number) and str(cell).lstrip().startswith(("=", "+", "-", "@"))
+    return f"'{cell}" if is_formula else cell
 
 
 def _require(method: str, value: Any, known: Sequence[Any]) -> None:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, TypeVar
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from rolecall.comparing.meter import Measured, Point
+from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import DataError
+from rolecall.learn.data.sources import read_content
+
+T = TypeVar("T")
+_LIMIT_BYTES: Final = 1 << 30  # millions of points
 
 
 class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,14 +78,20 @@ class _StoredRun(msgspec.Struct):
     measured: Measured
 
 
+def read_json(path: Path, kind: type[T], what: str, hint: str) -> T:
+    """Return the content of a JSON file of results; raise `DataError` with `hint` if it is not `what` it should be."""
+    content = read_content(path, _LIMIT_BYTES, hint)
+    try:
+        return msgspec.json.decode(decode_unicode(content), type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise DataError(path, f"this is not {what} ({error})", hint) from None
+
+
 def read_runs(directory: Path) -> list[ComparedRun]:
     """Return the runs in the result files of `rolecall compare`; raise `DataError` unless they are one comparison."""
     runs = []
     for path in sorted(directory.glob("*-seed*-*.json")):
-        try:
-            stored = msgspec.json.decode(path.read_bytes(), type=_StoredRun)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise DataError(path, f"this is not a result file ({error})", hint="Remove it") from None
+        stored = read_json(path, _StoredRun, "a result file", "Remove it")
         spec, measured = stored.spec, stored.measured
         names: dict[str, Any] = {"name": spec.label, "contender": spec.architecture, "seed": spec.seed}
         runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -15,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import CallerError, DataError, WrongType
+from rolecall.core.file_formats import read_at_most
 from rolecall.core.files import write_whole
 
 if TYPE_CHECKING:
@@ -320,35 +322,66 @@ SAFETENSORS = {
 _BY_STORED = {stored: dtype for dtype, stored in SAFETENSORS.items()}
 
 
-def read_tensors(path: Path) -> tuple[Spec, dict[str, Array]]:
-    """Return the spec and the arrays in a file; raise `DataError` where it is missing, damaged or of unknown dtypes."""
-    metadata, entries = read_safetensors(path)
-    order, parts = _stored(metadata, _ORDER_KEY, list[str]) or [], _stored(metadata, _PARTS_KEY, dict[str, Part]) or {}
-    for name, entry in entries.items():
-        if entry["dtype"] not in _BY_STORED:
-            known = f"Supported dtypes: {', '.join(_BY_STORED)}"
-            raise DataError(path, f"tensor {name!r} is of dtype {entry['dtype']}", known)
-    spec = tuple(
-        TensorSpec(n, _BY_STORED[entries[n]["dtype"]], tuple(entries[n]["shape"]), parts.get(n, "trained"))
-        for n in (order if set(order) == set(entries) else entries)
-    )
-    return spec, {e.name: np.frombuffer(entries[e.name]["data"], DTYPES[e.dtype]).reshape(e.shape) for e in spec}
+def read_tensors(path: Path) -> tuple[Layout, tuple[Array, ...]]:
+    """Return the layout and the buffers of a file; raise `DataError` if it is missing, damaged or of unknown dtypes."""
+    with _open_safetensors(path) as (metadata, entries, read_into):
+        order = _stored(metadata, _ORDER_KEY, list[str]) or []
+        parts = _stored(metadata, _PARTS_KEY, dict[str, Part]) or {}
+        for name, entry in entries.items():
+            if entry["dtype"] not in _BY_STORED:
+                known = f"Supported dtypes: {', '.join(_BY_STORED)}"
+                raise DataError(path, f"tensor {name!r} is of dtype {entry['dtype']}", known)
+        spec = tuple(
+            TensorSpec(n, _BY_STORED[entries[n]["dtype"]], tuple(entries[n]["shape"]), parts.get(n, "trained"))
+            for n in (order if sorted(order) == sorted(entries) else entries)
+        )
+        layout = layout_of(spec)
+        buffers = tuple(np.empty(size, DTYPES[dtype]) for dtype, size in layout.sizes.items())
+        for name, view in layout.views(buffers).items():
+            read_into(name, view.reshape(-1).view(np.uint8))
+    return layout, buffers
 
 
 def read_safetensors(path: Path) -> tuple[dict[str, str], dict[str, dict[str, Any]]]:
     """Return a file's metadata and the dtype, shape and data of its tensors; raise `DataError` where it has none."""
+    with _open_safetensors(path) as (metadata, entries, read_into):
+        for name, entry in entries.items():
+            begin, end = entry["data_offsets"]
+            entry["data"] = bytearray(end - begin)
+            read_into(name, entry["data"])
+    return metadata, entries
+
+
+@contextmanager
+def _open_safetensors(path: Path) -> Iterator[tuple[dict[str, str], dict[str, Any], Callable[[str, Any], None]]]:
+    """Yield a file's metadata, its entries, and a function that reads one tensor into a buffer.
+
+    The header is first checked against the real size of the file, so no claim in it can cost more memory than that.
+    """
     import safetensors
 
+    def read_into(name: str, buffer: Any) -> None:
+        file.seek(start + entries[name]["data_offsets"][0])
+        if file.readinto(buffer) != len(buffer):
+            raise ValueError(f"tensor {name!r} is truncated")
+
     try:
-        raw = path.read_bytes()
-        entries = dict(safetensors.deserialize(raw))  # type: ignore[no-untyped-call]
+        if path.exists() and not path.is_file():  # a device may never end
+            raise DataError(path, "cannot be read: it is not a regular file", "Give a .safetensors file")
+        with path.open("rb") as file:
+            with safetensors.safe_open(path, "numpy"):  # type: ignore[no-untyped-call]
+                pass
+            entries = msgspec.json.decode(read_at_most(file, int.from_bytes(file.read(8), "little")))
+            start = file.tell()
+            yield entries.pop("__metadata__", None) or {}, entries, read_into
     except OSError as error:
-        raise DataError(path, f"cannot be read: {error.strerror}") from error
-    except safetensors.SafetensorError as error:
-        raise DataError(path, f"is not a complete safetensors file: {error}") from error
-    header = msgspec.json.decode(raw[8 : 8 + int.from_bytes(raw[:8], "little")])
-    in_order = {name: entries[name] for name in header if name in entries}  # `deserialize` shuffles them
-    return header.get("__metadata__") or {}, in_order
+        raise DataError(path, f"cannot be read: {error.strerror or error}") from error
+    except MemoryError as error:
+        problem = f"its {path.stat().st_size:,} bytes do not fit into memory"
+        raise DataError(path, problem, "Free some, or raise the limit of this process") from error
+    except (safetensors.SafetensorError, ValueError, msgspec.DecodeError) as error:
+        hint = "Copy or save it again; convert a file of torch.save with safetensors.torch.save_file"
+        raise DataError(path, f"is not a complete safetensors file: {error}", hint) from error
 
 
 def _stored(metadata: Mapping[str, str], key: str, kind: type[T]) -> T | None:

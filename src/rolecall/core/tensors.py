@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import CallerError, WrongType, nearest
+from rolecall.core.file_formats import warn_of_other_format
 from rolecall.core.imports import require_package
 from rolecall.core.tensor_buffers import (
     DTYPES,
@@ -149,9 +150,7 @@ class Tensors(Mapping[str, Array]):
 
         Raises `DataError` when it is missing, damaged, or holds a dtype that `DTYPES` does not list.
         """
-        spec, arrays = read_tensors(Path(path))
-        layout = layout_of(spec)
-        return cls._of(layout, layout.filled(arrays))
+        return cls._of(*read_tensors(Path(path)))
 
     @classmethod
     def _of(cls, layout: Layout, buffers: tuple[Array, ...]) -> Self:
@@ -295,7 +294,8 @@ class Tensors(Mapping[str, Array]):
         return digest.hexdigest()
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write a safetensors file atomically; the directory must exist."""
+        """Write a safetensors file atomically."""
+        warn_of_other_format(Path(path), "safetensors", ".safetensors")
         write_tensors(Path(path), self.spec, self.buffers())
 
     # ------------------------------------------------------------------------------------------ arithmetic

@@ -17,7 +17,7 @@ from rolecall.core.errors import ConfigError, DataError, nearest, summary_of
 from rolecall.core.imports import require_package
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import ArrayDataset, as_float
-from rolecall.learn.data.sources import opened
+from rolecall.learn.data.sources import read_content
 
 __all__ = ("read_leaf",)
 
@@ -44,12 +44,12 @@ class _File(msgspec.Struct):
 
 class _Pixels(msgspec.Struct):
     x: list[list[float]]
-    y: list[int]
+    y: list[float]
 
 
 class _Names(msgspec.Struct):
     x: list[str]
-    y: list[int]
+    y: list[float]
 
 
 class _Lines(msgspec.Struct):
@@ -167,10 +167,7 @@ def _list_files(place: Path) -> list[Path]:
 
 
 def _read_file(path: Path) -> _File:
-    with opened(path) as stream:
-        content = stream.read(_LIMIT_BYTES + 1)
-    if len(content) > _LIMIT_BYTES:
-        raise DataError(path, f"it is larger than {_LIMIT_BYTES:,} bytes", "Split it by users")
+    content = read_content(path, _LIMIT_BYTES, "Split it by users")
     try:
         file = msgspec.json.decode(content if content[:2] == b'{"' else decode_unicode(content), type=_File)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -187,12 +184,19 @@ def _convert_femnist(raw: bytes) -> tuple[Array, Array]:
     if x.size and not 0 <= x.min() <= x.max() <= 1:
         raise ValueError(f"pixels range from {x.min():g} to {x.max():g}, expected 0 to 1")
     pixels = np.rint(x * 255).astype(np.uint8)  # a quarter of the memory, where it loses nothing
-    return pixels if np.allclose(as_float(pixels), x, rtol=0, atol=1e-6) else x, np.array(user.y, np.int64)
+    return pixels if np.allclose(as_float(pixels), x, rtol=0, atol=1e-6) else x, _convert_labels(user.y)
 
 
 def _convert_celeba(directory: Path, raw: bytes) -> tuple[Array, Array]:
     user = msgspec.json.decode(raw, type=_Names)
-    return np.array([_read_picture(directory, name) for name in user.x], np.uint8), np.array(user.y, np.int64)
+    return np.array([_read_picture(directory, name) for name in user.x], np.uint8), _convert_labels(user.y)
+
+
+def _convert_labels(labels: Sequence[float]) -> Array:
+    """Return whole numbers as integers; LEAF writes CelebA's as 0.0 and 1.0."""
+    if (odd := next((label for label in labels if not label.is_integer()), None)) is not None:
+        raise ValueError(f"the label {odd} is not a whole number")
+    return np.array([int(label) for label in labels], np.int64)
 
 
 def _read_picture(directory: Path, name: str) -> Array:

@@ -1,14 +1,14 @@
-"""Read the ratings of MovieLens (Harper and Konstan 2015), as `ratings.csv` of GroupLens has them."""
+"""Read the ratings of MovieLens (Harper and Konstan 2015), in the layouts that GroupLens has published."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import ArrayDataset
 
@@ -16,6 +16,10 @@ if TYPE_CHECKING:
     from rolecall.learn.data.table_files import TableFile
 
 __all__ = ("read_movielens",)
+
+_FILES: Final = ("ratings.csv", "ratings.dat", "u.data")
+_COLUMNS: Final = ("userId", "movieId", "rating", "timestamp")
+"""Those of the files without a header."""
 
 
 def read_movielens(
@@ -27,7 +31,8 @@ def read_movielens(
     know the user of each sample, so `partition="users"` gives whole users to the clients.
 
     Args:
-        path: `ratings.csv`, with the columns `userId`, `movieId` and `rating`, or the directory that holds it.
+        path: `ratings.csv` with the columns `userId`, `movieId` and `rating`, `ratings.dat` (1M and 10M), `u.data`
+            (100K), or the directory that holds one of them.
         test_fraction: the fraction of each user's ratings that is tested on, rounded down.
         seed: decides which ratings those are.
 
@@ -38,8 +43,7 @@ def read_movielens(
 
     if not 0 < test_fraction < 1:
         raise ConfigError("read_movielens", f"test_fraction is {test_fraction}", hint="It must be in (0, 1)")
-    file = Path(path).expanduser()
-    table = read_file(file / "ratings.csv" if file.is_dir() else file, "rating", None, None)
+    table = read_file(_find_file(Path(path).expanduser()), "rating", None, _COLUMNS)
     users, movies = (np.unique(_read_ids(table, name), return_inverse=True)[1] for name in ("userId", "movieId"))
     ratings = _read_ratings(table)
     order = np.lexsort((movies, users))  # so that the order of the rows does not decide the split
@@ -51,6 +55,15 @@ def read_movielens(
     is_test = rank < np.floor(counts * test_fraction + 1e-9)[users]
     whole = ArrayDataset(np.stack([users, movies], axis=1), ratings, 0, users=users, name="movielens")
     return whole.subset(np.flatnonzero(~is_test)), whole.subset(np.flatnonzero(is_test))
+
+
+def _find_file(place: Path) -> Path:
+    if not place.is_dir():
+        return place
+    for file in (place / (name + suffix) for name in _FILES for suffix in ("", ".gz")):
+        if file.is_file():
+            return file
+    raise DataError(place, f"it holds none of {', '.join(_FILES)}", "Give the directory of the unpacked dataset")
 
 
 def _read_ids(table: TableFile, name: str) -> Array:

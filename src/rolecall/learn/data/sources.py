@@ -12,12 +12,13 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import DataError, MissingDependency
+from rolecall.core.file_formats import read_at_most
 from rolecall.learn.data.dataset import ArrayDataset
 
 ENVIRONMENT = "ROLECALL_DATA"
@@ -46,7 +47,7 @@ def find_files(
 def opened(path: Path) -> Iterator[gzip.GzipFile | io.BufferedReader]:
     """Open a file for reading, unzipped where its name ends in `.gz`; what fails raises `DataError`."""
     try:
-        with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as file:
+        with gzip.open(path, "rb") if path.suffix.lower() == ".gz" else path.open("rb") as file:
             yield file
     except EOFError as error:
         raise DataError(path, "is truncated: the gzip stream ends too early") from error
@@ -54,6 +55,14 @@ def opened(path: Path) -> Iterator[gzip.GzipFile | io.BufferedReader]:
         raise DataError(path, f"is not a valid gzip file: {error}") from error
     except OSError as error:
         raise DataError(path, f"cannot be read: {error.strerror or error}") from error
+
+
+def read_content(path: Path, limit_bytes: int, hint: str) -> bytes:
+    """Return the content of a file, as `opened` gives it; raise `DataError` with `hint` if it exceeds the limit."""
+    with opened(path) as file:
+        if path.stat().st_size <= limit_bytes and len(content := read_at_most(file, limit_bytes + 1)) <= limit_bytes:
+            return content
+    raise DataError(path, f"it is larger than {limit_bytes:,} bytes", hint)
 
 
 def _roots(data_dir: str | os.PathLike[str] | None) -> list[Path]:
@@ -85,7 +94,7 @@ _FOLDERS = ["cifar-10", "cifar-10-batches-bin", "cifar-10/cifar-10-batches-bin"]
 _PYTHON_FOLDERS = ["cifar-10", "cifar-10-batches-py", "cifar-10/cifar-10-batches-py"]  # what torchvision downloads
 _ADVICE = (
     "Unpack cifar-10-binary.tar.gz (of https://www.cs.toronto.edu/~kriz/cifar.html), or let torchvision download the "
-    "dataset, and name the directory with --data-dir or $ROLECALL_DATA"
+    "dataset, and name the directory with data_dir= in Python, --data-dir in a command, or $ROLECALL_DATA"
 )
 
 
@@ -121,8 +130,7 @@ def _read_python_batch(path: Path) -> tuple[npt.NDArray[np.uint8], npt.NDArray[n
 
     The file is a pickle, and loading one can run code. So its opcodes are only scanned for the labels and the pixels.
     """
-    with opened(path) as file:
-        content = file.read(_LIMIT_BYTES)
+    content = read_content(path, _LIMIT_BYTES, "Give a batch of CIFAR-10")
     labels: list[int] = []
     key, pixels, previous, is_by_column = b"", b"", "", False
     try:
@@ -149,8 +157,7 @@ def read_cifar_batch(path: str | os.PathLike[str]) -> tuple[npt.NDArray[np.uint8
     planes, not pixels, so that the record's own order is (channel, row, column).
     """
     path = Path(path)
-    with opened(path) as file:
-        content = file.read(_LIMIT_BYTES)
+    content = read_content(path, _LIMIT_BYTES, "Give a batch of CIFAR-10")
     if not content or len(content) % _RECORD:
         whole, rest = divmod(len(content), _RECORD)
         raise DataError(path, f"is truncated: it has {whole:,} records of {_RECORD:,} bytes and {rest:,} bytes more")
@@ -220,7 +227,7 @@ _PREFIX = {"train": "train", "test": "t10k"}
 _IDX_FOLDERS = ["fashion-mnist", "FashionMNIST/raw", "raw"]  # the last two are torchvision's
 _IDX_ADVICE = (
     "Install Debian's package dataset-fashion-mnist (apt install dataset-fashion-mnist), or name the directory that "
-    "holds its IDX files with --data-dir or $ROLECALL_DATA"
+    "holds its IDX files with data_dir= in Python, --data-dir in a command, or $ROLECALL_DATA"
 )
 
 
@@ -263,11 +270,7 @@ def read_idx(path: str | os.PathLike[str]) -> npt.NDArray[Any]:
         return _read_array(path, file)
 
 
-class _Readable(Protocol):
-    def read(self, count: int, /) -> bytes: ...
-
-
-def _read_array(path: Path, file: _Readable) -> npt.NDArray[Any]:
+def _read_array(path: Path, file: io.BufferedIOBase) -> npt.NDArray[Any]:
     magic = _exactly(path, file, 4, "the magic number")
     dtype = _DTYPES.get(magic[2])
     if magic[:2] != b"\0\0" or dtype is None or magic[3] == 0:
@@ -285,8 +288,8 @@ def _read_array(path: Path, file: _Readable) -> npt.NDArray[Any]:
     return np.frombuffer(values, dtype).astype(native, copy=False).reshape(shape)
 
 
-def _exactly(path: Path, file: _Readable, count: int, what: str) -> bytes:
-    found = file.read(count)
+def _exactly(path: Path, file: io.BufferedIOBase, count: int, what: str) -> bytes:
+    found = read_at_most(file, count)
     if len(found) != count:
         raise DataError(path, f"is truncated: {what} take {count:,} bytes, but {len(found):,} are left")
     return found

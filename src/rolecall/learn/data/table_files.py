@@ -16,7 +16,8 @@ from typing import Any, Final
 from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import DataError, nearest
 from rolecall.core.imports import require_package
-from rolecall.learn.data.sources import opened
+from rolecall.learn.data.sources import read_content
+from rolecall.learn.data.table_options import TableOptions
 
 with require_package("pyarrow", needed_for="reading CSV and Parquet files", extra="data"):
     import pyarrow as pa
@@ -27,8 +28,13 @@ with require_package("pyarrow", needed_for="reading CSV and Parquet files", extr
 _LIMIT_BYTES: Final = 2**31 - 1  # what an array of Arrow's strings holds
 _SEPARATORS: Final = ",;\t|"
 _TITLE_LINES: Final = 100
+_NO_HEADER: Final = "header=False to give columns by position, from 0"
 _PADDING: Final = ' \t\r\n\xa0\u200b\ufeff"'
 _ROW_NUMBERS: Final = re.compile(r"Unnamed: \d+|__index_level_\d+__")  # what pandas calls its index
+_NUMBER: Final = re.compile(r"[-+]?[\d.,]*\d[\d.,]*([eE][-+]?\d+)?")
+_NUMBERS: Final = re.compile(r'\s*"?\d[\d."]*(?:(?:::|[ \t,;|]+)[\d."]+){2,}[ \t,;]*(?:[\r\n]|$)')
+MISSING: Final = re.compile(r"(?i)^(|na|n/a|nan|null|none|<na>|#n/a|\?|-|\.)$")
+"""How programs and people write that there is no value."""
 
 
 @dataclass
@@ -36,6 +42,8 @@ class TableFile:
     """The columns of a file as Arrow arrays; those of a CSV file hold text. Empty rows are left out."""
 
     path: Path
+    options: TableOptions | None
+    """Those of `read_tables`; None for a caller that takes no options, and must not be advised to set one."""
     columns: dict[str, Any] = field(default_factory=dict)
     separator: str = ""
     is_encoding_guessed: bool = False
@@ -44,10 +52,20 @@ class TableFile:
     header_line: int = 0
     index: Sequence[str] = ()
     """The columns that pandas has stored as its index."""
+    row_names: dict[str, Any] = field(default_factory=dict)
+    """The columns of row names that pandas and R write, by their position from 1."""
+    is_numbered: bool = False
+    """Whether the file has no header, so that its columns are named by their positions."""
 
     def find(self, name: str) -> str | None:
         """Return how the file spells a column, whose case and spacing may differ."""
+        if self.is_numbered and re.fullmatch(r"-\d{1,9}", name):
+            name = str(len(self.columns) + int(name))
         return find_name(name, self.columns)
+
+    def advise(self, hint: str, option: str) -> str:
+        """Return a hint, with the option that helps too if the caller has options."""
+        return hint if self.options is None else f"{hint}, or set {option}"
 
     def require(self, name: str) -> str:
         """Return what `find` does; raise `DataError` if there is no such column."""
@@ -78,23 +96,31 @@ class TableFile:
             raise DataError(self.path, f"line {line}: it cannot be split into values: {error}", hint) from None
 
 
-def read_file(path: Path, label: str, separator: str | None, encoding: str | None) -> TableFile:
+def read_file(path: Path, label: str, options: TableOptions | None, default_names: Sequence[str] = ()) -> TableFile:
     """Return the table in a file, gzipped or not; the header of a CSV file is the first line that names `label`.
+
+    A file that begins with a line of numbers has the columns `default_names`, if there are any.
 
     Raises `DataError` for a file that is unreadable, malformed or without rows.
     """
-    with opened(path) as file:
-        content = file.read(_LIMIT_BYTES + 1)
-    if len(content) > _LIMIT_BYTES:
-        raise DataError(path, f"it is larger than {_LIMIT_BYTES:,} bytes", "Read it with a dataset of your own")
+    content = read_content(path, _LIMIT_BYTES, "Split it, or read it with a dataset of your own")
     if content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise DataError(path, "it is a workbook or an archive", "Save the table as CSV or Parquet")
-    table = TableFile(path)
+    table = TableFile(path, options)
     if content.startswith(b"PAR1") and (content.endswith(b"PAR1") or path.suffix.lower() in (".parquet", ".pq")):
         names, columns = _parse_parquet(table, content)
     else:
-        text, table.is_encoding_guessed = _decode(path, content, encoding)
-        names = _find_header(table, text, label, separator)
+        text, table.is_encoding_guessed = _decode(table, content)
+        if default_names and _NUMBERS.match(text):
+            names = _number_columns(table, text.replace("::", "\t"))  # as MovieLens separates them
+            if len(names) != len(default_names):
+                problem = f"it has {len(names)} columns and no header, expected {list_names(default_names)}"
+                raise DataError(path, problem, "Add a header")
+            names = list(default_names)
+        elif options is not None and options.header is False:
+            names = _number_columns(table, text)
+        else:
+            names = _find_header(table, text, label)
         columns = _parse_csv(table, len(names))
     if not columns or not len(columns[0]):
         raise DataError(path, "it has no rows of data", "Export it again, or leave it out")
@@ -121,8 +147,9 @@ def list_names(names: Iterable[object]) -> str:
     return ", ".join([*first[:12], "..."] if len(first) > 12 else first)
 
 
-def _decode(path: Path, content: bytes, encoding: str | None) -> tuple[str, bool]:
+def _decode(table: TableFile, content: bytes) -> tuple[str, bool]:
     """Return the text, and whether its encoding was guessed. Sites differ, so Unicode is recognised first."""
+    path, encoding = table.path, table.options.encoding if table.options else None
     try:
         text, is_guessed = decode_unicode(content), False
     except UnicodeDecodeError:
@@ -131,20 +158,22 @@ def _decode(path: Path, content: bytes, encoding: str | None) -> tuple[str, bool
         except UnicodeDecodeError as error:
             line = content.count(b"\n", 0, error.start) + 1
             problem = f"line {line}: it is neither UTF-8 nor {encoding or 'Windows-1252'}"
-            raise DataError(path, problem, "Save it as UTF-8, or set encoding=") from None
+            raise DataError(path, problem, table.advise("Save it as UTF-8", "encoding=")) from None
     if "\0" in text:
         raise DataError(path, "it is neither text nor Parquet, or it is damaged", "Export it again as CSV or Parquet")
     return text.rstrip("\x1a"), is_guessed
 
 
-def _find_header(table: TableFile, text: str, label: str, separator: str | None) -> list[str]:
+def _find_header(table: TableFile, text: str, label: str) -> list[str]:
     """Return the names of the columns, and set the separator and the body of the table."""
-    lines = list(islice(io.StringIO(text, newline=""), _TITLE_LINES))
+    lines, separator = _list_first_lines(text), table.options.separator if table.options else None
     for separators in [separator] if separator else [_SEPARATORS, " "]:
         for number in range(len(lines)):
             for each in separators:
                 names, used = _split_line(lines[number:], each)
                 if sum(map(bool, names)) > 1 and find_name(label, names):
+                    if not (table.options and table.options.header):
+                        _refuse_data_as_header(table, lines, number, each, label)
                     _refuse_data_above(table.path, lines[:number], each, len(names))
                     table.separator = each
                     table.header_line = number + used
@@ -154,8 +183,52 @@ def _find_header(table: TableFile, text: str, label: str, separator: str | None)
     widest = max(splits, key=lambda names: sum(map(bool, names)), default=[])
     if not any(widest):
         raise DataError(table.path, "it is empty", "Export it again, or leave it out")
-    hint = f"{nearest(label, widest)} Found {list_names(widest)}. Add a header, or set label= or separator="
+    hint = f"{nearest(label, widest)} Found {list_names(widest)}. "
+    hint += table.advise("Add a header", f"label=, separator= or {_NO_HEADER}")
     raise DataError(table.path, f"no line is a header with the column {label!r} and a feature", hint.strip())
+
+
+def _list_first_lines(text: str) -> list[str]:
+    return [match[0] for match in islice(re.finditer(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+", text), _TITLE_LINES)]
+
+
+def _refuse_data_as_header(table: TableFile, lines: Sequence[str], at: int, separator: str, label: str) -> None:
+    """Raise `DataError` if the line that names the label may be a row of data that happens to hold that value."""
+    names, used = _split_line(lines[at:], separator)
+    numbers = [name for name in names if _NUMBER.fullmatch(name)]
+    if not numbers:
+        return
+    rows = [cells for line in lines[at + used :] if any(cells := _split_line([line], separator)[0])]
+    words = [column for column, name in enumerate(names) if name not in numbers and not MISSING.match(name)]
+    if any(_NUMBER.fullmatch(cell) for row in rows[:1] for column in words for cell in row[column : column + 1]):
+        return  # a word above a number
+    column = names.index(find_name(label, names) or label)
+    if names[column] in numbers:
+        first = int(numbers[0]) if numbers[0].isdecimal() and len(numbers[0]) < 10 else 0
+        is_counted = numbers == [str(first + step) for step in range(len(numbers))]  # as pandas names them, or years
+        is_first = all(len(_split_line([line], separator)[0]) < len(names) for line in lines[:at])
+        if is_first and is_counted and (len(numbers) > 2 or not names[0]) and (first == 0 or first > 1000):
+            return
+    elif not any(row[column : column + 1] == [names[column]] for row in rows):
+        return
+    problem = f"line {at + 1}: it holds {label!r}, but looks like data and not like a header"
+    hint = table.advise("Name the columns in a header", f"{_NO_HEADER}. If this line is the header, set header=True")
+    raise DataError(table.path, problem, hint)
+
+
+def _number_columns(table: TableFile, text: str) -> list[str]:
+    """Return the positions of the columns of a file without a header, and set the separator and the body."""
+    lines = _list_first_lines(text)
+    filled = sum(bool(line.strip(_PADDING)) for line in lines)
+    for separator in (table.options and table.options.separator) or "\t;|, ":  # a comma may mark decimals
+        rows = [_split_line([line], separator)[0] for line in lines]
+        is_row = [len(cells) > 1 and any(cells) for cells in rows]
+        if 2 * sum(is_row) >= filled and any(is_row):
+            table.separator, table.header_line, table.is_numbered = separator, is_row.index(True), True
+            table.body = text[sum(map(len, lines[: table.header_line])) :]
+            width = max(at + 1 for cells in rows[table.header_line :] for at, cell in enumerate(cells) if cell)
+            return [str(at) for at in range(width)]
+    raise DataError(table.path, "it has no rows of two or more values", table.advise("Export it again", "separator="))
 
 
 def _split_line(lines: Sequence[str], separator: str) -> tuple[list[str], int]:
@@ -235,7 +308,9 @@ def _name_columns(table: TableFile, names: list[str], columns: list[Any]) -> Non
     for at, (name, column) in enumerate(zip(names, columns, strict=True)):
         if name and not _ROW_NUMBERS.fullmatch(name):
             table.columns[name] = column
-        elif at and not name and table.separator and (row := pc.index(pc.not_equal(column, ""), True).as_py()) >= 0:
+        elif name or not at:
+            table.row_names[str(at + 1)] = column
+        elif table.separator and (row := pc.index(pc.not_equal(column, ""), True).as_py()) >= 0:
             raise table.error(row, str(at + 1), "the column has a value but no name", "Name it in the header")
     if twice := [name for name, count in Counter(names).items() if count > 1 and name]:
         raise DataError(table.path, f"it has two columns {twice[0]!r}", "Rename or remove one")

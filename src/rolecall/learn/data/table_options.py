@@ -23,6 +23,7 @@ class TableOptions:
     separator: str | None
     decimal: str | None
     encoding: str | None
+    header: bool | None
 
     def __post_init__(self) -> None:
         is_number = isinstance(self.missing, int | float) and not isinstance(self.missing, bool)
@@ -33,6 +34,7 @@ class TableOptions:
         is_character = len(separator) == 1 and separator.isascii() and separator not in '"\r\n\0'
         self._require("separator", is_character, "one character, such as ';'")
         self._require("encoding", self.encoding is None or _is_encoding(self.encoding), "a name such as 'cp1252'")
+        self._require("header", self.header is None or isinstance(self.header, bool), "True or False")
         self._require("client", self.client != self.label, "another column than the label")
         for name in "features", "classes":
             given = getattr(self, name)

@@ -17,13 +17,13 @@ import numpy.typing as npt
 from rolecall.core.errors import DataError, nearest
 from rolecall.core.ids import natural_key
 from rolecall.learn.data.dataset import ArrayDataset
-from rolecall.learn.data.table_files import TableFile, find_name, fold_name, list_names, read_file
+from rolecall.learn.data.table_checks import remove_totals, warn_of_identifiers, warn_of_sums, warn_of_untrained
+from rolecall.learn.data.table_files import MISSING, TableFile, find_name, fold_name, list_names, read_file
 from rolecall.learn.data.table_options import TableOptions
-from rolecall.learn.data.table_values import MISSING, find_decimal, parse_names, parse_numbers, require_numbers
+from rolecall.learn.data.table_values import find_decimal, parse_names, parse_numbers, require_numbers
 
 logger = logging.getLogger(__name__)
 
-_TOTALS: Final = frozenset({"total", "totals", "grand total", "sum", "mean", "average"})
 _WHOLE_NUMBER: Final = re.compile(r"(-?\d+)[.,]0{1,2}")  # 1,000 may be a thousand
 
 
@@ -55,16 +55,18 @@ class _Rows:
     """The values of one file. `kept` says which rows remain once those with missing values are dropped."""
 
     def __init__(self, path: Path, options: TableOptions, first: _Rows | None, *, is_test: bool = False) -> None:
-        self.table = table = read_file(path, options.label, options.separator, options.encoding)
+        self.table = table = read_file(path, options.label, options)
         self._options = options
         label = table.require(options.label)
         self.features = self._find_features(first)
         decimal = options.decimal or find_decimal(table, [*self.features, label])
+        remove_totals(table, [*self.features, label], decimal, options.classes or ())
         self.kept = np.ones(len(table.columns[label]), np.bool_)
         self._incomplete: list[str] = []
         self.x = np.empty((len(self.kept), len(self.features)), np.float32)
         for at, name in enumerate(self.features):
-            hint = f"Correct it, encode the column as numbers, or leave the column out with ignore=[{name!r}]"
+            omit = "remove it from features=" if options.features else f"omit it with ignore={[*options.ignore, name]}"
+            hint = f"Correct it, encode the column as numbers, or {omit}"
             self.x[:, at] = self._fill(name, require_numbers(table, name, decimal, hint))
         self.clients = self._read_clients(options.client) if options.client and not is_test else None
         self.numbers, self.is_text = parse_numbers(table, label, decimal)
@@ -72,6 +74,8 @@ class _Rows:
         self.is_text |= ~(np.abs(self.numbers) <= np.finfo(np.float32).max)
         if not self.kept.any():
             raise DataError(path, "every row has a missing value", "Leave out empty columns with ignore=")
+        if self.kept[-1]:
+            warn_of_sums(table, self.x, self.numbers)
         if not self.kept.all():
             text = "%s: dropped %d of %d rows for missing values in %s."
             logger.warning(text, path, (~self.kept).sum(), len(self.kept), list_names(self._incomplete))
@@ -79,7 +83,10 @@ class _Rows:
     def _find_features(self, first: _Rows | None) -> list[str]:
         table, options = self.table, self._options
         if options.features is not None:
-            return [table.require(name) for name in options.features]
+            listed = [table.require(name) for name in options.features]
+            if table.find(options.label) in listed:  # by another spelling or position
+                raise DataError(table.path, f"the label {options.label!r} is a feature too", "Remove it from features=")
+            return listed
         others = {table.find(name) for name in (options.label, options.client, *options.ignore) if name}
         own = [name for name in table.columns if name not in others and name not in table.index]
         if not own:
@@ -89,7 +96,7 @@ class _Rows:
         ordered = [table.require(name) for name in first.features]
         if extra := [name for name in own if name not in ordered]:
             problem = f"its column {extra[0]!r} is not in {first.table.path}"
-            raise DataError(table.path, problem, f"Leave it out with ignore={extra!r}")
+            raise DataError(table.path, problem, f"Leave it out with ignore={[*options.ignore, *extra]}")
         return ordered
 
     def _fill(self, name: str, numbers: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
@@ -131,12 +138,9 @@ class _Rows:
         is_missing = np.array([bool(MISSING.match(name)) and name not in classes for name in found.names])
         hint = "Fill it in, or set missing='drop' to skip such rows. "
         self._drop(column, is_missing[found.codes], hint + "If it is the name of a class, list all classes in classes=")
-        return self._check_names(found, classes)
+        return self._check_names(found)
 
-    def _check_names(self, found: _Names, allowed: Sequence[Any] = ()) -> _Names:
-        last = found.names[found.codes[-1]]
-        if fold_name(last) in _TOTALS and last not in allowed and (found.codes == found.codes[-1]).sum() == 1:
-            raise found.error(last, "looks like a row of totals", "Remove the row")
+    def _check_names(self, found: _Names) -> _Names:
         if broken := next((name for name in found.names if "\n" in name), None):
             raise found.error(broken, "spans several lines", "Check the quotation marks")
         return found
@@ -159,6 +163,10 @@ def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) 
     labels = [_number_labels(rows, classes) for rows in every]
     is_whole = all((y == y.round()).all() and np.abs(y).max() < 2**53 for y in labels)
     labels = [y.astype(np.int64 if is_whole else np.float32) for y in labels]
+    if options.features is None:
+        warn_of_identifiers(files[0].features, [rows.x for rows in files], options.ignore)
+    if test is not None:
+        warn_of_untrained(every[-1].table, labels[-1], labels[:-1], classes)
     count = len(classes) if classes else max(0, *(int(y.max()) + 1 for y in labels)) if is_whole else 0
     names = _name_files(paths) + ([] if test is None else [test.stem])
     data = [
@@ -197,7 +205,7 @@ def _collect_names(columns: Iterable[tuple[_Rows, _Names]]) -> list[str]:
                 hint = "If it is right, set encoding='cp1252'; else set the encoding of the file, or save it as UTF-8"
                 raise column.error(name, "was read as Windows-1252, since the file is not UTF-8", hint)
             if known not in (None, name):
-                hint = "Use one spelling" + (", or list the classes in classes=" if column is rows.labels else "")
+                hint = "Use one spelling" + (", or list each class once in classes=" if column is rows.labels else "")
                 raise column.error(name, f"differs from {known!r} only in case, spacing, punctuation or zeros", hint)
             found[key] = name
     return list(found.values())
@@ -217,9 +225,9 @@ def _number_labels(rows: _Rows, classes: tuple[Any, ...] | None) -> npt.NDArray[
     codes, firsts = np.unique(labels.codes[rows.kept], return_index=True)
     for code, number in zip(codes, rows.numbers[rows.kept][firsts], strict=True):
         name = labels.names[code]
-        spelled = find_name(name, texts)
+        spelled = find_name(name, texts) or find_name(name.removesuffix("."), texts)  # as in the census test data
         if spelled is None and number not in positions:
-            hint = f"{nearest(name, texts)} Correct it, or list all classes in classes="
+            hint = f"{nearest(name, texts)} Correct it, or if it is another class, list all classes in classes="
             raise labels.error(name, f"is not among the classes {list_names(classes)}", hint.strip())
         numbered[code] = positions[number] if spelled is None else texts[spelled]
     return numbered[labels.codes[rows.kept]]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import unicodedata
 from collections.abc import Sequence
 from typing import Any, Final
@@ -13,14 +12,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rolecall.core.errors import DataError
-from rolecall.learn.data.table_files import TableFile
-
-MISSING: Final = re.compile(r"(?i)^(|na|n/a|nan|null|none|<na>|#n/a|\?|-|\.)$")
-"""How programs and people write that there is no value."""
+from rolecall.learn.data.table_files import MISSING, TableFile
 
 _GROUP_MARKS: Final = {".": "[, '\xa0\u202f\u2019]", ",": "[. '\xa0\u202f\u2019]"}
 """What may stand between thousands, by decimal mark."""
-_SET_DECIMAL: Final = "Set decimal='.' or decimal=','"
 
 
 def find_decimal(table: TableFile, names: Sequence[str]) -> str:
@@ -49,7 +44,8 @@ def find_decimal(table: TableFile, names: Sequence[str]) -> str:
     decimal = next(iter(certain), None)
     for mark, place in unclear.items():
         if mark != decimal and not has_groups:
-            raise _value_error(table, *place, f"is ambiguous: {mark!r} could mark decimals or thousands", _SET_DECIMAL)
+            hint = table.advise("Write numbers without marks for thousands", "decimal='.' or decimal=','")
+            raise _value_error(table, *place, f"is ambiguous: {mark!r} could mark decimals or thousands", hint)
     return decimal or "."
 
 

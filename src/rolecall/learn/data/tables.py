@@ -30,7 +30,7 @@ SUFFIXES: Final = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".parquet", ".pq")
 """The files of a folder that are tables."""
 
 _OTHER_SUFFIXES: Final = (".txt", ".dat", ".data", ".xls", ".xlsx", ".xlsm", ".ods", ".json", ".jsonl", ".zip", ".gz")
-_TEST_NAME: Final = re.compile(r"(?i)(test|testing|holdout|held_out)([-_]?(set|data))?\.")
+_TEST_NAME: Final = re.compile(r"\b(test(ing)?|hold ?out|held ?out|val(id(ation)?)?|eval(uation)?)(set|data)?\b")
 
 logger = logging.getLogger(__name__)
 _reading = threading.Lock()
@@ -87,17 +87,18 @@ class Tables(Sequence[ArrayDataset]):
 
 def read_tables(
     files: Files,
-    label: str,
+    label: str | int,
     *,
-    client: str | None = None,
+    client: str | int | None = None,
     test: File | None = None,
-    features: Sequence[str] | None = None,
-    ignore: Sequence[str] = (),
+    features: Sequence[str | int] | None = None,
+    ignore: Sequence[str | int] = (),
     classes: Sequence[Any] | None = None,
     missing: Literal["error", "drop"] | float = "error",
     separator: str | None = None,
     decimal: str | None = None,
     encoding: str | None = None,
+    header: bool | None = None,
 ) -> Tables:
     """Read CSV or Parquet files into a dataset for each client, with float32 features.
 
@@ -116,6 +117,8 @@ def read_tables(
         separator: the character between values, if it is not a comma, semicolon, tab, bar or space.
         decimal: "." or ",", for files in which a value such as 1,234 is ambiguous.
         encoding: that of the files that are not UTF-8 or UTF-16; Windows-1252 by default.
+        header: False for CSV files without one; columns are then given by position, from 0, or from -1 for the last.
+            True if the header consists of numbers and would be taken for data.
 
     Raises:
         DataError: a file is missing or malformed, or a value is missing or not a number. It names the file and line.
@@ -132,20 +135,20 @@ def read_tables(
         separator=separator,
         decimal=decimal,
         encoding=encoding,
+        header=header,
     )
     from rolecall.learn.data.table_sites import read_sites  # which imports pyarrow
 
     test_path = None if test is None else Path(test).expanduser()
     paths = _find_files(files, test_path)
-    if len(paths) > 1 and (suspect := next((path for path in paths if _TEST_NAME.match(path.name)), None)):
-        logger.warning("%s is trained on. If it is the test file, give it as test= or move it elsewhere.", suspect)
+    _warn_of_test_files(paths)
     sites = read_sites(paths, test_path, options)
     return Tables(sites.data, sites.features, sites.classes, sites.test)
 
 
 def table_shard(
     files: Files,
-    label: str,
+    label: str | int,
     index: int = 0,
     of: int = 1,
     *,
@@ -172,7 +175,7 @@ def table_shard(
     return tables[index]
 
 
-def table_test_set(files: Files, label: str, test: File, **options: Any) -> ArrayDataset:
+def table_test_set(files: Files, label: str | int, test: File, **options: Any) -> ArrayDataset:
     """Return the data of the file `test`, with the columns and class numbers that `table_shard` gives to `files`.
 
     With `features` and `classes`, `files` may be the test file itself, so that no client's file is needed. Otherwise
@@ -217,6 +220,18 @@ def _find_files(files: Files, test: Path | None) -> list[Path]:
     return list(paths.values())
 
 
+def _warn_of_test_files(paths: Sequence[Path]) -> None:
+    """Warn of files whose name or folder sets them apart from the others as test data."""
+    shared = set.intersection(*(set(path.absolute().parent.parts) for path in paths))
+    names = (" ".join(part for part in path.absolute().parts if part not in shared) for path in paths)
+    words = (re.sub(r"[\W\d_]+|(?<=[a-z])(?=[A-Z])", " ", name).lower() for name in names)
+    found = [path for path, each in zip(paths, words, strict=True) if _TEST_NAME.search(each)]
+    is_any_plain = any(_TEST_NAME.fullmatch(path.name.lower().partition(".")[0]) for path in found)
+    if len(found) < len(paths) or (is_any_plain and len({path.name for path in found}) > 1):  # else as in blood_test_1
+        for path in found[:10]:
+            logger.warning("%s is trained on. If it is the test file, give it as test= or move it elsewhere.", path)
+
+
 def _warn_of_skipped(folder: Path) -> None:
     names = {path.name for path in folder.iterdir() if not path.name.lower().startswith((".", "~$", "readme"))}
     skipped = {name for name in names if name.lower().endswith(_OTHER_SUFFIXES) and not name.lower().endswith(SUFFIXES)}
@@ -229,7 +244,7 @@ def _log_skipped(folder: Path, names: str) -> None:
     logger.warning("%s: skipped %s. If they are clients, save them as .csv or .parquet.", folder, names)
 
 
-def _read_once(files: Files, label: str, options: Mapping[str, Any]) -> Tables:
+def _read_once(files: Files, label: str | int, options: Mapping[str, Any]) -> Tables:
     """Return `read_tables`, which all roles of a process share for as long as the files are unchanged."""
     test = None if options.get("test") is None else Path(options["test"]).expanduser()
     paths = tuple(_find_files(files, test))
@@ -241,7 +256,7 @@ def _read_once(files: Files, label: str, options: Mapping[str, Any]) -> Tables:
 
 
 @lru_cache(maxsize=2)  # with and without the test file
-def _read_cached(paths: tuple[Path, ...], label: str, versions: object, **options: Any) -> Tables:
+def _read_cached(paths: tuple[Path, ...], label: str | int, versions: object, **options: Any) -> Tables:
     return read_tables(paths, label, **options)
 
 

@@ -1,0 +1,113 @@
+"""Rows, columns and files that are read without error, but are not meant as samples: totals, identifiers, test data."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Sequence
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from rolecall.learn.data.table_files import TableFile, list_names
+from rolecall.learn.data.table_values import parse_numbers
+
+logger = logging.getLogger(__name__)
+
+_TOTAL: Final = r"((grand|sub)[ -]?)?totals?|totale|gesamt(summe)?|summe|totaal|итого|合计|合計|总计"
+_SUMMARY: Final = re.compile(rf"(?i)\W*({_TOTAL}|sum|mean|average|avg|median)\W*(\(.*\))?")
+_IDENTIFIER: Final = re.compile(r"(.* )?(id|uid|uuid|mrn|identifier)|id .*|(patient|subject|user|record|row|case)id")
+_MAYBE_IDENTIFIER: Final = re.compile(r"(.* )(no|nr|nbr|num|number|key)|no|nr|#|idx|index|row|patient|subject|record")
+_DISTINCT_ROWS: Final = 5
+_COUNTED_ROWS: Final = 30
+"""From this many rows on, a column that counts them is reported whatever its name."""
+_MOST_CLASSES: Final = 20
+"""With more distinct numbers than this, labels may be the targets of a regression."""
+
+Floats = npt.NDArray[np.floating[Any]]
+
+
+def remove_totals(table: TableFile, numeric: Sequence[str], decimal: str, classes: Collection[Any]) -> None:
+    """Remove a last row that is named as a total and holds the sums of the others.
+
+    Raises:
+        DataError: another row is named as a total or a mean, in any column.
+    """
+    if (found := _find_summary(table, classes)) is None:
+        return
+    values = np.column_stack([parse_numbers(table, each, decimal)[0] for each in numeric])
+    if found[0] == len(values) - 1 and _find_sums(values).any():
+        logger.warning("%s: skipped the last row, %r, which holds the sums of the others.", table.path, found[2])
+        for columns in table.columns, table.row_names:
+            columns.update({key: each[:-1] for key, each in columns.items()})
+        found = _find_summary(table, classes)
+    if found is not None:
+        row, column, name = found
+        hint = "Remove the row, or change this value if the row is a sample"
+        raise table.error(row, column, f"{name!r} looks like a row of totals", hint)
+
+
+def _find_summary(table: TableFile, classes: Collection[Any]) -> tuple[int, str, str] | None:
+    """Return the row, column and text of a cell that names a summary, and is not just a value of its column."""
+    for key, column in (table.columns | table.row_names).items():
+        if not pa.types.is_string(column.type):
+            continue
+        last = column[-1].as_py()
+        if _SUMMARY.fullmatch(last) and last not in classes and pc.sum(pc.equal(column, last)).as_py() == 1:
+            return len(column) - 1, key, last
+        is_total = pc.match_substring_regex(column, rf"(?i)^({_TOTAL}):?$")
+        if (row := pc.index(is_total, True).as_py()) >= 0 and column[row].as_py() not in classes:
+            others = column.filter(pc.invert(is_total))
+            if len(others) == len(others.unique()) >= _DISTINCT_ROWS:  # names of rows, and not categories
+                return row, key, column[row].as_py()
+    return None
+
+
+def _find_sums(values: Floats) -> npt.NDArray[np.bool_]:
+    """Return for each column whether its last value is the sum of two or more others that are not 0."""
+    above = np.nan_to_num(values[:-1], posinf=0, neginf=0)
+    is_sum = np.isclose(above.sum(axis=0, dtype=np.float64), values[-1], rtol=1e-4, atol=0)
+    found: npt.NDArray[np.bool_] = is_sum & (np.count_nonzero(above, axis=0) > 1) & (values[-1] != 0)
+    return found
+
+
+def warn_of_sums(table: TableFile, x: Floats, y: Floats) -> None:
+    """Warn if the last row holds the sums of all features and of the label, without a name that says so."""
+    if len(x) > 3 and _find_sums(y[:, None]).all() and (_find_sums(x) | (x[-1] == 0)).all() and x[-1].any():
+        logger.warning("%s: the last row holds the sums of the others, and is used as a sample. Remove it.", table.path)
+
+
+def warn_of_identifiers(features: Sequence[str], tables: Sequence[Floats], ignored: Sequence[str]) -> None:
+    """Warn of features that look like identifiers, from which a model can learn the site or the order of the rows."""
+    found = [name for at, name in enumerate(features) if _is_identifier(name, [x[:, at] for x in tables])]
+    if found:
+        text = "Columns that look like identifiers are used as features. Set ignore=%r, or list them in features=."
+        logger.warning(text, [*ignored, *found])
+
+
+def _is_identifier(name: str, columns: Sequence[Floats]) -> bool:
+    words = " ".join(re.findall(r"[^\W_]+|#", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
+    longest = max(columns, key=len)
+    if len(longest) >= _COUNTED_ROWS and longest[1] - longest[0] == 1 and (np.diff(longest) == 1).all():
+        return True
+    if (np.abs(longest - longest.round()) > 0).any():
+        return False
+    if _MAYBE_IDENTIFIER.fullmatch(words) and len(np.unique(longest)) == len(longest) >= _DISTINCT_ROWS:
+        return True
+    return _IDENTIFIER.fullmatch(words) is not None
+
+
+def warn_of_untrained(
+    test: TableFile, tested: npt.NDArray[Any], trained: Sequence[npt.NDArray[Any]], classes: Sequence[Any] | None
+) -> None:
+    """Warn of classes of the test file that no client has."""
+    known = np.unique(np.concatenate(trained))
+    if not classes and (known.dtype.kind == "f" or len(known) > _MOST_CLASSES):
+        return
+    if len(unknown := tested[~np.isin(tested, known)]):
+        names = [[classes[at] if classes else at for at in np.unique(each).tolist()] for each in (unknown, known)]
+        text = "%s: %d of %d rows have a label that no client has: %s. The clients have %s. Check the spelling."
+        logger.warning(text, test.path, len(unknown), len(tested), *map(list_names, names))
