@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from rolecall.sim.loop.loop import simulate
     from rolecall.testing.harness import simulation
 
-__version__ = "0.1.0"
+__version__ = "0.4.0"
 
 # Imported at first use, so that `import rolecall` stays quick: a role's module needs none of them.
 _LAZY = {

@@ -101,6 +101,13 @@ def test_a_saved_application_has_public_paths(module, tmp_path):
             assert sorted(path for path in paths if not is_public(path)) == []
 
 
+@pytest.mark.parametrize("module", sorted(ARCHITECTURES))
+def test_an_application_with_default_options_loads_from_its_file(module, tmp_path):
+    rc.save(importlib.import_module(module).app(make_model, "digits"), tmp_path / "app.yaml")
+    assert "$live" not in (tmp_path / "app.yaml").read_text()
+    assert rc.load(tmp_path / "app.yaml").roles
+
+
 def test_only_internal_paths_of_rolecall_are_shortened():
     assert public_path(f"{fedavg.Trainer.__module__}:Trainer.train") == "rolecall.architectures.base:Trainer.train"
     for path in ("rolecall.learn.models:MLP", "json:loads", "rolecall.app.files:merged", "rolecall.nowhere:x", "text"):

@@ -66,7 +66,9 @@ def test_a_run_directory_is_resumed(run, tmp_path):
 def test_a_checkpoint_resumes_to_the_model_of_an_uninterrupted_run(checkpoint, tmp_path, beside):
     copy = shutil.copytree(checkpoint, tmp_path / "checkpoints")
     history = rc.run_sync(beside("record").build(checkpoint.name, 5), checkpoints=copy, resume="last")
-    assert min(metric.values.get("round", 5) for metric in history.metrics if "trained" in metric.values) > 3
+    assert history.resumed_round == 3
+    if checkpoint.parents[1].name == "ccf39ca":  # later formats include the earlier metrics
+        assert min(metric.values.get("round", 5) for metric in history.metrics if "trained" in metric.values) > 3
     assert_close(history.final, rc.Tensors.load(checkpoint.parent / f"{checkpoint.name}-after-5.safetensors"))
 
 

@@ -153,12 +153,14 @@ def app(
     if isinstance(trainer, rc.RoleSpec) and "local_steps" in trainer.options and local_steps != LOCAL_STEPS:
         hint = "Give each setting in one place"
         raise ConfigError("local_steps", "the RoleSpec of the trainer overrides it", hint=hint)
-    options["rule"] = options.get("rule") or WeightedMean("equal")
     built = fedavg.app(model, data, lr=lr, trainer=trainer, **options)
     parameters = BuilderParameters("diloco")
     inner = {} if "local_steps" in getattr(trainer, "options", ()) else parameters.refer(local_steps=local_steps)
     outer = {} if has_own_outer else parameters.refer(outer_lr=outer_lr, outer_momentum=outer_momentum)
     built = structs.replace(built, name="diloco", parameters={**built.parameters, **parameters.values})
+    if options.get("rule") is None:  # given by its class, since an application file cannot hold an object
+        equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
+        built = rc.replace(built, "server/aggregator", rule=equal)
     if outer:
         element = rc.ElementSpec(OuterNesterov, options={"lr": outer["outer_lr"], "beta": outer["outer_momentum"]})
         built = rc.replace(built, "server/aggregator", optimizer=element)

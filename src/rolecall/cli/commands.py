@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from rolecall import __version__
 from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, new, node, run, shell, top, trace
 from rolecall.cli.options import report_failure
 from rolecall.core.files import open_standard_streams
@@ -74,9 +75,7 @@ def rolecall(
     Example:  rolecall run examples/fedavg/app.yaml --set rounds=5 --seed 7
     """
     if version:
-        from importlib import metadata
-
-        typer.echo(f"rolecall {metadata.version('rolecall')}")
+        typer.echo(f"rolecall {__version__}")
     elif context.invoked_subcommand is None:
         typer.echo(context.get_help())
 

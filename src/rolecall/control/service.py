@@ -11,7 +11,6 @@ import json
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager
-from importlib.metadata import version
 from typing import Any, Final
 
 import msgspec
@@ -19,6 +18,7 @@ from grpclib.const import Status
 from grpclib.events import RecvRequest
 from grpclib.exceptions import GRPCError
 
+from rolecall import __version__
 from rolecall.app.structure import calls
 from rolecall.control.log import LogBuffer
 from rolecall.core import errors
@@ -40,7 +40,6 @@ CHECK_MOVE: Final = "check_move"
 _PREFIX: Final = "/rolecall.v1.Admin/"
 _HELLO: Final = f"{_PREFIX}Hello"
 _NONCE_BYTES_MAX: Final = 64
-_RELEASE: Final = version("rolecall")
 _TEXT_MAX: Final = 4_000
 _PAST_MAX: Final = 10_000
 _STATUSES: Final[tuple[tuple[type[Exception], Status], ...]] = (
@@ -115,7 +114,7 @@ class ControlService(proto.AdminBase):
         handle, secret = self._handle(), self._admission.secret
         return proto.HelloReply(
             node=self._name,
-            release=_RELEASE,
+            release=__version__,
             nonce=self._admission.nonce,
             proof=node_proof(secret, hello_request.nonce) if secret is not None else b"",
             nodes=handle.names,

@@ -21,6 +21,7 @@ import anyio.to_thread
 import msgspec
 from packaging.requirements import InvalidRequirement, Requirement
 
+from rolecall import __version__
 from rolecall.app.spec import Containers
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.engines.launchers.docker.client import DOCKER_ERRORS, REASON_CHARACTERS, DockerError, reason_of
@@ -94,7 +95,7 @@ async def _built(docker: aiodocker.Docker, spec: Containers) -> str:
         encoding="gzip",
         tag=tag,
         buildargs={"BASE": spec.base, **await anyio.to_thread.run_sync(_proxies)},
-        labels={"rolecall": version("rolecall")},
+        labels={"rolecall": __version__},
         stream=True,
         forcerm=True,
     )
