@@ -70,7 +70,7 @@ def test_a_header_may_hold_numbers(header, label, options):
     "content",
     [
         "1,0.5,9,0\n0,2,8,1\n",
-        "\n1;0,5;9;0;\r\n\r\n0;2;8;1;\r\n",
+        "sep=;\nTitle;;;\n\n1;0,5;9;0\r\n\r\n0;2;8;1\r\n",
         "1  0.5  9  0\n0  2  8  1",
         "|a title\n1, 0.5, 9, 0\n0, 2, 8, 1\n",
         "1\t0.5\t9\t0\r0\t2\t8\t1\r".encode("utf-16"),
@@ -93,6 +93,9 @@ def test_mistakes_with_positions_are_named():
         read_tables(file, -1, header=False, features=[0, 2])
     with pytest.raises(DataError, match=r"remove it from features=\.$"):
         read_tables(file, 2, header=False, features=[1])
+    with pytest.raises(DataError, match="its rows end with ',', so it is unclear which column is -1"):
+        read_tables(write("b.csv", "1,2,\n3,4,\n"), -1, header=False)
+    assert values(read_tables("b.csv", 1, header=False)[0]) == ([[1], [3]], [2, 4])
     with pytest.raises(ConfigError, match="header is 0"):
         read_tables(file, 2, header=0)
 

@@ -56,10 +56,15 @@ class TableFile:
     """The columns of row names that pandas and R write, by their position from 1."""
     is_numbered: bool = False
     """Whether the file has no header, so that its columns are named by their positions."""
+    ends_empty: bool = False
+    """Whether the rows of such a file end with a separator, after which there may be a column without values."""
 
     def find(self, name: str) -> str | None:
         """Return how the file spells a column, whose case and spacing may differ."""
         if self.is_numbered and re.fullmatch(r"-\d{1,9}", name):
+            if self.ends_empty:
+                problem = f"its rows end with {self.separator!r}, so it is unclear which column is {name}"
+                raise DataError(self.path, problem, "Give the position from 0")
             name = str(len(self.columns) + int(name))
         return find_name(name, self.columns)
 
@@ -222,11 +227,12 @@ def _number_columns(table: TableFile, text: str) -> list[str]:
     filled = sum(bool(line.strip(_PADDING)) for line in lines)
     for separator in (table.options and table.options.separator) or "\t;|, ":  # a comma may mark decimals
         rows = [_split_line([line], separator)[0] for line in lines]
-        is_row = [len(cells) > 1 and any(cells) for cells in rows]
+        is_row = [any(cells[1:]) or (len(cells) > 1 and bool(_NUMBER.fullmatch(cells[0]))) for cells in rows]
         if 2 * sum(is_row) >= filled and any(is_row):
             table.separator, table.header_line, table.is_numbered = separator, is_row.index(True), True
             table.body = text[sum(map(len, lines[: table.header_line])) :]
             width = max(at + 1 for cells in rows[table.header_line :] for at, cell in enumerate(cells) if cell)
+            table.ends_empty = separator != " " and len(rows[table.header_line]) > width
             return [str(at) for at in range(width)]
     raise DataError(table.path, "it has no rows of two or more values", table.advise("Export it again", "separator="))
 

@@ -21,7 +21,6 @@ from typing import Any, Final, TypeAlias
 from rolecall.core.context import HERE
 from rolecall.core.randomness import lend
 from rolecall.sim.loop.tasks import Arrange, Endless, Stuck, task_of
-from rolecall.wire.link.timers import DAEMON
 
 # --------------------------------------------------------------------------------------------------------------- queue
 
@@ -236,10 +235,6 @@ class Scheduler:
         self._idle_s = 0.0
         self._held: dict[str | None, list[asyncio.Handle]] = {}
         self._collector = Collector()
-
-    def arrive_at(self, when_s: float, target: Delivery) -> None:
-        """Call `target.arrive` at a time of the world; this cannot be cancelled."""
-        self.timers.add(when_s, target, DAEMON_ARRIVAL if DAEMON.get() else ARRIVAL)
 
     def pause(self, node: str) -> None:
         """Hold back all callbacks of a node until `resume`."""
