@@ -1,23 +1,45 @@
 """A pytest plugin that runs tests on the emulated GPU: `pytest -p tests.on_emulated_gpu PATHS`.
 
-Each `TorchModel` of the test process that is given no `device=` computes on it, and the tests in `tests/gpu` are
-collected. A device cannot be removed from a process, so these tests need a pytest command of their own.
+A `TorchModel` that is given no `device=` gets `device="auto"`, and the tests in `tests/gpu` are collected. Models with
+`train=` or `evaluate=` keep the CPU, since such a function has to move its batches itself. A device cannot be removed
+from a process, so these tests need a pytest command of their own.
 """
 
 from __future__ import annotations
 
+from functools import wraps
+
 import pytest
 
-from rolecall.learn.pytorch import devices
+from rolecall.learn import TorchModel
 
-from . import emulated_gpu
+from . import emulated_gpu  # noqa: F401 (registers the device)
+
+ONLY_ON_CPU = {
+    "the device has no sparse tensors": ["sparse_embeddings", "sparse_adam", "sparse_gradients"],
+    "the device has no autocast": ["test_mixed_precision_computes_in_bfloat16"],
+    "an optimization of the CPU": ["test_torch_layout.py", "test_a_slow_test_has_several_threads"],
+}
+"""Why tests are skipped, with parts of their ids."""
+
+
+def pytest_collection_modifyitems(items):
+    for item in items:
+        for reason, parts in ONLY_ON_CPU.items():
+            if any(part in item.nodeid for part in parts):
+                item.add_marker(pytest.mark.skip(reason=reason))
 
 
 @pytest.fixture(autouse=True, scope="session")
 def _emulated_gpu_is_default():
-    checked_device = devices.checked_device
+    construct = TorchModel.__init__
+
+    @wraps(construct)
+    def construct_on_gpu(self, *args, **options):
+        if not any(options.get(name) for name in ("device", "train", "evaluate")):
+            options["device"] = "auto"
+        construct(self, *args, **options)
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            devices, "checked_device", lambda choice, module: checked_device(choice or emulated_gpu.DEVICE, module)
-        )
+        patch.setattr(TorchModel, "__init__", construct_on_gpu)
         yield

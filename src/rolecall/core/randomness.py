@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from functools import cache, partial
 from types import coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
@@ -61,35 +62,60 @@ def _torch() -> _Generator | None:
     return _Generator(torch.get_rng_state, torch.set_rng_state, seed, lambda: seed(torch.Generator().initial_seed()))
 
 
-def _cuda() -> _Generator | None:
-    """Return the generators of all GPUs, once this process computes on any."""
-    cuda: Any = getattr(sys.modules.get("torch"), "cuda", None)
-    if not hasattr(cuda, "is_initialized") or not cuda.is_initialized():
-        return None
-    return _Generator(cuda.get_rng_state_all, cuda.set_rng_state_all, cuda.manual_seed_all, cuda.seed_all)
-
-
-def _mps() -> _Generator | None:
-    """Return the generator of Apple's GPUs, where torch is built for them."""
+def find_accelerator_type() -> str | None:
+    """Return the type of GPU that the imported torch is built for, such as "cuda", without starting its driver."""
     torch: Any = sys.modules.get("torch")
-    if not hasattr(torch, "set_rng_state") or not torch.backends.mps.is_built():
+    if not hasattr(torch, "set_rng_state") or not hasattr(torch, "accelerator"):
         return None
-    return _Generator(torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed, torch.mps.seed)
+    if str(torch.__version__).startswith("2.6."):  # whose `current_accelerator` starts the driver, or raises
+        built = {"cuda": torch.backends.cuda.is_built(), "mps": torch.backends.mps.is_built(), "xpu": torch.version.xpu}
+        return next((name for name, is_built in built.items() if is_built), None)
+    found = torch.accelerator.current_accelerator()
+    return None if found is None else str(found.type)
+
+
+def _accelerator() -> _Generator | None:
+    """Return the generators of all GPUs."""
+    kind = find_accelerator_type()
+    return None if kind is None else _make_gpu_generator(kind)
+
+
+@cache
+def _make_gpu_generator(kind: str) -> _Generator | None:
+    """Wrap the generators of a back end such as `torch.cuda`, without starting it.
+
+    A back end starts with its first tensor. Until then it has no state to read, but remembers a seed. The state None
+    stands for that, and is restored as the seed of the CPU's generator: `torch.manual_seed` gives both the same one.
+    """
+    torch: Any = sys.modules["torch"]
+    backend: Any = getattr(torch, kind, None)
+    seed = getattr(backend, "manual_seed_all", None) or getattr(backend, "manual_seed", None)
+    if seed is None or not hasattr(backend, "set_rng_state"):
+        return None
+    if kind == "cuda" and not backend.device_count():  # torch's default build; remembering a seed takes time
+        return None
+    suffix = "_all" if hasattr(backend, "set_rng_state_all") else ""
+    read, write = getattr(backend, f"get_rng_state{suffix}"), getattr(backend, f"set_rng_state{suffix}")
+    has_started = getattr(backend, "is_initialized", lambda: True)
+
+    def restore(state: Any) -> object:
+        return seed(torch.initial_seed()) if state is None else write(state)
+
+    return _Generator(lambda: read() if has_started() else None, restore, seed, partial(restore, None))
 
 
 _KNOWN: Final[dict[str, Callable[[], _Generator | None]]] = {
     "random": lambda: _PYTHON,
     "numpy": _numpy,
     "torch": _torch,
-    "cuda": _cuda,
-    "mps": _mps,
+    "accelerator": _accelerator,  # after "torch", whose seed it may read
 }
 GENERATORS: Final = tuple(_KNOWN)
 
 
 def _generators(names: Collection[str]) -> dict[str, _Generator]:
     """Return the generators of these names that there are in this process."""
-    return {name: found for name in names if (found := _KNOWN[name]()) is not None}
+    return {name: found for name, find in _KNOWN.items() if name in names and (found := find()) is not None}
 
 
 def states() -> dict[str, str]:

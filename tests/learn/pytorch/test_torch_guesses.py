@@ -15,7 +15,7 @@ import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.errors import CallerError
 from rolecall.learn import MLP, ArrayDataset, TorchModel
-from rolecall.learn.pytorch import batching, devices, notices
+from rolecall.learn.pytorch import devices, notices
 
 RNG = np.random.default_rng(0)
 LABELS = np.arange(40) % 2
@@ -253,19 +253,6 @@ def test_a_task_that_our_loops_cannot_do_names_the_options(task):
 
 
 # ------------------------------------------------------------------------------------------------------------- devices
-
-
-def test_the_trial_pass_runs_on_the_chosen_device(monkeypatch):
-    seen = []
-
-    class Noting(nn.Linear):
-        def forward(self, x):
-            seen.append((x.device.type, self.weight.device.type))
-            return super().forward(x)
-
-    monkeypatch.setattr(batching, "device_here", torch.device)  # `meta` is the one other device that all machines have
-    batching.Batching(Noting(4, 2), None, (), "meta").stream(DATA, seed=0)
-    assert seen == [("meta", "meta")]
 
 
 def test_one_thread_at_a_time_computes_on_apples_gpus():

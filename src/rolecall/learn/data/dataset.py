@@ -76,7 +76,7 @@ class ArrayDataset:
 
     def subset(self, indices: npt.ArrayLike) -> ArrayDataset:
         """Return the samples at `indices`, in that order (a copy)."""
-        at = np.asarray(indices)
+        at = to_numpy(indices)
         at = at if at.size else at.astype(np.int64)  # an empty list is an array of floats to numpy
         users = None if self.users is None else self.users[at]
         part = ArrayDataset(self.x[at], self.y[at], self.classes, users=users, name=self.name)
@@ -104,9 +104,18 @@ def as_float(x: Array) -> Array:
     return x
 
 
+def to_numpy(values: Any, dtype: npt.DTypeLike | None = None) -> Array:
+    """Return `np.asarray(values, dtype)`, also for a tensor of torch on any device, or a list of such tensors."""
+    if hasattr(values, "detach"):
+        values = values.numpy(force=True)
+    elif isinstance(values, list | tuple) and values and hasattr(values[0], "detach"):
+        values = [to_numpy(value) for value in values]
+    return np.asarray(values, dtype)
+
+
 def as_numbers(values: npt.ArrayLike, what: str) -> Array:
     """Return samples or labels, which `what` names, as numbers; raise `CallerError` for text and times."""
-    array = _unpacked(np.asarray(values))
+    array = _unpacked(to_numpy(values))
     if array.dtype.kind in "biuf":
         return array
     found = {"U": "text", "S": "text", "O": "Python objects"}.get(array.dtype.kind, str(array.dtype))
@@ -121,7 +130,7 @@ def class_labels(y: npt.ArrayLike) -> Array | None:
 
     Labels may be whole numbers (as floats too), text, a column (n, 1) of either, or one-hot rows.
     """
-    array = _unpacked(np.asarray(y))
+    array = _unpacked(to_numpy(y))
     if array.dtype.kind == "O" and all(isinstance(label, str) for label in array.flat):
         array = array.astype(str)
     if array.ndim == 2 and array.shape[1] > 1 and array.dtype.kind in "biuf":
@@ -146,7 +155,7 @@ def _unpacked(array: Array) -> Array:
 
 
 def _read_only(values: npt.ArrayLike) -> npt.NDArray[Any]:
-    view = _unpacked(np.asarray(values)).view()
+    view = _unpacked(to_numpy(values)).view()
     view.flags.writeable = False
     return view
 

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import ConfigError, nearest
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, as_float, as_numbers, class_labels
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, as_float, as_numbers, class_labels, to_numpy
 
 __all__ = ("Partition", "partition")
 
@@ -64,7 +64,7 @@ def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: 
     given = list(function(data, parts, np.random.default_rng([seed % 2**64, parts])))
     if len(given) != parts:
         raise ConfigError(where, f"it returned {len(given)} parts for {parts} clients", hint="Return one for each")
-    found = [np.asarray(part) for part in given]
+    found = [to_numpy(part) for part in given]
     for number, part in enumerate(found, 1):
         if not part.size:
             raise ConfigError(where, f"client {number} gets no sample", hint="Give each at least one")
@@ -230,7 +230,7 @@ def _by_user(
         raise ConfigError(where, f"the dataset {what}", hint=hint)
     if np.shape(of) != (samples,):
         raise ConfigError(where, f"users are {[*np.shape(of)]} for {samples} samples", hint="Give one for each")
-    known, numbers = np.unique(np.asarray(of), return_inverse=True)
+    known, numbers = np.unique(to_numpy(of), return_inverse=True)
     if len(known) < parts:
         raise ConfigError(where, f"{len(known)} users are too few for {parts} parts")
     part_of_user = np.empty(len(known), np.int64)
@@ -295,7 +295,7 @@ def _positive(where: str, text: str, name: str) -> float:
 
 
 def _classes(where: str, labels: Any) -> npt.NDArray[Any]:
-    given = np.asarray(labels)
+    given = to_numpy(labels)
     found = class_labels(given)
     if found is None:
         raise ConfigError(

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from rolecall.core.randomness import GENERATORS, PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import resolve_batch_size
-from rolecall.learn.pytorch.devices import CPU, Device, device_here, exclusive
+from rolecall.learn.pytorch.devices import CPU, Device, device_here
+from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
-from rolecall.learn.pytorch.module_pool import DrawStream, checksums_of_constants, constants_of, draws
-from rolecall.learn.pytorch.modules import duplicate
+from rolecall.learn.pytorch.module_pool import DrawStream, ModulePool, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
@@ -37,6 +37,9 @@ class Batching:
         own: in which modes, training (True) or testing (False), a function of the user's computes, which may draw.
         device: where the module is tried.
     """
+
+    pool: ModulePool
+    """Lends the copies that are tried; the model sets it."""
 
     def __init__(self, module: nn.Module, uses_rng: bool | None, own: Collection[bool], device: Device) -> None:
         self._module, self._order, self._device = module, BatchOrder(), device
@@ -180,21 +183,21 @@ class Batching:
             shapes = tuple(tuple(leaf.shape) for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor))
             if shapes not in self._flops:
                 self._flops[shapes] = None
-                with PrivateRandom(0).drawing(once=True), self._trial_copy() as module:
-                    moved = tree_map_only(torch.Tensor, lambda value: value.to(device_here(self._device)), inputs)
-                    self._flops[shapes] = count_flops(module, moved) / 2 or None
+                for device in dict.fromkeys((CPU, device_here(self._device))):  # the fused kernels of GPUs count as 0
+                    with suppress(Exception), self.pool.trial_copy(device) as module:
+                        moved = tree_map_only(torch.Tensor, partial(torch.Tensor.to, device=device), inputs)
+                        with PrivateRandom(0).drawing(once=True):
+                            self._flops[shapes] = count_flops(module, moved) / 2 or None
+                        break
             return self._flops[shapes]
         return None
 
-    @contextmanager
-    def _trial_copy(self) -> Iterator[nn.Module]:
+    def _trial_copy(self) -> AbstractContextManager[nn.Module]:
         """Give a copy of the module on the chosen device: some layers have no kernel for the processor."""
-        device = device_here(self._device)
-        with exclusive(device):
-            yield duplicate(self._module).to(device)
+        return self.pool.trial_copy(device_here(self._device))
 
 
 def has_hooks(module: nn.Module) -> bool:
     """Return whether a module has forward hooks other than torch's own, such as those of `weight_norm`."""
-    tables = (table for part in module.modules() for table in (part._forward_hooks, part._forward_pre_hooks))
-    return any(not str(getattr(hook, "__module__", "")).startswith("torch.") for of in tables for hook in of.values())
+    hooks = (hook for part in module.modules() for hook in list_forward_hooks(part))
+    return any(not str(getattr(hook, "__module__", "")).startswith("torch.") for hook in hooks)

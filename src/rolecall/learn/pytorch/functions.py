@@ -15,6 +15,7 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
+from rolecall.learn.pytorch.internals import count_writes
 from rolecall.learn.pytorch.lightning import is_lightning_module
 from rolecall.learn.pytorch.optimizers import Steering
 
@@ -82,7 +83,7 @@ def trained_by(
     Raises `CallerError` where that is a mistake for sure, and where `steering` could not be applied.
     """
     trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
-    before = {name: (parameter.detach().clone(), parameter._version) for name, parameter in trained.items()}
+    before = {name: (parameter.detach().clone(), count_writes(parameter)) for name, parameter in trained.items()}
     if not is_lightning_module(module):  # `Trainer.fit` leaves a layer in evaluation mode, such as a frozen backbone
         module.train()
     with steering.of_any_optimizer():
@@ -92,7 +93,7 @@ def trained_by(
     now = dict(module.named_parameters())
     if any(name not in now or not torch.equal(now[name].to(value), value) for name, (value, _) in before.items()):
         steering.require_steps()
-    elif context.lr and trained and all(now[name]._version == version for name, (_, version) in before.items()):
+    elif context.lr and trained and all(count_writes(now[name]) == version for name, (_, version) in before.items()):
         _report_unchanged(steering, context, has_gradients=any(value.grad is not None for value in trained.values()))
     return found
 

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from rolecall.core.randomness import PrivateRandom
+from rolecall.learn.pytorch.internals import may_be_compiled, may_be_in_vmap, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.module_pool import memories
 from rolecall.learn.pytorch.reading import Inputs, run
 
@@ -128,7 +128,7 @@ def may_gain(module: nn.Module) -> bool:
     parts = [*module.modules()]
     if any(isinstance(part, torch.jit.ScriptModule | nn.MultiheadAttention) for part in parts):
         return False
-    if any(hasattr(part, "_orig_mod") or part._compiled_call_impl is not None for part in parts):
+    if any(map(may_be_compiled, parts)):
         return False
     return any(isinstance(part, nn.Conv2d) for part in parts) and torch.backends.mkldnn.is_available()  # type: ignore[no-untyped-call]
 
@@ -174,7 +174,7 @@ def pool_channels_last(module: nn.Module) -> Iterator[None]:
 def _max_pool(layer: nn.MaxPool2d, input: Tensor) -> Any:
     if layer.return_indices or input.ndim != 4 or not _is_plain(input) or input.shape[1] < _POOLED_CHANNELS:
         return nn.MaxPool2d.forward(layer, input)
-    if torch._C._are_functorch_transforms_active():  # `vmap` has no `channels_last`
+    if may_be_in_vmap():  # `vmap` has no `channels_last`
         return nn.MaxPool2d.forward(layer, input)
     converted = input.detach().contiguous(memory_format=torch.channels_last)
     window = (layer.kernel_size, layer.stride, layer.padding, layer.dilation)

@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import cache
 from importlib import import_module
 from types import MethodType
 from typing import Any, Final, NamedTuple, cast
@@ -22,6 +23,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import as_number
 from rolecall.learn.model import NO_TENSORS, TrainingContext
 from rolecall.learn.pytorch.devices import CPU
+from rolecall.learn.pytorch.frozen_weights import compute_checksums
 from rolecall.learn.pytorch.lightning_optimizers import Optimization
 from rolecall.learn.pytorch.loaders import EpochSampler
 from rolecall.learn.pytorch.notices import warn_once
@@ -175,14 +177,14 @@ class _GradientKeeper(torch.optim.Optimizer):
     def step(self, closure: Any = None) -> Any:
         loss = closure()
         parameters = self.param_groups[0]["params"]
-        self.gradients = [None if each.grad is None else each.grad.to(CPU, copy=True) for each in parameters]
+        self.gradients = [None if each.grad is None else each.grad.clone() for each in parameters]
         return loss
 
 
 def compute_gradients(
     technique: Technique, module: nn.Module, loader: DataLoader[Any], context: TrainingContext
 ) -> float | None:
-    """Leave the gradients of one step of `Trainer.fit` in the module, which moves to the CPU; return the loss.
+    """Leave the gradients of one step of `Trainer.fit` in the module; return the loss.
 
     Raises `ConfigError` for a module that changes its parameters by itself: gradients could not tell that to others.
     """
@@ -191,15 +193,14 @@ def compute_gradients(
         problem = f"{name} makes its own optimizer steps, and this architecture exchanges gradients"
         raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    before = [parameter.detach().to(CPU, copy=True) for parameter in trained]
+    before = compute_checksums(trained)
     keeper = _GradientKeeper(trained)
     vars(module)["configure_optimizers"] = lambda: keeper
     measured = _fit(module, loader, context, technique._replace(clip_norm=None), {})  # the mean gradient is clipped
-    module.cpu()
-    for parameter, value, gradient in zip(trained, before, keeper.gradients, strict=True):
-        if not torch.allclose(parameter, value, rtol=0, atol=0, equal_nan=True):
-            problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
-            raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
+    if compute_checksums(trained) != before:
+        problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
+        raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
+    for parameter, gradient in zip(trained, keeper.gradients, strict=True):
         parameter.grad = gradient
     return measured.get("loss")
 
@@ -308,11 +309,16 @@ def _trainer(
     """Return a `Trainer` for one device that writes no files and prints nothing."""
     package = _package_of(module)
     environments = import_module(f"{package.__name__}.plugins.environments")
+    plugins = [environments.LightningEnvironment()]  # a client is no rank of a Slurm job
+    if technique.autocast:
+        plugins.append(package.plugins.MixedPrecision("bf16-mixed", device.type))
+    strategy, other_accelerator = _define_device_classes(package)
+    is_known = device.type in ("cpu", "cuda", "mps")
     return package.Trainer(
-        accelerator=device.type,
-        devices=[device.index] if device.index else 1,
-        precision="bf16-mixed" if technique.autocast else None,
-        plugins=[environments.LightningEnvironment()],  # a client is no rank of a Slurm job
+        accelerator=device.type if is_known else other_accelerator(),
+        devices=[device.index] if device.index and is_known else 1,
+        strategy=strategy(device),
+        plugins=plugins,
         callbacks=[package.callbacks.LambdaCallback(**each) for each in hooks],
         logger=import_module(f"{package.__name__}.loggers.logger").DummyLogger(),
         enable_checkpointing=False,
@@ -321,6 +327,23 @@ def _trainer(
         num_sanity_val_steps=0,
         **options,
     )
+
+
+@cache
+def _define_device_classes(package: Any) -> tuple[type, type]:
+    """Return a strategy for one device, and an accelerator for the types of device that Lightning does not know."""
+
+    class StayOnDevice(package.strategies.SingleDeviceStrategy):  # type: ignore[misc]
+        def teardown(self) -> None:
+            """Leave the module where it is: moving it to the CPU would copy its frozen weights after each call."""
+            self.precision_plugin.teardown()
+            self.accelerator.teardown()
+
+    class OtherAccelerator(package.accelerators.CPUAccelerator):  # type: ignore[misc]
+        def setup_device(self, device: torch.device) -> None:
+            """Accept any device; the strategy moves the module and the batches."""
+
+    return StayOnDevice, OtherAccelerator
 
 
 def _plain_names(logged: Mapping[str, Any]) -> dict[str, float]:

@@ -21,7 +21,7 @@ from torch.utils.data import Dataset as TorchData
 
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.randomness import lend
-from rolecall.learn.data.dataset import Dataset, Indices
+from rolecall.learn.data.dataset import Dataset, Indices, to_numpy
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.data.streams import SampleStream
@@ -200,7 +200,7 @@ class ClientSubset(Subset[Any]):
     def __init__(self, data: ItemDataset) -> None:
         items, indices = data.items, data.indices
         while type(items) is Subset:
-            indices = np.asarray(items.indices, np.int64)[indices]
+            indices = to_numpy(items.indices, np.int64)[indices]
             items = items.dataset
         vars(self).update(dataset=items, indices=indices.tolist(), _data=data)
 
@@ -256,7 +256,7 @@ class ArraySamples(TensorDataset):
         return len(self._indices)
 
     def __getitem__(self, index: Any) -> Any:
-        at = self._indices[np.asarray(index) if isinstance(index, torch.Tensor) else index]
+        at = self._indices[to_numpy(index) if isinstance(index, torch.Tensor) else index]
         return self._reader.read(at) if at.ndim else self.__getitems__([int(index)])[0]
 
     def __getitems__(self, indices: list[int]) -> list[Any]:

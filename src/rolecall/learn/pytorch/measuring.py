@@ -8,10 +8,10 @@ from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_map_only
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.learn.metrics import as_number, metrics_fault
+from rolecall.learn.pytorch.internals import tree_map_only
 from rolecall.learn.pytorch.losses import Criterion, described
 
 

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from rolecall.learn.pytorch.devices import Device
     from rolecall.learn.pytorch.entries import Patterns
+    from rolecall.learn.pytorch.frozen_weights import FrozenWeights
     from rolecall.learn.pytorch.functions import Function
     from rolecall.learn.pytorch.losses import Criterion, Loss
     from rolecall.learn.pytorch.measuring import Metrics
@@ -192,6 +193,7 @@ class TorchModel:
         """The module with the current parameters. Do not modify it."""
         self._unshare()
         self._changed = "anything"
+        self._copies.frozen.allow_changes()
         return self._module
 
     @property
@@ -282,6 +284,7 @@ class TorchModel:
         """Return a copy of the module's whole state, including the entries that are not sent."""
         if self._loaded is not None:
             return self.whole(self._loaded)
+        self._copies.frozen.require_unchanged(self._module)
         return self._entries.state(self._module, self._entries.whole)
 
     def restore(self, state: Tensors) -> None:
@@ -303,6 +306,7 @@ class TorchModel:
         self._checked(params, "params")
         if len(params) == len(self._entries.whole):
             return params
+        self._copies.frozen.require_unchanged(self._module)
         with self._copies.borrowed(params) as module:
             return self._entries.state(module, self._entries.whole)
 
@@ -430,7 +434,7 @@ class TorchModel:
         first = steps.start if isinstance(steps, range) else 0
         batches = self._batching.epochs(data, self._number_batches(steps), context.batch_size, seed)
         stream = self._batching.stream(data, seed, first)
-        with self._borrowed(personal(params, memory), data, reuse=False) as module:
+        with self._borrowed(personal(params, memory), data, may_write=True) as module:
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first, stream=stream)
             steering = Steering(module, self._entries.shared, mu, control)
             with stream.drawing():
@@ -491,7 +495,7 @@ class TorchModel:
         numbers = self._number_batches(range(step, step + 1)) or ()
         batches = [self._batching.batch(data, batch_size, number, seed) for number in numbers]
         stream, shared = self._batching.stream(data, seed, step), self._entries.shared
-        with self._borrowed(params, data, reuse=False) as module, stream.drawing():
+        with self._borrowed(params, data, may_write=True) as module, stream.drawing():
             loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step, stream=stream)
             loss = lightning.compute_gradients(self._technique, module, loader, context)
             values = training.read_gradients(module, shared)
@@ -592,7 +596,7 @@ class TorchModel:
         size = loader_batch_size(data) or TEST_BATCH
         context = TrainingContext.of(data, size, self._device_here, round=0, epochs=1, lr=0.0, seed=0)
         batches, stream = in_order(len(data), size), self._batching.stream(data, seed=0, training=False)
-        with self._borrowed(params, data, reuse=False) as module, stream.drawing():
+        with self._borrowed(params, data, may_write=True) as module, stream.drawing():
             loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0, stream=stream)
             found = measured_by("evaluate", function, module.eval(), loader, context)
         return Score(found.pop("accuracy", math.nan), found.pop("loss", math.nan), len(data), found)
@@ -662,11 +666,12 @@ class TorchModel:
 
     def _unshare(self, *, with_frozen: bool = False) -> None:
         """Take a copy of a shared module, before it is changed or handed out."""
-        from rolecall.learn.pytorch.module_pool import in_common
+        from rolecall.learn.pytorch.frozen_weights import in_common
         from rolecall.learn.pytorch.modules import duplicate
 
-        if not self._is_shared:
+        if not self._is_shared and not with_frozen:
             return
+        with_frozen |= self._copies.frozen.is_private
         memo = {} if with_frozen else in_common(self._module, self._entries.changing)
         self._module = duplicate(self._module, memo)
         self._batching = copy.deepcopy(self._batching, memo)
@@ -674,40 +679,52 @@ class TorchModel:
             self._module.load_state_dict(self._loaded.torch(), strict=False)
         self._is_shared = False
         self._loaded = None
-        self._reset()
+        self._reset(self._make_frozen(is_private=True) if with_frozen else self._copies.frozen)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Return a model of its own, which shares frozen parameters, and the copies that compute."""
-        from rolecall.learn.pytorch.module_pool import in_common
+        from rolecall.learn.pytorch.frozen_weights import in_common
         from rolecall.learn.pytorch.modules import duplicate
 
         self._unshare()
         made = memo[id(self)] = type(self).__new__(type(self))
-        memo.update(in_common(self._module, self._entries.changing))
+        is_private = self._copies.frozen.is_private
+        memo.update({} if is_private else in_common(self._module, self._entries.changing))
         memo[id(self._make)] = self._make
         duplicate(self._module, memo)
         vars(made).update({name: copy.deepcopy(value, memo) for name, value in vars(self).items()})
+        if is_private:
+            made._reset(made._make_frozen(is_private=True))
         return made
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_make": None}  # a run has called `for_run` before it sends the model
 
-    def _reset(self) -> None:
-        """Compute with copies of the module as it is now."""
+    def _reset(self, frozen: FrozenWeights | None = None) -> None:
+        """Compute with copies of the module as it is now; `frozen` is given if its frozen parameters are not new."""
         from rolecall.learn.pytorch.module_pool import ModulePool
 
-        self._copies, self._spec = ModulePool(self._module, self._entries), self.parameters().spec
+        self._copies = self._batching.pool = ModulePool(self._module, self._entries, frozen or self._make_frozen())
+        self._spec = self.parameters().spec
 
-    def _borrowed(self, params: Tensors, data: Dataset, *, reuse: bool = True) -> AbstractContextManager[nn.Module]:
+    def _make_frozen(self, *, is_private: bool = False) -> FrozenWeights:
+        from rolecall.learn.pytorch.frozen_weights import FrozenWeights
+
+        has_functions = bool(self._batching.settings[1])
+        return FrozenWeights(self._module, self._entries.changing, has_functions=has_functions, is_private=is_private)
+
+    def _borrowed(
+        self, params: Tensors, data: Dataset, *, may_write: bool = False
+    ) -> AbstractContextManager[nn.Module]:
         """Return a copy of the module in the state `params`, the calling thread's own for as long."""
         from rolecall.learn.pytorch import training
 
         self.check(data)
         self._checked(params, "params")
         training.one_thread()
-        if self._is_shared and self._batching.writes_constants(data):
+        if (self._is_shared or not self._copies.frozen.is_private) and self._batching.writes_constants(data):
             self._unshare(with_frozen=True)
-        return self._copies.borrowed(params, self._device_here, reuse=reuse)
+        return self._copies.borrowed(params, self._device_here, may_write=may_write)
 
     @property
     def _device_here(self) -> torch.device:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
@@ -18,8 +18,10 @@ from rolecall.core.errors import CallerError
 from rolecall.core.randomness import PrivateRandom, states
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
+from rolecall.learn.pytorch import internals
 from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries
+from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_checksums
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.reading import Inputs, run
 
@@ -50,7 +52,7 @@ def draws(module: nn.Module, inputs: Inputs) -> tuple[str, ...]:
         before = states()
         run(module, inputs)
         found = tuple(name for name, state in states().items() if state != before.get(name))
-        of_torch = ("torch", "cuda", "mps")  # other clients may compute on another device
+        of_torch = ("torch", "accelerator")  # other clients may compute on another device
         return tuple(dict.fromkeys((*found, *of_torch))) if set(found) & set(of_torch) else found
 
 
@@ -70,20 +72,18 @@ class ModulePool:
     counts its calls or has a random generator of its own is therefore copied anew for each borrower, and behaves as if
     it were used for the first time.
 
-    Parameters that are frozen, and so the same everywhere, lie in memory once, and once on each GPU. Copies of a pool
-    are the pool itself.
+    Frozen parameters are shared, as `FrozenWeights` describes. Copies of a pool are the pool itself.
     """
 
-    def __init__(self, module: nn.Module, entries: Entries) -> None:
-        self._module, self._changing = module, entries.changing
+    def __init__(self, module: nn.Module, entries: Entries, frozen: FrozenWeights) -> None:
+        self._module, self._changing, self.frozen = module, entries.changing, frozen
         self._own = entries.state(module, {**entries.local, **entries.own})
         self._idle = dict[torch.device, list[_Copy]]()
-        self._elsewhere = dict[torch.device, nn.Module]()
         self._entries = entries
         self._initial: weakref.ref[Tensors] | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_idle": {}, "_elsewhere": {}, "_initial": None}  # made again where they are needed
+        return {**vars(self), "_idle": {}, "_initial": None}  # made again where they are needed
 
     def __deepcopy__(self, memo: object) -> Self:
         return self
@@ -101,48 +101,48 @@ class ModulePool:
         return self._own | params if self._own else params
 
     @contextmanager
-    def borrowed(self, params: Tensors, device: torch.device = CPU, *, reuse: bool = True) -> Iterator[nn.Module]:
+    def borrowed(
+        self, params: Tensors, device: torch.device = CPU, *, reuse: bool = True, may_write: bool = False
+    ) -> Iterator[nn.Module]:
         """Lend a copy in the state `params`, the rest as at the start; one whose borrower fails is thrown away.
 
         So is one that is not to be used again, since its borrower may freeze layers, add hooks and the like.
+        `may_write` says that the borrower is a user's function, which may also write to frozen parameters.
         """
         with exclusive(device):
-            yield from self._lend(self.completed(params), device, reuse)
+            yield from self._lend(self.completed(params), device, reuse, may_write)
 
-    def _lend(self, values: Tensors, device: torch.device, reuse: bool) -> Iterator[nn.Module]:
+    def _lend(self, values: Tensors, device: torch.device, reuse: bool, may_write: bool) -> Iterator[nn.Module]:
         if len(values) != len(self._changing):  # what is frozen is to be other than everywhere
             module = duplicate(self._module)
             module.load_state_dict(values.torch(), strict=False)
             yield module.to(device)
             return
+        if may_write:
+            with self.frozen.watch(self._module, device, is_trial=False) as (module, changed):
+                lent = _Copy(module, self._changing, device)
+                lent.load(values)
+                yield module
+            lent.require_frozen(changed)
+            return
         idle = self._idle.setdefault(device, [])
-        try:
-            lent = idle.pop()  # one step: two threads never get the same
-        except IndexError:
-            module = self._on(device)
-            lent = _Copy(duplicate(module, in_common(module, self._changing)), self._changing, device)
-        lent.load(values)
-        checksums = {} if reuse else lent.frozen_checksums()
-        yield lent.module
-        lent.require_frozen(checksums)
+        with self.frozen.read(device):
+            try:
+                lent = idle.pop()  # one step: two threads never get the same
+            except IndexError:
+                lent = _Copy(self.frozen.copy_module(self._module, device), self._changing, device)
+            lent.load(values)
+            yield lent.module
+        lent.require_frozen(None)
         if reuse and lent.is_as_new():
             lent.release_gradients()
             idle.append(lent)
 
-    def _on(self, device: torch.device) -> nn.Module:
-        """Return the module as it is on a device, to be copied there."""
-        if device == CPU:
-            return self._module
-        if device not in self._elsewhere:  # two threads may both make one, of which one is kept
-            self._elsewhere[device] = duplicate(self._module).to(device)
-        return self._elsewhere[device]
-
-
-def in_common(module: nn.Module, changing: Container[str]) -> dict[int, Any]:
-    """Return a memo for `copy.deepcopy` with which copies of a module share the memory of what never changes."""
-    frozen = (value for name, value in module.named_parameters() if name not in changing)
-    # With `detach()`, an in-place write to one copy would count as a change of all, even one of equal values.
-    return {id(value): nn.Parameter(value.data, False) for value in frozen if type(value) is nn.Parameter}
+    @contextmanager
+    def trial_copy(self, device: torch.device) -> Iterator[nn.Module]:
+        """Lend a copy of the module whose changes have no effect on any other."""
+        with exclusive(device), self.frozen.watch(self._module, device, is_trial=True) as (module, _):
+            yield module
 
 
 class _Copy:
@@ -154,11 +154,11 @@ class _Copy:
         self._flags = self._gradient_flags()
         self._places = list[_Place]()
         frozen = ((name, value) for name, value in module.named_parameters() if name not in changing)
-        self._frozen = [(name, value, value.detach(), value._version) for name, value in frozen]
+        self._frozen = [(name, value, value.detach(), internals.count_writes(value)) for name, value in frozen]
         own = {value.data_ptr() for values in (module.parameters(), module.buffers()) for value in values}
         self._writable = all(
             value.data_ptr() in own and value.device.type == "cpu" for value in module.state_dict().values()
-        ) and not any(part._load_state_dict_pre_hooks or part._load_state_dict_post_hooks for part in module.modules())
+        ) and all(map(internals.find_tables, module.modules()))
 
     def load(self, values: Tensors) -> None:
         for part, training in self._modes:
@@ -173,28 +173,23 @@ class _Copy:
         for place in self._places:  # a tenth of the time of load_state_dict
             np.copyto(place.array, values[place.name])
 
-    def frozen_checksums(self) -> dict[str, int]:
-        """Return a checksum of each frozen parameter; copies share their memory, so there is none to compare with."""
-        return {name: _checksum(before) for name, _, before, _ in self._frozen}
-
-    def require_frozen(self, checksums: Mapping[str, int]) -> None:
+    def require_frozen(self, changed: Collection[str] | None) -> None:
         """Raise `CallerError` where a frozen parameter has changed: that would be lost.
 
-        One that was overwritten with its own values, as by `load_state_dict`, is recognised by its checksum.
+        `changed` has those with new values, if that is known; `load_state_dict` may write the same values again.
         """
-        for name, value, before, version in self._frozen:
+        for name, value, before, writes in self._frozen:
             is_moved = value.data_ptr() != before.data_ptr()  # to another device and back, perhaps
-            is_written = value._version != version
-            is_same = _checksum(before) == checksums[name] if name in checksums else not is_written
+            is_written = internals.count_writes(value) != writes
+            is_same = not is_written if changed is None else name not in changed
             is_replaced = is_moved and not value.detach().to(before).equal(before)
             if is_same and not is_replaced:
                 continue
             problem = f"{type(self.module).__name__}: {name!r} has changed, and requires no gradient"
-            cure = "Give `TorchModel` exchange='*' to send it, or local= and its name to keep it at each client"
             if is_written or is_replaced:
-                raise CallerError(f"{problem}: the change would be lost. {cure}.")
+                raise CallerError(f"{problem}: the change would be lost. {CURE}.")
             # A write to `.data` may be no more than the rounding that merging and unmerging adapters leaves.
-            logger.warning("%s: the clients of this process share it, and it is not sent. %s.", problem, cure)
+            logger.warning("%s: the change is discarded, and it is not sent. %s.", problem, CURE)
             return
 
     def release_gradients(self) -> None:
@@ -203,38 +198,30 @@ class _Copy:
             self.module.zero_grad()
             return
         for part, _ in self._modes:
-            for parameter in part._parameters.values():
+            for parameter in internals.list_own_parameters(part):
                 if parameter is not None:
                     parameter.grad = None
 
     def is_as_new(self) -> bool:
         is_kept = self._kept is not None and _beside_state(self.module) == self._kept
-        return is_kept and self._gradient_flags() == self._flags
+        return is_kept and self._flags is not None and self._gradient_flags() == self._flags
 
-    def _gradient_flags(self) -> list[tuple[bool, int]]:
-        """Return for each parameter whether it is trained, and how many hooks its gradient has."""
-        parameters = (value for part, _ in self._modes for value in part._parameters.values() if value is not None)
-        return [(value.requires_grad, len(value._backward_hooks or ())) for value in parameters]
+    def _gradient_flags(self) -> list[tuple[bool, int | None]] | None:
+        """Return for each parameter whether it is trained, and how many hooks its gradient has; None if unknown."""
+        parameters = (value for part, _ in self._modes for value in internals.list_own_parameters(part))
+        flags = [(each.requires_grad, internals.count_gradient_hooks(each)) for each in parameters if each is not None]
+        return None if flags and flags[0][1] is None else flags
 
 
 def checksums_of_constants(module: nn.Module) -> list[int]:
     """Return a checksum of each tensor that no loan resets: frozen parameters, and buffers outside the state."""
-    return [*map(_checksum, constants_of(module))]
+    return compute_checksums(constants_of(module))
 
 
 def constants_of(module: nn.Module) -> list[torch.Tensor]:
     """Return the frozen parameters of a module, and its buffers that are not in its `state_dict()`."""
-    buffers = (
-        part._buffers.get(name) for part in module.modules() for name in sorted(part._non_persistent_buffers_set)
-    )
+    buffers = (value for part in module.modules() for value in internals.list_non_persistent_buffers(part))
     return [value for value in (*module.parameters(), *buffers) if value is not None and not value.requires_grad]
-
-
-def _checksum(value: torch.Tensor) -> int:
-    """Return the sum of a tensor's bits, taken as integers: one pass over its memory, on its device."""
-    raw = value.to_dense().flatten().contiguous().view(torch.uint8)
-    is_aligned = len(raw) % 8 == 0 and raw.storage_offset() % 8 == 0
-    return int((raw.view(torch.int64) if is_aligned and len(raw) else raw).sum())
 
 
 class _Place(NamedTuple):
@@ -255,7 +242,7 @@ class _Place(NamedTuple):
 def _places(module: nn.Module) -> Iterator[_Place]:
     stateful = module.state_dict(keep_vars=True)
     for prefix, part in module.named_modules(remove_duplicate=False):
-        for table in (part._parameters, part._buffers):
+        for table in internals.find_tables(part) or ():
             for key, tensor in table.items():
                 name = f"{prefix}.{key}" if prefix else key
                 if tensor is not None and name in stateful:
@@ -280,7 +267,7 @@ def _beside_state(module: nn.Module) -> list[Any] | None:
     parts = [*module.modules()]
     seen = set(map(id, parts))
     for part in parts:
-        kept = [part._buffers[name] for name in part._non_persistent_buffers_set]
+        kept = internals.list_non_persistent_buffers(part)
         kept += [value for name, value in vars(part).items() if name not in _OWN]
         for value in kept:
             if not _add(value, found, seen):
@@ -296,7 +283,7 @@ def _add(value: Any, found: list[Any], seen: set[int]) -> bool:
     if id(value) in seen:
         return True
     if isinstance(value, torch.Tensor):
-        found.append((_Same(value), value._version))  # torch counts the changes of a tensor
+        found.append((_Same(value), internals.count_writes(value)))
         return True
     seen.add(id(value))
     if isinstance(value, dict):

@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom, states
+from rolecall.learn.pytorch.internals import find_uncompiled
 
 _INITIAL = 0  # a purpose of a seed
 
@@ -48,8 +49,8 @@ def _unwrapped(module: nn.Module) -> nn.Module:
     while True:
         if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
             module = module.module
-        elif "_orig_mod" in module._modules:  # of torch.compile, whose class is slow to import
-            module = module.get_submodule("_orig_mod")
+        elif (inner := find_uncompiled(module)) is not None:
+            module = inner
         else:
             return module
 

@@ -19,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError, nearest
+from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, warn_of_seeded_noise
@@ -170,7 +171,8 @@ class Steering:
     def __init__(self, module: nn.Module, shared: Container[str], mu: float, control: Tensors | None) -> None:
         known = dict(module.named_parameters())
         if control is not None:
-            control.require_spec(Tensors({name: known[name] for name in control if name in known}).spec, "control")
+            kinds = ((name, str(known[name].dtype)[6:], tuple(known[name].shape)) for name in control if name in known)
+            control.require_spec(tuple(TensorSpec(*kind) for kind in kinds), "control")
         held = {name: value for name, value in known.items() if mu and value.requires_grad and name in shared}
         self._names, self._mu = dict[torch.Tensor, str]((value, name) for name, value in known.items()), mu
         self._starts = {name: value.detach().clone() for name, value in held.items()}

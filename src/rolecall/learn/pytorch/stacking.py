@@ -16,7 +16,6 @@ import numpy as np
 import torch
 from torch import nn
 from torch.func import functional_call, vmap
-from torch.utils._pytree import tree_map
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.tensors import Tensors
@@ -26,6 +25,7 @@ from rolecall.learn.model import NO_TENSORS, Trained, Update, personal, stop_if_
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
 from rolecall.learn.pytorch.entries import Entries
+from rolecall.learn.pytorch.internals import has_step_hooks, tree_map
 from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Measurement, Metrics, accumulators
 from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
@@ -59,14 +59,13 @@ class StackableModel(NamedTuple):
     def check(self, has_own_training: bool) -> None:
         """Raise `ConfigError` for options with which a stack would give other results than single models."""
         optimizer = self.optimizer([*self.module.parameters()], 0.1)
-        has_hooks = any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
         is_half = any(parameter.element_size() < 4 for parameter in self.module.parameters())
         obstacles = {
             "a function or method `train` of your own, which trains one module": has_own_training,
             "accumulate=": self.technique.accumulate != 1,
             "half or mixed precision, whose results would differ": is_half or self.technique.autocast is not None,
             f"{type(optimizer).__name__}, only with SGD, Adam, AdamW and RMSprop": type(optimizer) not in _ELEMENTWISE,
-            "hooks of the optimizer, which would see all clients at once": has_hooks,
+            "hooks of the optimizer, which would see all clients at once": has_step_hooks(optimizer),
         }
         if obstacle := next((name for name, is_there in obstacles.items() if is_there), None):
             raise ConfigError("TorchModel", f"batched=True does not work with {obstacle}", hint="Leave one of them out")
@@ -132,6 +131,8 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
         raise CallerError("the module draws random numbers, as dropout does, or has hooks")
     if any(getattr(part, "padding_idx", None) is not None for part in model.module.modules()):
         raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
+    if model.batching.writes_constants(first.data):
+        raise CallerError("`forward` writes to frozen parameters, which the clients of a stack share")
     if model.loss.is_causal:
         raise CallerError("the module is a language model")
     device, mu = device_here(model.device), first.settings["mu"]

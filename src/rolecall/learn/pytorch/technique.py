@@ -8,10 +8,10 @@ from typing import Any, Final, Literal, NamedTuple
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_map_only
 
 from rolecall.core.errors import ConfigError
 from rolecall.learn.data.dataset import Indices
+from rolecall.learn.pytorch.internals import tree_map_only
 from rolecall.learn.pytorch.layout import run_channels_last
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run
 

@@ -6,9 +6,10 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from itertools import groupby, islice
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -22,6 +23,8 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
+from rolecall.learn.pytorch.devices import CPU
+from rolecall.learn.pytorch.internals import BatchNorm
 from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
@@ -37,6 +40,8 @@ TEXT_TEST_BATCH = 8
 """The same for language models, which give a score for each position and each word of their vocabulary."""
 TEST_THREADS = 4
 """Threads of one test at most, each with a copy of the module."""
+RECURRENT_BATCHES = 32
+"""Batches for which a recurrent module with dropout keeps a GPU's random generator before other threads get it."""
 THREADED_S = 0.005
 """Time of a batch from which further threads pay."""
 
@@ -73,7 +78,7 @@ def buffers(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
 
 def has_batch_norm(module: nn.Module) -> bool:
     """Return whether the module has a layer of batch normalisation."""
-    return any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in module.modules())
+    return any(isinstance(part, BatchNorm) for part in module.modules())
 
 
 def needs_pairs(module: nn.Module, sample: Inputs) -> bool:
@@ -111,20 +116,37 @@ def train(
     reader = BatchReader(data, module)
     parameters = [] if steering is None else [*module.parameters()]
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
-    for epoch, batch, stream in batches:
-        stop_if_cancelled()
-        if epoch != current:
-            mean, measurement, current = _Mean(), measure(), epoch
-        samples += len(batch)
-        optimizer.zero_grad()
-        mean.add(*_backward(module, reader, batch, loss, stream, technique, measurement))
-        technique.clip(module)
-        if steering is not None:
-            steering.add(parameters)
-        with stream.drawing() if optimizer.is_custom else nullcontext():
-            optimizer.step()
-        steps += 1
+    with closing(_hold_generators(module, batches)) as held:
+        for epoch, batch, stream in held:
+            stop_if_cancelled()
+            if epoch != current:
+                mean, measurement, current = _Mean(), measure(), epoch
+            samples += len(batch)
+            optimizer.zero_grad()
+            mean.add(*_backward(module, reader, batch, loss, stream, technique, measurement))
+            technique.clip(module)
+            if steering is not None:
+                steering.add(parameters)
+            with stream.drawing() if optimizer.is_custom else nullcontext():
+                optimizer.step()
+            steps += 1
     return steps, samples, mean.value, measurement.values()
+
+
+def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[Batch]:
+    """Yield the batches, those of a recurrent module with dropout on a GPU within one `drawing()` for many.
+
+    cuDNN rebuilds its dropout state whenever the generator has been set, which is slow. The number of batches is
+    fixed, not a time, because a rebuild also decides the masks that follow.
+    """
+    is_on_gpu = not next(module.parameters(), torch.empty(0)).is_cpu
+    if not is_on_gpu or not any(isinstance(part, nn.RNNBase) and part.dropout for part in module.modules()):
+        yield from batches
+        return
+    for stream, group in groupby(batches, lambda batch: batch[2]):
+        while some := [*islice(group, RECURRENT_BATCHES)]:
+            with stream.drawing():
+                yield from ((epoch, batch, DrawStream(items=stream.items)) for epoch, batch, _ in some)
 
 
 def _set_training_mode(module: nn.Module) -> None:
@@ -368,9 +390,10 @@ def in_order(samples: int, batch_size: int) -> list[Indices]:
 
 
 def _gradient_of(parameter: nn.Parameter | None, like: torch.Tensor) -> torch.Tensor:
+    """Return a gradient on the CPU, where looking at its values does not wait for a GPU."""
     if parameter is None:
-        return torch.zeros_like(like)
+        return torch.zeros_like(like, device=CPU)
     if parameter.grad is None:
-        return torch.full_like(like, -0.0 if parameter.requires_grad else 0.0)  # see `is_unused`
-    gradient = parameter.grad.to_dense()  # nn.Embedding(sparse=True)
-    return torch.zeros_like(like) if is_unused(gradient) else gradient
+        return torch.full_like(like, -0.0 if parameter.requires_grad else 0.0, device=CPU)  # see `is_unused`
+    gradient = parameter.grad.cpu().to_dense()  # nn.Embedding(sparse=True)
+    return torch.zeros_like(gradient) if is_unused(gradient) else gradient

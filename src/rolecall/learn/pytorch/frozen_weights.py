@@ -1,0 +1,158 @@
+"""Frozen parameters, whose memory the copies of a module share, and the protection of that memory.
+
+A write to it would pass from one client to the others and to the server without a message, and so without the clipping
+and noise of a private run. Torch does not count writes through `.data`, so they are found by checksums.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from rolecall.core.context import stop_if_cancelled
+from rolecall.core.errors import CallerError
+from rolecall.core.randomness import lent
+from rolecall.learn.pytorch.devices import CPU, exclusive
+from rolecall.learn.pytorch.modules import duplicate
+
+CURE: Final = "Give `TorchModel` exchange='*' to send it, or local= and its name to keep it at each client"
+_POLL_S: Final = 0.05
+
+
+class FrozenWeights:
+    """The frozen parameters of all modules that share them in this process, with one working copy on each device.
+
+    Rolecall's own loop computes with the originals on the CPU. Code that may write, such as a `train=` function or a
+    trial pass, gets the working copy for itself, and what it has written is undone afterwards.
+
+    Args:
+        changing: the names of the module's entries that are not frozen.
+        has_functions: whether a user's functions get the module.
+        is_private: whether one model has these parameters to itself, because its `forward` writes to them.
+    """
+
+    def __init__(
+        self, module: nn.Module, changing: Container[str], *, has_functions: bool, is_private: bool = False
+    ) -> None:
+        self._changing, self._has_functions, self.is_private = changing, has_functions, is_private
+        originals = self._find_originals(module)
+        self._is_empty = not originals
+        self._checksums = {} if is_private else _checksums_by_name(originals)
+        self._working: dict[torch.device, dict[str, torch.Tensor]] = {}
+        self._locks: dict[torch.device, threading.RLock] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_working": {}, "_locks": {}}
+
+    def copy_module(self, module: nn.Module, device: torch.device) -> nn.Module:
+        """Return a copy of the module on a device, which may only read its frozen parameters; see `read`."""
+        weights = self._find_originals(module) if device == CPU else self._find_working(module, device)
+        return duplicate(module, _make_memo(module, weights)).to(device)
+
+    def read(self, device: torch.device) -> AbstractContextManager[None]:
+        """Compute with the weights on a device while no user's function can write to them."""
+        return self._hold(device) if self._has_functions and device != CPU else nullcontext()
+
+    @contextmanager
+    def watch(self, module: nn.Module, device: torch.device, *, is_trial: bool) -> Iterator[tuple[nn.Module, set[str]]]:
+        """Lend a copy of the module that may be written to. On exit, the set names the frozen parameters that were."""
+        with self._hold(device):
+            is_kept = device != CPU or device in self._working or (not is_trial and bool(self._checksums))
+            if self.is_private:
+                weights, lent_copy = {}, duplicate(module).to(device) if is_trial else self.copy_module(module, device)
+            else:
+                weights = self._find_working(module, device, keep=is_kept)
+                lent_copy = duplicate(module, _make_memo(module, weights)).to(device)
+            frozen = {name: value.data for name, value in lent_copy.named_parameters() if name not in self._changing}
+            before, changed = _checksums_by_name(frozen), set[str]()
+            try:
+                yield lent_copy, changed
+            finally:
+                changed.update(_find_changes(frozen, before))
+                for name in changed & weights.keys():
+                    weights[name].copy_(module.get_parameter(name).data)
+
+    def require_unchanged(self, module: nn.Module) -> None:
+        """Raise `CallerError` if rolecall's own loop has changed a parameter in a way that its trial pass did not."""
+        if not self._checksums:
+            return
+        changed = _find_changes(self._find_originals(module), self._checksums)
+        for device, weights in [] if self._has_functions else [*self._working.items()]:  # a function may be writing now
+            with exclusive(device), self._hold(device):
+                changed += _find_changes(weights, self._checksums)
+        if changed:
+            problem = f"{changed[0]!r} requires no gradient, so all roles of this process share it, and one changed it"
+            raise CallerError(f"{type(module).__name__}: {problem}. {CURE}.")
+
+    def allow_changes(self) -> None:
+        """Stop relying on the first values, because the user has been given the module."""
+        self._checksums = {}
+        self._working.pop(CPU, None)
+
+    def _find_originals(self, module: nn.Module) -> dict[str, torch.Tensor]:
+        return _find_frozen(module, self._changing)
+
+    def _find_working(self, module: nn.Module, device: torch.device, *, keep: bool = True) -> dict[str, torch.Tensor]:
+        with self._hold(device):
+            weights = self._working.get(device)
+            if weights is None:
+                weights = {name: value.to(device, copy=True) for name, value in self._find_originals(module).items()}
+            if keep:
+                self._working[device] = weights
+            return weights
+
+    @contextmanager
+    def _hold(self, device: torch.device) -> Iterator[None]:
+        """Keep other threads from the working copy on a device."""
+        lock = self._locks.setdefault(device, threading.RLock())
+        with ExitStack() as stack:
+            if self._is_empty:
+                pass
+            elif lock.acquire(blocking=False):
+                stack.callback(lock.release)
+            else:
+                with lent():  # the holder may need the random generators to finish
+                    while not lock.acquire(timeout=_POLL_S):
+                        stop_if_cancelled()
+                    stack.callback(lock.release)
+            yield
+
+
+def in_common(module: nn.Module, changing: Container[str]) -> dict[int, Any]:
+    """Return a memo for `copy.deepcopy` with which copies of a module share the memory of what never changes."""
+    return _make_memo(module, _find_frozen(module, changing))
+
+
+def _find_frozen(module: nn.Module, changing: Container[str]) -> dict[str, torch.Tensor]:
+    named = module.named_parameters()
+    return {name: value.data for name, value in named if name not in changing and type(value) is nn.Parameter}
+
+
+def _make_memo(module: nn.Module, weights: Mapping[str, torch.Tensor]) -> dict[int, Any]:
+    # With `detach()`, an in-place write to one copy would count as a change of all, even one of equal values.
+    named = module.named_parameters() if weights else ()
+    return {id(value): nn.Parameter(weights[name].data, False) for name, value in named if name in weights}
+
+
+def _find_changes(weights: Mapping[str, torch.Tensor], before: Mapping[str, int]) -> list[str]:
+    return [name for name, checksum in _checksums_by_name(weights).items() if checksum != before[name]]
+
+
+def _checksums_by_name(weights: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    return dict(zip(weights, compute_checksums(weights.values()), strict=True))
+
+
+def compute_checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Return the sum of each tensor's bits, taken as integers, with one wait for the device that they are on."""
+    sums = []
+    for value in tensors:
+        raw = value.detach().to_dense().flatten().contiguous().view(torch.uint8)
+        if raw.storage_offset() % 8:
+            raw = raw.clone()
+        sums.append((raw.view(torch.int64) if len(raw) and len(raw) % 8 == 0 else raw).sum())
+    return torch.stack(sums).tolist() if sums else []

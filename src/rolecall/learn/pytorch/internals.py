@@ -1,0 +1,82 @@
+"""The private parts of torch that `TorchModel` uses. Check them before raising torch's upper version bound.
+
+Those in the second half only save time. If torch no longer has one, its function gives the answer that leads to the
+slower, public way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, MutableMapping
+from typing import Any, TypeAlias
+
+import torch
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
+from torch.nn.modules.batchnorm import _NormBase as NormBase
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
+
+__all__ = ("BatchNorm", "NormBase", "TorchDispatchMode", "tree_leaves", "tree_map", "tree_map_only")
+
+Table: TypeAlias = MutableMapping[str, torch.Tensor | None]
+
+
+def count_writes(tensor: torch.Tensor) -> int:
+    """Return the number of in-place writes to a tensor, except those through `.data` or `numpy()`."""
+    return tensor._version
+
+
+def list_non_persistent_buffers(layer: nn.Module) -> list[torch.Tensor | None]:
+    """Return the layer's own buffers that are not in its `state_dict()`."""
+    return [layer._buffers.get(name) for name in sorted(layer._non_persistent_buffers_set)]
+
+
+def list_forward_hooks(layer: nn.Module) -> list[Any]:
+    """Return the hooks that run before and after the layer's `forward`."""
+    return [*layer._forward_pre_hooks.values(), *layer._forward_hooks.values()]
+
+
+def has_step_hooks(optimizer: object) -> bool:
+    """Return whether an optimizer of torch has hooks of its own."""
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        return False
+    return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+
+
+def find_uncompiled(module: nn.Module) -> nn.Module | None:
+    """Return the module inside the wrapper of `torch.compile`, whose class is slow to import, or None."""
+    return module._modules.get("_orig_mod")
+
+
+# ------------------------------------------------------------------------------------------------------- optimizations
+
+
+def find_tables(layer: nn.Module) -> tuple[Table, Table] | None:
+    """Return the layer's tables of parameters and buffers, if writing to those is all that `load_state_dict` does."""
+    if getattr(layer, "_load_state_dict_pre_hooks", True) or getattr(layer, "_load_state_dict_post_hooks", True):
+        return None
+    parameters, buffers = getattr(layer, "_parameters", None), getattr(layer, "_buffers", None)
+    return None if parameters is None or buffers is None else (parameters, buffers)
+
+
+def list_own_parameters(layer: nn.Module) -> Iterable[torch.Tensor | None]:
+    """Return `layer.parameters(recurse=False)` in a fraction of its time, with None for absent ones."""
+    table: Table | None = getattr(layer, "_parameters", None)
+    return layer.parameters(recurse=False) if table is None else table.values()
+
+
+def count_gradient_hooks(parameter: torch.Tensor) -> int | None:
+    """Return the number of hooks on a parameter's gradient, or None if that is unknown."""
+    hooks = getattr(parameter, "_backward_hooks", NotImplemented)
+    return None if hooks is NotImplemented else len(hooks or ())
+
+
+def may_be_compiled(layer: nn.Module) -> bool:
+    """Return False if the layer is known to run eagerly."""
+    return find_uncompiled(layer) is not None or getattr(layer, "_compiled_call_impl", True) is not None
+
+
+def may_be_in_vmap() -> bool:
+    """Return False if this thread is known to be outside the transforms of `torch.func`."""
+    is_active = getattr(getattr(torch, "_C", None), "_are_functorch_transforms_active", None)
+    return is_active is None or bool(is_active())
