@@ -234,8 +234,8 @@ class TestModel:
         module[0].requires_grad_(False)
         params = TorchModel(module, exchange="*").parameters()
         assert {entry.name: entry.part for entry in params.spec if entry.part != "trained"} == {
-            "0.weight": "frozen",
-            "0.bias": "frozen",
+            "0.weight": "statistics",
+            "0.bias": "statistics",
             "1.running_mean": "statistics",
             "1.running_var": "statistics",
             "1.num_batches_tracked": "counter",

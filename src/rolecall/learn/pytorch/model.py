@@ -171,7 +171,8 @@ class TorchModel:
         self._weight_decay = weight_decay
         self._device = checked_device(device, self._module)
         self._module.cpu()
-        self._entries = entries(self._module, exchange, local)
+        has_own_loop = train is not None or self._is_lightning or type(self).train is not TorchModel.train
+        self._entries = entries(self._module, exchange, local, may_unfreeze=has_own_loop)
         hook = lightning.find_batch_hook(self._module) if loss is None and evaluate is None else None
         if hook and metrics:
             problem = f"metrics= are measured on `forward`, without {type(self._module).__name__}.{hook}"
@@ -511,7 +512,10 @@ class TorchModel:
         self._checked(params, "params")
         self._checked(gradient.values, "the gradient")
         if gradient.buffers:
-            known = tuple(entry for entry in self._spec if entry.part in ("statistics", "counter"))
+            # Older checkpoints mark an exchanged parameter without a gradient as frozen; it has no mean there.
+            lacking = {entry.name for entry in params.spec if entry.part == "frozen"} - gradient.buffers.keys()
+            buffers = (entry for entry in self._spec if entry.part in ("statistics", "counter"))
+            known = tuple(entry for entry in buffers if entry.name not in lacking)
             gradient.buffers.require_spec(known, f"{self!r}: the gradient's buffers")
         if params.spec == self._spec and (found := self._step_tensors(params, gradient, lr, memory)) is not None:
             return found

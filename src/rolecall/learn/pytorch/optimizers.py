@@ -173,7 +173,7 @@ class Steering:
         if control is not None:
             kinds = ((name, str(known[name].dtype)[6:], tuple(known[name].shape)) for name in control if name in known)
             control.require_spec(tuple(TensorSpec(*kind) for kind in kinds), "control")
-        held = {name: value for name, value in known.items() if mu and value.requires_grad and name in shared}
+        held = {name: value for name, value in known.items() if mu and name in shared}  # frozen ones may be unfrozen
         self._names, self._mu = dict[torch.Tensor, str]((value, name) for name, value in known.items()), mu
         self._starts = {name: value.detach().clone() for name, value in held.items()}
         self._added = {name: value.to(known[name]) for name, value in (control.torch() if control else {}).items()}

@@ -174,6 +174,7 @@ def gradients(
 def read_gradients(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
     """Return a copy of the module's gradients by the names of `parts`, with zeros for what has none."""
     found = dict(module.named_parameters(remove_duplicate=False))
+    found = {name: parameter for name, parameter in found.items() if parts.get(name) == "trained"}
     values = {name: _gradient_of(found.get(name), like) for name, like in module.state_dict().items() if name in parts}
     return Tensors(values, parts)
 
@@ -193,8 +194,11 @@ def is_unused(gradient: torch.Tensor) -> bool:
 def put_gradients(module: nn.Module, values: Tensors) -> None:
     """Make `values` the gradients of what is trained, as if the module had been run backwards."""
     found = values.torch()
+    trained = {entry.name for entry in values.spec if entry.part == "trained"}
     for name, parameter in module.named_parameters():
         parameter.grad = None
+        if name in trained:
+            parameter.requires_grad_(True)  # a worker may have unfrozen it
         if parameter.requires_grad and name in found and not is_unused(found[name]):
             value = found[name]  # already a copy, which needs another only for a different device or layout
             fits = all(getattr(value, key) == getattr(parameter, key) for key in ("dtype", "device", "shape"))
@@ -394,6 +398,6 @@ def _gradient_of(parameter: nn.Parameter | None, like: torch.Tensor) -> torch.Te
     if parameter is None:
         return torch.zeros_like(like, device=CPU)
     if parameter.grad is None:
-        return torch.full_like(like, -0.0 if parameter.requires_grad else 0.0, device=CPU)  # see `is_unused`
+        return torch.full_like(like, -0.0, device=CPU)  # see `is_unused`
     gradient = parameter.grad.cpu().to_dense()  # nn.Embedding(sparse=True)
     return torch.zeros_like(gradient) if is_unused(gradient) else gradient
