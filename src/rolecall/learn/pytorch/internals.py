@@ -45,7 +45,7 @@ def has_step_hooks(optimizer: object) -> bool:
 
 def find_uncompiled(module: nn.Module) -> nn.Module | None:
     """Return the module inside the wrapper of `torch.compile`, whose class is slow to import, or None."""
-    return module._modules.get("_orig_mod")
+    return next((child for name, child in module.named_children() if name == "_orig_mod"), None)
 
 
 # ------------------------------------------------------------------------------------------------------- optimizations
