@@ -18,6 +18,7 @@ import numpy as np
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
 from rolecall.architectures.base import Worker
+from rolecall.architectures.base.parameter_server import ParameterServer
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record
@@ -48,7 +49,8 @@ class Point(msgspec.Struct, frozen=True):
         messages: calls, results and events that roles have sent to other nodes.
         accuracy: on the test data; without a server, the mean over the nodes' models.
         loss: on the test data, averaged in the same way.
-        round: the round counter of the roles that hold the models, if they have one; of several, the mean.
+        round: the round counter of the roles that hold the models, if they have one; of several, the mean. A parameter
+            server's model within a round has a fraction.
         epsilon: the privacy spent, where the run reports a finite one.
     """
 
@@ -180,7 +182,8 @@ class _Meter:
         self._samples = 0
         self._epsilon: float | None = None
         self._cost = Point(0, 0.0, 0, 0, None)  # of `models`
-        self._rounds: dict[RoleId, int] = {}
+        self._rounds: dict[RoleId, float] = {}
+        self._served_rounds = 0  # that a parameter server has completed
         self._awaits_report = False  # a single holder has a new model, and has not yet reported its samples
         self._idle_steps = 0
         self._kinds: list[list[RoleInstance]] = []
@@ -273,6 +276,9 @@ class _Meter:
         """Note the model of a role if it is new, and test what is due."""
         state = instance.state_value()
         held = HeldModel.of(state)
+        server = instance.role if isinstance(instance.role, ParameterServer) else None
+        if server is not None and server.state.round > self._served_rounds:
+            self._end_served_round(server.state.round)
         if held is None or (held.params is self.models[instance.id].params and not has_reported):
             return
         self._test_before_limit()
@@ -283,7 +289,7 @@ class _Meter:
             self._awaits_report = is_free and held.params != self.models[instance.id].params
         self.models[instance.id] = held
         if (round := round_of(state)) is not None:
-            self._rounds[instance.id] = round
+            self._rounds[instance.id] = round + (0 if server is None else server.round_progress)
         mean_round = sum(self._rounds.values()) / len(self.models) if self._rounds else None
         before = self._cost
         sent = self._sim.world.sent_bytes, self._sim.world.sent_messages
@@ -296,8 +302,16 @@ class _Meter:
         self._count_step()
         if self._unit == "samples" and spent >= self._due:
             self._test(spent, is_last=spent >= self._budget)
-        elif self._unit == "round" and self._due <= spent < self._budget:
+        elif self._unit == "round" and server is None and self._due <= spent < self._budget:
             self._test(spent, is_last=False)
+
+    def _end_served_round(self, round: int) -> None:
+        """Note that the latest model is that of a round: a parameter server changes it before it counts the round."""
+        self._served_rounds = round
+        if self._unit == "round":
+            self._cost = msgspec.structs.replace(self._cost, round=float(round))
+            if self._due <= round < self._budget:
+                self._test(round, is_last=False)
 
     def _count_step(self) -> None:
         self._idle_steps += 1
