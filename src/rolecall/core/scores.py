@@ -12,6 +12,14 @@ SCORED_METRICS: Final = ("stopping_score", "accuracy", "client_accuracy", "loss"
 `stopping_score` is logged by early stopping, whose metric may be any other; higher is better.
 """
 
+RUN_MODEL: Final = "is_run_model"
+"""Logged as True with the scores of a role whose model is the run's, where other roles of its name have scores too."""
+
+
+def group_of(role: str, values: Mapping[str, object]) -> str:
+    """Return the name under which a role's metrics are averaged with those of other roles."""
+    return str(role) if values.get(RUN_MODEL) else role.rpartition("/")[2]
+
 
 def scored_metric(values: Mapping[str, object]) -> tuple[str, float] | None:
     """Return the name of the metric that ranks a round, and its score; None if no such metric is a finite number."""

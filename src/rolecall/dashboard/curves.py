@@ -15,6 +15,7 @@ from statistics import fmean
 import msgspec
 
 from rolecall.core.records import Metric
+from rolecall.core.scores import group_of
 from rolecall.observe.curve import CLOCKS, PREFERRED, clock_of
 
 MAX_POINTS = 600
@@ -87,7 +88,7 @@ class CurveIndex:
         """Add the numbers of one record."""
         clock = clock_of(metric.values)
         x = float(metric.time_s if clock == "time_s" else metric.values[clock])
-        key = (metric.role.rpartition("/")[2], clock)
+        key = (group_of(metric.role, metric.values), clock)
         for name, value in metric.values.items():
             if name in CLOCKS or isinstance(value, bool) or not isinstance(value, int | float):
                 continue

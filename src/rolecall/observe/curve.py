@@ -4,7 +4,7 @@ An application logs many metrics from many roles. The *primary metric* is accura
 longer name (`client_accuracy`, `train_loss`), else the first number that was logged. If roles of several kinds log it
 (a coordinator the accuracy of the global model, every trainer that of its own), the curve is that of the kind with the
 fewest members; if several roles of that kind log it for the same round (the peers of gossip learning), their mean,
-which is NaN if any of them is.
+which is NaN if any of them is. A role that marks its scores as those of the run's model comes first.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, BinaryIO, TypeGuard
 from rolecall.core.ids import RoleId
 from rolecall.core.imports import require_package
 from rolecall.core.records import Metric, Record
+from rolecall.core.scores import group_of
 from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ class Series:
             return None
         clock = clock_of(record.values)
         x = float(record.time_s if clock == "time_s" else record.values[clock])
-        kind = RoleId(record.role).name or str(record.role)
+        kind = group_of(record.role, record.values)
         for name, value in record.values.items():
             if name not in CLOCKS and _is_number(value):
                 track = self._tracks.setdefault((kind, name), _Track(clock))
@@ -166,7 +167,7 @@ class Series:
 
     def _place(self, key: tuple[str, str]) -> tuple[int, int]:
         rank = _rank(key[1])
-        return rank, 0 if rank == _OTHERS else len(self._tracks[key].roles)
+        return rank, 0 if rank == _OTHERS or "/" in key[0] else len(self._tracks[key].roles)
 
 
 def _rank(name: str) -> int:
