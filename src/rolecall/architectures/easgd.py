@@ -17,8 +17,11 @@ from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common
 from rolecall.architectures.base.replicas import LocalTraining
 from rolecall.architectures.base.sharing import AnySharing
+from rolecall.architectures.base.testers import Tester
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
+from rolecall.core.records import Loggable
+from rolecall.core.scores import RUN_MODEL
 
 __all__ = ("CenterVariable", "app")
 
@@ -28,7 +31,16 @@ BETA = 0.9
 
 
 class CenterVariable(cosgd.AuxiliaryVariable):
-    """The model z, which is the result of the run."""
+    """The model z, which is the result of the run. Its scores are those of the run."""
+
+    holds_run_model = True
+
+    def log(self, **values: Loggable) -> None:
+        is_score = isinstance(self, Tester) and ("accuracy" in values or "stopping_score" in values)
+        super().log(**values, **({RUN_MODEL: True} if is_score else {}))
+
+    def _count_model_updates(self, round: int) -> int:
+        return round // self.tau
 
     async def setup(self) -> None:
         if isinstance(self.weights, int | float):  # `--set` may have changed it

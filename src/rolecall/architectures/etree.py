@@ -99,7 +99,10 @@ class ETreeCoordinator(RoundCoordinator, TreeKeeper):
         await self.repair_tree(round)
         with nullcontext() if self.head_deadline_s is None else rc.deadline(self.head_deadline_s):
             update = await self.root.train(params, round)
-        self.log_means(round, "train", [update])
+        if update.samples:
+            self.log_means(round, "train", [update])
+        else:
+            self._report_empty_round(round, "no cluster has sent an update")
         await self.after_round(round, update.params)
         return update.params
 

@@ -20,7 +20,7 @@ import rolecall as rc
 from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.parameter_server import ParameterServer
 from rolecall.architectures.base.parameter_server_app import ServerSettings, choose_job_length, parameter_server_app
-from rolecall.architectures.base.parameter_server_worker import Push
+from rolecall.architectures.base.parameter_server_worker import Job, Push
 from rolecall.architectures.base.ranges import check_at_least
 from rolecall.architectures.base.selectors import round_half_up
 from rolecall.architectures.base.tolerance import merging
@@ -58,7 +58,7 @@ class _TierRound:
 class FedATServer(ParameterServer):
     """Times one job of each client, forms the tiers, and then runs the rounds of all tiers concurrently.
 
-    The models of the timed jobs are discarded. A client that joins later is timed too, and enters the fastest tier that
+    The timed jobs are discarded on both sides. A client that joins later is timed too, and enters the fastest tier that
     has a client at least as slow. A tier without active clients has no weight, since its model would never change.
     Each client's tier (from 1) is logged as `tier` with `client` and `latency_s`, each tier's round as `merged_tier`.
     """
@@ -98,6 +98,9 @@ class FedATServer(ParameterServer):
                 self._open[number] = _TierRound(set(selected))
                 yield from selected
 
+    def assign(self, worker: rc.RoleId) -> Job:
+        return Job(is_probe=worker in self._timed_since_s)
+
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
         if worker in self._timed_since_s:
             self._record_latency(worker, anyio.current_time() - self._timed_since_s.pop(worker))
@@ -115,7 +118,7 @@ class FedATServer(ParameterServer):
     async def after_job(self) -> None:
         if not self.tiering.tiers:
             self.jobs_done = 0  # the timed jobs belong to no round
-            if not self._timed_since_s:
+            if self.tiering.latencies_s and not self._timed_since_s:
                 self._form_tiers()
         for number in [number for number, current in self._open.items() if not current.waiting]:
             if (ended := self._open.pop(number)).received:
@@ -129,6 +132,10 @@ class FedATServer(ParameterServer):
         weights = [each.updates for each in reversed(active)]
         self.set_model(await merging(self, self.params, Tensors.mean, [each.model for each in active], weights))
         self.log(round=self.state.round + 1, merged_tier=number + 1)
+
+    def _count_model_updates(self, round: int) -> int:
+        # The slowest tier has the largest weight, and until its first round the fastest has none.
+        return min((tier.updates for tier in self.tiering.tiers if self._is_active(tier)), default=0)
 
     def _is_active(self, tier: Tier) -> bool:
         return any(who in self.clocks and who not in self.progress.excluded for who in tier.members)

@@ -85,6 +85,9 @@ class FedBuffServer(DiscountingServer):
         if self.buffer.senders and self.state.round + 1 >= self.rounds:
             await self.flush()
 
+    def _count_model_updates(self, round: int) -> int:
+        return self.version
+
     async def flush(self) -> None:
         """Take a step with the updates in the buffer, and empty it."""
         params, state = await merging(self, self.params, self._step, self.params, self.buffer)

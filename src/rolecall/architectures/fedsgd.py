@@ -53,9 +53,10 @@ class GradientCoordinator(ClientCoordinator[Gradient]):
         if not accepts_mean:
             return await super()._train_round(chosen, round, params)
         call = self.call_round(self.trainers.only(chosen), GradientTrainer.gradient, params, round)
-        mean, sent = await self.average_gradients(call, params, round)
-        params = await self.merged({self.id: mean}, params)
-        self.log_means(round, "train", sent.values(), clients=len(sent))
+        with self._skipping_empty_round(round):
+            mean, sent = await self.average_gradients(call, params, round)
+            params = await self.merged({self.id: mean}, params)
+            self.log_means(round, "train", sent.values(), clients=len(sent))
         return params
 
 

@@ -81,9 +81,10 @@ class Cell(Learner, TreeHead, GradientStepper):
         began_s = anyio.current_time()
         with self.busy():
             for step in range((round - 1) * self.steps, round * self.steps):
-                params, gradients = await self._train_step(params, step + 1, round)
-                samples += sum(gradient.samples for gradient in gradients.values())
-                means = mean_metrics(gradients.values())
+                with self._skipping_empty_round(round):
+                    params, gradients = await self._train_step(params, step + 1, round)
+                    samples += sum(gradient.samples for gradient in gradients.values())
+                    means = mean_metrics(gradients.values())
         report = TrainingReport(round, samples, means.get("loss"), anyio.current_time() - began_s, layer=1)
         await self.trained.emit(report)  # for selectors; the devices have logged their samples
         return Update(params, samples, means.get("loss"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
@@ -270,6 +271,30 @@ class Bulyan:
     def _average_near_median(self, rows: Array) -> Array:
         nearest_first = np.argsort(np.abs(rows - np.median(rows, axis=0)), axis=0, kind="stable")
         return np.asarray(np.take_along_axis(rows, nearest_first[: len(rows) - 2 * self.faulty], axis=0).mean(axis=0))
+
+
+def count_needed_updates(rule: Rule) -> int:
+    """Return the fewest updates that a rule merges; 1 for rules that are not known to need more."""
+    if isinstance(rule, Krum):
+        return max(2 * rule.faulty + 3, rule.chosen + rule.faulty)
+    if isinstance(rule, Bulyan):
+        return 4 * rule.faulty + 3
+    return 3 if type(rule) is Median or (type(rule) is TrimmedMean and rule.share) else 1
+
+
+def relax_rule(rule: Rule, count: int, missing: int) -> Rule | None:
+    """Return a robust rule for the `count` updates that are left when `missing` others have been excluded.
+
+    These count among the faulty updates, so the result tolerates fewer. Returns None if `rule` does not tolerate so
+    many.
+    """
+    if not isinstance(rule, Krum | Bulyan):
+        return WeightedMean("equal") if missing == 1 else None  # the median of two values is their mean
+    if missing > rule.faulty:
+        return None
+    relaxed = copy.copy(rule)
+    relaxed.faulty = min((count - 3) // 2, count - rule.chosen) if isinstance(rule, Krum) else (count - 3) // 4
+    return relaxed
 
 
 def median(models: Sequence[Tensors]) -> Tensors:

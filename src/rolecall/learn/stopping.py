@@ -20,7 +20,7 @@ class StoppingState(msgspec.Struct, frozen=True):
     """What early stopping has seen up to a round.
 
     `best` is the best score so far, of `metric` in `best_round`; higher is better. `waited` counts the tests since.
-    `criterion` is that of the `EarlyStopping` that has counted.
+    `criterion` is that of the `EarlyStopping` that has counted, and `version` identifies the last tested model.
     """
 
     round: int
@@ -29,6 +29,7 @@ class StoppingState(msgspec.Struct, frozen=True):
     best_round: int
     waited: int = 0
     criterion: str = ""
+    version: int | None = None
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,8 @@ class EarlyStopping:
     """Ends a run when a metric has not improved for `patience` tests in a row; give it as a builder's `early_stopping`.
 
     Args:
-        patience: how many tests in a row may fail to improve. There is a test every `test_every` rounds.
+        patience: how many tests in a row may fail to improve. There is a test every `test_every` rounds. One of a
+            model that the server has not updated since the last test does not count.
         metric: the name of a logged metric. By default the first of `accuracy`, `client_accuracy`, `loss` and
             `client_loss` that is logged.
         min_delta: a test improves only if it beats the best value so far by more than this.

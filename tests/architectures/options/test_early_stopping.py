@@ -40,6 +40,13 @@ SAMPLE = (
 IN_STEP = [name for name in (BUILDERS if SOAK else SAMPLE) if name not in ASYNCHRONOUS]
 F1 = [0.1, 0.5, 0.4, 0.7, 0.7, 0.6, 0.65, 0.9, 0.8, 0.8, 0.8, 0.8, 0.8]
 """With a patience of 3, round 4 is the best and round 7 the last. With 4, these are rounds 8 and 12."""
+UPDATING_EACH_ROUND = {
+    "fedat": {"tiers": 1},
+    "fedbuff": {"buffer_size": 4},
+    "hermes": {"gate": False},
+    "easgd": {"tau": 1},
+}
+"""Only tests of an updated model use up patience."""
 
 
 class Scripted(RoundHooks):
@@ -54,6 +61,7 @@ class Scripted(RoundHooks):
 def build(name, stopping=None, rounds=40, **options):
     options |= {"test_every": 1} if name in PEERS else {}
     options |= families.NEEDS.get((name, "all"), {})
+    options |= UPDATING_EACH_ROUND.get(name, {})
     stopping = stopping or EarlyStopping(3, "f1", min_delta=1e-9, mode="max")
     app = BUILDERS[name](MODEL, shares(4), rounds=rounds, early_stopping=stopping, seed=1, **options)
     place = "node*/worker" if name in PEERS else "*/coordinator"

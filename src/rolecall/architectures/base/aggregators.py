@@ -14,7 +14,7 @@ from rolecall.architectures.base.tolerance import UPDATE_HOOKS, merging, overrid
 from rolecall.architectures.base.trainers import Learner
 from rolecall.architectures.base.trees import HeadReport, TreeHead
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import InvalidUpdate, Weighting, update_fault
+from rolecall.learn.merging import InvalidUpdate, Weighting, count_needed_updates, relax_rule, update_fault
 from rolecall.learn.metrics import mean_metrics
 
 __all__ = (
@@ -24,9 +24,10 @@ __all__ = (
 
 
 class MergingState(msgspec.Struct):
-    """What an aggregator remembers: its server optimizer's state."""
+    """What an aggregator remembers: its server optimizer's state, and how many updates a round without failures has."""
 
     optimizer: learn.OptimizerState = learn.OptimizerState()
+    expected: int = 0
 
 
 class UpdateAggregator(rc.Role):
@@ -38,6 +39,7 @@ class UpdateAggregator(rc.Role):
     rule: learn.Rule = rc.element(default=learn.WeightedMean)
     optimizer: learn.ServerOptimizer | None = rc.element(optional=True)
     state = rc.State(MergingState)
+    _has_relaxed_rule = False
 
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
@@ -54,13 +56,28 @@ class UpdateAggregator(rc.Role):
         return None
 
     def _merged(self, updates: list[learn.Update], params: Tensors) -> tuple[Tensors, learn.OptimizerState]:
-        mean = self.rule(updates)
+        mean = self._choose_rule(len(updates))(updates)
         if self.optimizer is None:
             return mean, self.state.optimizer
         mean = mean.of_spec(params.spec, f"{self.id}: the merged model")
         trained = params.only("trained"), mean.only("trained")  # also for an optimizer that does not look at parts
         moved, state = self.optimizer.step(*trained, self.state.optimizer)
         return mean.replace(moved), state
+
+    def _choose_rule(self, count: int) -> learn.Rule:
+        """Return the rule for `count` updates; raise `QuorumMissed` if more are missing than it tolerates."""
+        needed, name = count_needed_updates(self.rule), type(self.rule).__name__
+        if not 0 < count < needed <= self.state.expected:
+            return self.rule
+        relaxed = relax_rule(self.rule, count, self.state.expected - count)
+        if relaxed is None:
+            where = f"{self.id}: {name} does not tolerate {self.state.expected - count} failed clients"
+            raise rc.errors.QuorumMissed(where, needed, count, {})
+        if not self._has_relaxed_rule:
+            self._has_relaxed_rule = True
+            text = "%s got %d of %d updates. The missing ones count as faulty, so it tolerates fewer among the rest."
+            self.logger.warning(text, name, count, self.state.expected)
+        return relaxed
 
 
 class CollectiveAggregator(UpdateAggregator):
@@ -70,6 +87,11 @@ class CollectiveAggregator(UpdateAggregator):
     async def aggregate(self, updates: dict[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Merge the updates of a round that began with `params`, in the order of `updates`."""
         return await self.merged(updates, params)
+
+    @rc.service
+    async def expect_updates(self, count: int) -> None:
+        """Set the number of updates in a round without failures; a robust rule counts missing ones as faulty."""
+        self.state.expected = max(self.state.expected, count)
 
     @rc.service
     async def streamed_weighting(self) -> Weighting | None:
@@ -107,9 +129,11 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
             for step in range(self.steps):
                 child_round = (round - 1) * self.steps + step + 1
                 params = await self.prepare_download(params, child_round)
-                updates = await self._collect_updates(params, child_round)
-                params = await self.merged(updates, params)
-                samples, means = sum(update.samples for update in updates.values()), mean_metrics(updates.values())
+                with self._skipping_empty_round(child_round):
+                    updates = await self._collect_updates(params, child_round)
+                    self.state.expected = max(self.state.expected, self._most_called)
+                    params = await self.merged(updates, params)
+                    samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
         return learn.Update(params, samples, means.pop("loss", None), means)
 
     async def _collect_updates(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:

@@ -91,6 +91,8 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Select clients, call them, and merge their results."""
+        if not self.quorum and not self.clients:
+            await self._await_member(self.clients, round)
         chosen = await self.selector.select(round, list(self.clients))
         params = await self.prepare_download(params, round)
         self._selected = present = self._drop_departed(chosen)
@@ -104,9 +106,10 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         return [who for who in chosen if who in clients]
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
-        sent = await self.usable(self.ask(chosen, round, params), params, round)
-        params = await self.merged(sent, params)
-        self.log_means(round, "train", sent.values(), clients=len(sent))
+        with self._skipping_empty_round(round):
+            sent = await self.usable(self.ask(chosen, round, params), params, round)
+            params = await self.merged(sent, params)
+            self.log_means(round, "train", sent.values(), clients=len(sent))
         return params
 
     @abstractmethod
@@ -132,6 +135,8 @@ class Coordinator(ClientCoordinator[Update]):
         return await self.call_round(self.trainers.only(chosen), Learner.train, params, round)
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
+        if len(sent) < self._most_called and self.id not in sent:  # else they are all there, or already averaged
+            await ask_optional(lambda: self.aggregator.expect_updates(self._most_called))
         return await self.aggregator.aggregate(sent, params)
 
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
@@ -141,7 +146,8 @@ class Coordinator(ClientCoordinator[Update]):
         if weighting is None:
             return await super()._train_round(chosen, round, params)
         call = self.call_round(self.trainers.only(chosen), Learner.train, params, round)
-        mean, sent = await self.average_updates(call, params, round, WeightedMean(weighting))
-        params = await self.merged({self.id: mean}, params)
-        self.log_means(round, "train", sent.values(), clients=len(sent))
+        with self._skipping_empty_round(round):
+            mean, sent = await self.average_updates(call, params, round, WeightedMean(weighting))
+            params = await self.merged({self.id: mean}, params)
+            self.log_means(round, "train", sent.values(), clients=len(sent))
         return params

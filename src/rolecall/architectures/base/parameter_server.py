@@ -69,7 +69,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds.
 
     Args:
-        quorum: how many workers must remain: a count, or a float for a fraction of all workers seen so far.
+        quorum: how many workers must remain: a count, or a float for a fraction of all workers seen so far. With
+            0, a round ends when no worker is left, and all are tried again in the next.
         deadline_s: how long a job may take, None for no limit.
 
     Attributes:
@@ -81,6 +82,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     progress = rc.State(ServerProgress)
     clocks: Clocks
     jobs_done = 0
+    _workers_in_round = 1
     _tasks: TaskGroup
 
     def __init__(self, rounds: int, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
@@ -134,6 +136,15 @@ class ParameterServer(RoundCoordinator, ServerLink):
         """The number of times the model has been updated."""
         return self.progress.version
 
+    @property
+    def round_progress(self) -> float:
+        """The fraction of the current round's jobs that have ended."""
+        return min(1.0, self.jobs_done / self._workers_in_round)
+
+    def _count_model_updates(self, round: int) -> int:
+        # A later round without a new version counts: workers may stop pushing because they have converged.
+        return super()._count_model_updates(round) if self.version else 0
+
     def set_model(self, params: Tensors) -> None:
         """Make `params` the next version of the model."""
         self.state.params = params
@@ -181,15 +192,19 @@ class ParameterServer(RoundCoordinator, ServerLink):
         if params is not self.state.params:  # the first round, or an extension has changed the model
             self._offered = None
         self.state.params = params
-        self._begin_round()
+        await self._begin_round()
         while True:
             await self._start_workers()
             await self._receive_next()
             self._exclude_departed()
+            if is_deserted := not self.clocks:
+                await self._readmit_workers()  # hooks may rely on there being a worker
             await self.after_job()
-            if self.is_round_over():
+            if is_deserted or self.is_round_over():
                 break
         await self.finish_round()
+        if not self._measured and not self.quorum:
+            self._report_empty_round(round, "every job has failed")
         self.log(round=round, failures=self._failures)
         self._selected = list(dict.fromkeys(worker for worker, _ in self._measured))
         self.name_odd_metrics(dict(self._measured), round)
@@ -197,13 +212,15 @@ class ParameterServer(RoundCoordinator, ServerLink):
         await self.after_round(round, self.params)
         return self.params
 
-    def _begin_round(self) -> None:
+    async def _begin_round(self) -> None:
         self.jobs_done = 0
         self._failures = 0
         self._measured: list[tuple[rc.RoleId, Update]] = []
         self._exclude_departed()
         self._admit_workers()
         self._require_quorum()
+        if not self.clocks:
+            await self._readmit_workers()
         self._workers_in_round = len(self.clocks)
 
     async def _start_workers(self) -> None:
@@ -289,6 +306,14 @@ class ParameterServer(RoundCoordinator, ServerLink):
             if is_due and worker not in self.clocks:
                 self.clocks.admit(worker, slowest)
 
+    async def _readmit_workers(self) -> None:
+        """Try the excluded workers again at once, since no other is left; wait for one if all are lost."""
+        while not self.trainers:
+            await self._await_member(self.trainers, self.state.round + 1)
+        excluded = self.progress.excluded
+        excluded |= {worker: Exclusion(exclusion.why, 0, 0) for worker, exclusion in excluded.items()}
+        self._admit_workers()
+
     def _exclude_departed(self) -> None:
         """Exclude the idle workers that have left; the job of a busy one fails by itself."""
         members = self.trainers
@@ -308,7 +333,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self._require_quorum({worker: error})
 
     def _require_quorum(self, latest: dict[rc.RoleId, Exception] | None = None) -> None:
-        needed = max(1, Within(quorum=self.quorum).least(len(self.progress.clocks)))
+        needed = max(1, Within(quorum=self.quorum).least(len(self.progress.clocks))) if self.quorum else 0
         if len(self.clocks) >= needed:
             return
         earlier = {who: RolecallError(one.why) for who, one in self.progress.excluded.items() if who not in self.clocks}

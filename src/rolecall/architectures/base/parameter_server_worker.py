@@ -32,6 +32,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         pull: whether the server's model is sent with the job. If not, the worker starts from `training.local`, and an
             upload codec rounds the whole model instead of its change, which can lose small updates.
         epochs, local_steps, batch_size: override the worker's own settings for this job.
+        is_probe: the server discards the result, so the worker's optimizer, personal layers and codec forget the job.
         round: the server's round, counted from 1. The server sets this and the following fields.
         clock: the number of the worker's earlier jobs; it selects the batches.
         version: the version of the server's model.
@@ -44,6 +45,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     round: int = 1
     clock: int = 0
     version: int = 0
+    is_probe: bool = False
 
 
 class PushWorkerState(msgspec.Struct):
@@ -107,10 +109,15 @@ class PushWorker(Worker, LocalTester, ServerLink):
         if job.pull:
             self.training.version = job.version
         began_s = anyio.current_time()
-        with self.busy():
-            push = await self.compute_push(params, job)
-        push = structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
-        return await self._send(push, job, params)
+        before = structs.replace(self.training, codecs=dict(self.training.codecs))
+        try:
+            with self.busy():
+                push = await self.compute_push(params, job)
+            push = structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
+            return await self._send(push, job, params)
+        finally:
+            if job.is_probe:
+                self.training = before
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Return the result of a job that starts from `params`."""

@@ -65,7 +65,7 @@ class _Stopper(rc.Extension, Tolerant):
         if stopping is None:
             self._warn_of_test_data(values)
         if stopping is None or (stopping.round < round and not self.early_stopping.should_stop(stopping)):
-            stopping = self.early_stopping.update(stopping, round, values)
+            stopping = self._count_test(stopping, round, values)
             self._apply(stopping)
             if self.early_stopping.should_stop(stopping):
                 self.log(round=round, stopped_early=True)
@@ -73,6 +73,12 @@ class _Stopper(rc.Extension, Tolerant):
                 self.logger.info(text, round, stopping.metric, stopping.best_round)
         metric, score = self.early_stopping.score(values) or (None, math.nan)
         self.log(round=round, stopping_score=score if metric == stopping.metric else math.nan)
+
+    def _count_test(self, before: StoppingState | None, round: int, values: Mapping[str, float]) -> StoppingState:
+        """Return the count after a test; one of a model that has not been updated uses up no patience."""
+        after, version = self.early_stopping.update(before, round, values), self._count_model_updates(round)
+        waited = min(after.waited, before.waited) if before is not None and before.version == version else after.waited
+        return msgspec.structs.replace(after, waited=waited, version=version)
 
     def _warn_of_test_data(self, values: Mapping[str, float]) -> None:
         metric, _ = self.early_stopping.score(values) or (None, None)
@@ -114,7 +120,8 @@ class PeerEarlyStopper(_Stopper, Replica):
 
     The first of `stopping_peers` decides after each test. The others copy its patience counter, so that the next one
     can take over if it is lost. Nodes in lockstep wait for the decision, and end after the same round. Asynchronous
-    nodes do not wait: the decision uses the latest test of each, and they end after their next test.
+    nodes do not wait: the decision uses the latest test of each, and they end after their next test. A judge that
+    `holds_run_model`, such as the center of EASGD, decides by its own scores.
 
     Nodes poll each other's status, because a handler that waited for a round would block pausing and migration.
     """
@@ -189,7 +196,9 @@ class PeerEarlyStopper(_Stopper, Replica):
         elif not all(status.round for status in statuses):
             self.log(round=round, stopping_score=math.nan)
             return True  # the first nodes to arrive may be better than the mean will be for long
-        self._judge(round, _mean_values([status.values for status in statuses]))
+        values = _mean_values([status.values for status in statuses])
+        is_result = getattr(self, "holds_run_model", False)
+        self._judge(round, {**values, **self._tested[1]} if is_result else values)
         return True
 
 

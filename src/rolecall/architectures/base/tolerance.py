@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
+
+import anyio
 
 import rolecall as rc
 from rolecall.architectures.base.deferred import DeferredWork
@@ -27,6 +29,8 @@ from rolecall.learn.model import NO_TENSORS
 __all__ = ("RoundHooks", "Tolerant")
 
 WARNINGS = 10
+RETURN_WAIT_S: Final = 60.0
+"""How long a role with a quorum of 0 waits for a member to return when all are lost."""
 SMALL_BYTES: Final = 4 << 20
 """Size of a model up to which passes over a few such take a millisecond or two: a thread would cost as much."""
 UPDATE_HOOKS: Final = ("answers", "usable", "fault", "log_means", "name_odd_metrics")
@@ -46,13 +50,16 @@ class Tolerant(rc.Role):
 
     Attributes:
         quorum: how many of the called members must succeed, as for `Group.within`: a count, or a float for a fraction.
-            With fewer, `QuorumMissed` is raised and names each failure.
+            With fewer, `QuorumMissed` is raised and names each failure. With 0, a round without updates is skipped.
         deadline_s: how long a round waits for its members; None for no limit.
     """
 
     quorum: int | float = 0.5
     deadline_s: float | None = None
     _warned: frozenset[tuple[rc.RoleId, str]] = frozenset()
+    _most_called = 0
+    """The largest number of members that a round has called."""
+    _empty_rounds = 0
 
     def patient(self, members: rc.Group[Member]) -> rc.Group[Member]:
         """Return the members with the quorum and the deadline of a round."""
@@ -170,11 +177,41 @@ class Tolerant(rc.Role):
         """Report the members that failed; raise `QuorumMissed` if too few are left."""
         self.leave_out(failures, round)
         self.log(round=round, failures=len(failures))
+        self._most_called = max(self._most_called, len(good) + len(failures))
         needed = max(1, Within(quorum=self.quorum).least(len(good) + len(failures)))
         if len(good) < needed:
             cause = next(iter(failures.values()), None)
             raise rc.errors.QuorumMissed(f"{self.id}: round {round}", needed, len(good), failures) from cause
         self.name_odd_metrics(good, round)
+
+    @contextmanager
+    def _skipping_empty_round(self, round: int) -> Generator[None]:
+        """With a quorum of 0, leave the block without an error if the round has too few updates to merge."""
+        try:
+            yield
+        except rc.errors.QuorumMissed as missed:
+            if self.quorum:
+                raise
+            self._report_empty_round(round, summary_of(missed))
+
+    def _report_empty_round(self, round: int, why: str) -> None:
+        self._empty_rounds += 1
+        self.log(round=round, skipped=True)
+        level = logging.WARNING if self._empty_rounds <= WARNINGS else logging.INFO
+        self.logger.log(level, "round %d is skipped, since quorum is 0: %s", round, why)
+
+    async def _await_member(self, members: rc.Group[Any], round: int) -> None:
+        """Wait for a member of an empty group to return or join; raise `QuorumMissed` if none does in time."""
+        with anyio.move_on_after(RETURN_WAIT_S):
+            await members.wait(1)
+            return
+        raise rc.errors.QuorumMissed(
+            f"{self.id}: round {round}, after waiting {RETURN_WAIT_S:g} s for a client", 1, 0, {}
+        )
+
+    def _count_model_updates(self, round: int) -> int:
+        """Return a number that changes when training has updated the tested model."""
+        return round - self._empty_rounds
 
     def fault(self, sent: Any, like: Tensors) -> str | None:
         """Return why a reply with valid tensors cannot be merged, such as an invalid `extra`, or None if it can."""
