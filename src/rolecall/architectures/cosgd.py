@@ -204,6 +204,7 @@ def add_auxiliary(
         structs.replace(built, nodes={**built.nodes, nodes: rc.NodeSpec()}),
         common.get("devices"),
         common.get("network"),
+        server_network=common.get("server_network"),
         clients="node*",
     )
     return structs.replace(hardware, roles={**built.roles, nodes: {"worker": role}}, relationships=relationships)

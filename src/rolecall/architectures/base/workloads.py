@@ -240,11 +240,13 @@ class Settings(TypedDict, total=False):
     last. `devices` and `network` are the clients' hardware on the engine `sim`: a profile (`"phone"`, `"lte"`), a mix
     (`"edge-mixed"`), or a list with an entry for each client, which is repeated if it is shorter. A device can also be
     a speed relative to `edge`, as in `devices=[1, 1, 0.2]`. A client gets the same hardware in every architecture.
+    `server_network` (`lan`) is the network profile of all other nodes.
     """
 
     clients: int | None
     devices: Devices | None
     network: Networks | None
+    server_network: str | None
     test_every: int
     rounds: int
     lr: LearningRate
@@ -309,7 +311,10 @@ def with_roles(
         app = changed
     if (test_every := given.get("test_every")) is not None:
         app = with_test_every(app, test_every)
-    return with_hardware(app, given.get("devices"), given.get("network"), clients=trainer.partition("/")[0])
+    clients, server_network = trainer.partition("/")[0], given.get("server_network")
+    return with_hardware(
+        app, given.get("devices"), given.get("network"), server_network=server_network, clients=clients
+    )
 
 
 def with_test_every(app: rc.App, test_every: int) -> rc.App:

@@ -13,6 +13,7 @@ from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.tensor_buffers import Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, NO_TENSORS
+from rolecall.learn.pytorch.internals import NormBase
 
 Patterns: TypeAlias = str | Sequence[str]
 _SHOWN = 6
@@ -82,7 +83,7 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
         raise ConfigError("TorchModel", problem, hint="Share at least one layer between the clients")
     rest = {first for first in names if whole[first] in ("statistics", "counter")} - shared - personal
     for prefix, layer in module.named_modules():
-        if isinstance(layer, nn.modules.batchnorm._NormBase) and f"{prefix}.running_mean" in rest:
+        if isinstance(layer, NormBase) and f"{prefix}.running_mean" in rest:
             layer.eval()
             layer.train = _stay  # type: ignore[method-assign, assignment]
     return Entries(whole, *({name: whole[name] for name in names if name in kind} for kind in (shared, personal, rest)))
