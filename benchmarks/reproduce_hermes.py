@@ -3,8 +3,9 @@
     python benchmarks/reproduce_hermes.py               # in virtual time, on Fashion-MNIST
     python benchmarks/reproduce_hermes.py --containers  # real round times under unequal CPU limits
 
-Each contender's learning rate is tuned on the same grid, with a seed that is not among those reported. Every run ends
-when it reaches the target accuracy. The results are in docs/algorithms/hermes.md.
+All contenders send float16. Each one's threshold or bound is tuned, and then its learning rate on the same grid, with a
+seed that is not among those reported. Every run ends when it reaches the target accuracy.
+The results are in docs/algorithms/hermes.md.
 """
 
 # ruff: noqa: T201
@@ -46,17 +47,24 @@ class CountingDataServer(hermes.DataServer):
         self.sizes.append(values["shard_bytes"])
 
 
-def build_hermes(model: Any, data: Any, **options: Any) -> rc.App:
+def build_hermes(model: Any, data: Any, alpha: float = -1.3, **options: Any) -> rc.App:
+    options = {"gate": hermes.PushGate(alpha), **options}
     app = hermes.app(model, data, shard_size=SHARD_SIZE, validation=0.01, **options)
     return rc.replace(app, "server/data", CountingDataServer) if "data" in app.roles["server"] else app
 
 
 BASELINES: dict[str, Builder] = {
-    "BSP": ps.app,
-    "ASP": asp.app,
-    "SSP": ssp.app,
-    "elastic BSP": ebsp.app,
-    "SelSync": selsync.app,
+    "BSP": partial(ps.app, upload="half", download="half"),
+    "ASP": partial(asp.app, upload="half", download="half"),
+    "SSP": partial(ssp.app, upload="half", download="half"),
+    "elastic BSP": partial(ebsp.app, upload="half", download="half"),
+    "SelSync": partial(selsync.app, codec="half"),
+}
+SETTINGS: dict[str, tuple[str, tuple[float, ...]]] = {  # the option that decides how often a contender synchronizes
+    "Hermes": ("alpha", (-1.3, -0.9, -1.6, -0.5)),
+    "SSP": ("staleness", (10, 3, 30, 100)),
+    "elastic BSP": ("lookahead", (15, 5, 50, 150)),
+    "SelSync": ("delta", (0.02, 0.05, 0.01, 0.3)),
 }
 ABLATIONS: dict[str, dict[str, Any]] = {
     "without the gate": {"gate": False},
@@ -107,18 +115,27 @@ def run_to_target(build: Builder, lr: float, seed: int, target: float, limit_s: 
     return Cost(last.time_s, last.samples, last.messages, last.bytes, 2 * len(shards), sum(shards))
 
 
-def tune(name: str, build: Builder, target: float) -> float:
-    """Return the learning rate that reaches the target first; a run ends when it is later than the best so far."""
-    # The order only saves time: ASP makes a full step for each gradient, and diverges at the others' rates.
+def tune(name: str, build: Builder, target: float) -> tuple[dict[str, float], float]:
+    """Return the setting and the learning rate that reach the target first; a run ends when it is behind the best."""
+    # ASP makes a full step for each gradient, and diverges at the others' rates.
     rates = sorted(LEARNING_RATES, key=lambda lr: abs(math.log(lr / (0.03 if name == "ASP" else 0.3))))
-    best, best_s = rates[0], math.inf
-    for lr in rates:
-        cost = run_to_target(build, lr, TUNING_SEED, target, best_s)
-        print(f"{name}, lr {lr}: {cost}; {time.process_time():.0f} CPU s", flush=True)
+    key, values = SETTINGS.get(name, ("", ()))
+    settings = [{key: value} for value in values] or [{}]
+    best, best_s = (settings[0], rates[0]), math.inf
+
+    def attempt(setting: dict[str, float], lr: float) -> None:
+        nonlocal best, best_s
+        cost = run_to_target(partial(build, **setting), lr, TUNING_SEED, target, best_s)
+        print(f"{name}, {setting}, lr {lr}: {cost}; {time.process_time():.0f} CPU s", flush=True)
         if cost is not None and cost.time_s < best_s:
-            best, best_s = lr, cost.time_s
-        if lr == rates[-1] and best in BEYOND_EDGE and BEYOND_EDGE[best] not in rates:
-            rates.append(BEYOND_EDGE[best])
+            best, best_s = (setting, lr), cost.time_s
+
+    for setting in settings:
+        attempt(setting, rates[0])
+    for lr in rates[1:]:
+        attempt(best[0], lr)
+    if best[1] in BEYOND_EDGE:
+        attempt(best[0], BEYOND_EDGE[best[1]])
     return best
 
 
@@ -137,12 +154,17 @@ def measure(name: str, build: Builder, lr: float, seeds: int, target: float) -> 
 
 
 def simulate(seeds: int, target: float) -> None:
-    """Print the comparison and the ablation, whose variants use the learning rate of Hermes."""
+    """Print the comparison and the ablation, whose variants use the tuned settings of Hermes."""
     contenders = {"Hermes": build_hermes, **BASELINES}
-    rates = {name: tune(name, build, target) for name, build in contenders.items()}
-    rows = [measure(name, build, rates[name], seeds, target) for name, build in contenders.items()]
+    rows = []
+    for name, build in contenders.items():
+        setting, lr = tune(name, build, target)
+        label = ", ".join([name, *(f"`{key}={value}`" for key, value in setting.items())])
+        rows.append(measure(label, partial(build, **setting), lr, seeds, target))
+        if name == "Hermes":
+            tuned, tuned_lr = partial(build, **setting), lr
     for name, options in ABLATIONS.items():
-        rows.append(measure(f"Hermes {name}", partial(build_hermes, **options), rates["Hermes"], seeds, target))
+        rows.append(measure(f"Hermes {name}", partial(tuned, **options), tuned_lr, seeds, target))
     print(f"\nTo an accuracy of {target}:\n")
     print("| | lr | reached | virtual s | samples | messages | without shards | MB | without shards |")
     print("|---" * 9 + "|", *rows, sep="\n")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from rolecall import errors
 from rolecall.compat.importer import install as _install_deprecated_names
 from rolecall.core.channels import Inbox, service, stream, task
-from rolecall.core.context import Flops, caller, deadline, progress
+from rolecall.core.context import Batches, Flops, caller, deadline, progress
 from rolecall.core.elements import Fresh, Lazy, element, factory
 from rolecall.core.endpoints import Replies
 from rolecall.core.errors import Refused
@@ -66,8 +66,8 @@ def __getattr__(name: str) -> Any:
 
 
 __all__ = (
-    "App", "Call", "ElementSpec", "Extension", "Flops", "Fresh", "Group", "History", "Inbox", "Lazy", "NodeRole",
-    "NodeSpec", "Refused", "Replies", "Role", "RoleId", "RoleSpec", "State", "Tensors", "Topic", "Topology",
+    "App", "Batches", "Call", "ElementSpec", "Extension", "Flops", "Fresh", "Group", "History", "Inbox", "Lazy",
+    "NodeRole", "NodeSpec", "Refused", "Replies", "Role", "RoleId", "RoleSpec", "State", "Tensors", "Topic", "Topology",
     "attribute", "caller", "compare", "config", "deadline", "element", "errors", "expand", "factory", "load", "many",
     "on", "one", "progress", "replace", "run", "run_sync", "save", "service", "simulate", "simulation", "stream",
     "task", "types", "validate", "with_policy",

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import diloco, dpsgd, fedavg, fedsgd, ps
 from rolecall.learn import MLP, ArrayDataset, TorchModel
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
 
 DATA = ArrayDataset(np.ones((8, 5, 16), np.float32), np.arange(8) % 2)
-OVERHEAD = 6e6 - 20_224
+SAMPLE, STEP = (6e6 - 20_224) / 2, (6e6 - 20_224) * 16  # the overheads of the manual
 
 
 class Recurrent(nn.Module):
@@ -54,10 +54,44 @@ def test_fused_recurrent_and_attention_layers_are_counted():
 def test_a_convolution_takes_longer_than_its_few_parameters_suggest():
     images = ArrayDataset(np.ones((2, 1, 128, 128), np.float32), np.arange(2))
     net = nn.Sequential(nn.Conv2d(1, 32, 5, padding=2), nn.AdaptiveAvgPool2d(1), nn.Flatten())
-    assert seconds_of_a_sample(net, images) == pytest.approx((OVERHEAD + 4 * 25 * 32 * 128**2) / 3e9, rel=1e-3)
+    assert seconds_of_a_sample(net, images) == pytest.approx((SAMPLE + STEP / 2 + 4 * 25 * 32 * 128**2) / 3e9, rel=1e-3)
 
 
 def test_a_model_that_cannot_be_counted_costs_six_operations_a_parameter():
     model = TorchModel(Uncallable(1000, 500), train=lambda *_: None, evaluate=lambda *_: None)
     assert model.count_flops(DATA) is None
-    assert seconds_of_a_sample(model) == pytest.approx((OVERHEAD + 6 * 500_500) / 3e9, rel=1e-3)
+    assert seconds_of_a_sample(model) == pytest.approx((SAMPLE + STEP / 8 + 6 * 500_500) / 3e9, rel=1e-3)
+
+
+@pytest.mark.parametrize("groups", [1, 2, 4])
+@pytest.mark.parametrize("dimensions", [1, 2, 3])
+@pytest.mark.parametrize("transposed", [False, True])
+def test_each_gradient_of_a_grouped_convolution_costs_one_forward_pass(groups, dimensions, transposed):
+    kind = getattr(nn, f"Conv{'Transpose' * transposed}{dimensions}d")
+    net = nn.Sequential(kind(4, 8, 2, stride=2, groups=groups), kind(8, 4, 1, groups=groups))
+    data = ArrayDataset(np.ones((2, 4, *[4] * dimensions), np.float32), np.arange(2))
+    first = 2 * (4 if transposed else 2) ** dimensions * 2**dimensions * 4 * 8 // groups
+    second = 2 * (8 if transposed else 2) ** dimensions * 8 * 4 // groups
+    assert TorchModel(net).count_flops(data) == 2 * first + 3 * second  # the inputs need no gradient
+    net[1].requires_grad_(False)
+    assert TorchModel(net).count_flops(data) == 2 * first + 2 * second
+
+
+@pytest.mark.parametrize(
+    ("module", "options"),
+    [(fedavg, {}), (fedsgd, {}), (ps, {}), (dpsgd, {"local_steps": 3}), (diloco, {"local_steps": 3})],
+    ids=["fedavg", "fedsgd", "ps", "dpsgd", "diloco"],
+)
+@pytest.mark.parametrize("batch_size", [4, 64])
+def test_each_step_has_an_overhead(module, options, batch_size):
+    data = ArrayDataset(np.ones((128, 64), np.float32), np.arange(128) % 10)
+    hardware = {"devices": "edge", "network": "direct", "server_network": "direct"}
+    app = module.app(MLP, [data] * 3, test=data, rounds=1, batch_size=batch_size, **hardware, **options)
+    report = next(metric for metric in rc.run_sync(app, engine="sim", seed=0).metrics if "trained" in metric.values)
+    samples = {fedavg: 128, fedsgd: batch_size, ps: batch_size}.get(module, 3 * batch_size)
+    assert report.time_s == pytest.approx((samples * (SAMPLE + 20_224) + samples / batch_size * STEP) / 3e9)
+
+
+def test_cost_needs_a_batch_size():
+    with pytest.raises(ValueError, match="batch size of a cost is 0"):
+        rc.Batches(10, 0)

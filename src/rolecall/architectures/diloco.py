@@ -86,8 +86,9 @@ class InnerTrainer(Trainer):
                 self, params, Tensors.__or__, self.inner.optimizer, self.training.memory or NO_TENSORS
             ),
         )
+        size = min(batch_size, len(self.data))
         with self.busy():
-            found = await self.compute(train, cost=self.local_steps * min(batch_size, len(self.data)))
+            found = await self.compute(train, cost=rc.Batches(self.local_steps * size, size))
         if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
             self.inner.optimizer, personal = await merging(self, found.memory, _split_memory, found.memory)
             self.training.memory = personal or None

@@ -4,6 +4,9 @@ Every worker always takes its local step, and tracks the relative change of its 
 `D = |E(t) - E(t-1)| / E(t-1)`. The workers then exchange one bit each. If any has `D >= delta`, all average their
 parameters (adapt-then-combine). With `delta` 0 they do so after every step, which for plain SGD is BSP.
 
+As in the authors' code, `D` is smoothed like the norm, and every step is averaged until the window is full. That code
+sums the norms of the tensors and averages before the step; there we follow the paper.
+
 The data layout is the paper's: the data are split into one chunk for each worker, and each worker reads all chunks in
 turn, starting with its own. We average by all-reduce, where the paper uses a parameter server.
 """
@@ -36,6 +39,7 @@ from rolecall.learn.model import computation, resolve_batch_size
 __all__ = ("ChunkRotation", "SelSyncWorker", "app", "relative_change")
 
 _FLAG = Tensors({"flag": np.ones(1, np.float32)})
+_CHANGE_MAX = 1e30  # the change from a norm of 0 is infinite, which cannot be weighted by 0
 
 
 class ChunkRotation:
@@ -62,11 +66,12 @@ class ChunkRotation:
 
 
 class SelSyncState(PeerState):
-    """A peer's state, the chunks that it has finished, its next batch in the current one, and its last norms."""
+    """A peer's state, the chunks that it has finished, its batch in the current one, its last norms and changes."""
 
     turn: int = 0
     batch: int = 0
     squared_norms: list[float] = []
+    changes: list[float] = []
 
 
 class SelSyncWorker(CatchUpPeer, CooperativeWorker):
@@ -100,14 +105,17 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         self._chunk: tuple[int, Dataset] | None = None
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        self._wants_average = False
+        state = self.state
+        self._wants_average = round * self.local_steps + 1 < self.window  # the window is not full at the first step
         smoothing = self.smoothing or min(1.0, len(self.members) / 100)
         for _ in range(self.local_steps):
             params, norm = await self._step(params, round, *await self._next_batch())
             if norm is None:
                 continue
-            self.state.squared_norms = [*self.state.squared_norms[-self.window :], norm**2]
-            self._wants_average |= relative_change(self.state.squared_norms, self.window, smoothing) >= self.delta
+            state.squared_norms = [*state.squared_norms[-self.window :], norm**2]
+            change = min(relative_change(state.squared_norms, self.window, smoothing), _CHANGE_MAX)
+            state.changes = [*state.changes, change][-self.window :]
+            self._wants_average |= _smooth(state.changes, smoothing) >= self.delta
         return params
 
     async def mix(self, params: Tensors, round: int) -> Tensors:
@@ -207,8 +215,9 @@ def app(
         model: as for `dpsgd.app`. With `train=` or personal layers, the length of a step divided by the learning rate
             is used as the gradient norm.
         data: one chunk per worker; or a single dataset, or its name, which `partition` splits.
-        delta: the relative change at which a worker requests an average.
-        window: the number of squared gradient norms that are smoothed.
+        delta: the smoothed relative change at which a worker requests an average.
+        window: the number of squared gradient norms, and of their changes, that are smoothed. Until there are so many,
+            every step is averaged.
         smoothing: the factor of the exponential smoothing; by default the number of workers divided by 100.
         rotate: **every worker reads every chunk**, so the data must be readable on all nodes. With False, each worker
             reads only its own.

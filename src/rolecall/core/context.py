@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from enum import IntEnum
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 import anyio
 from anyio import from_thread
@@ -210,6 +210,24 @@ class Flops(float):
     """A cost in floating-point operations: `compute(fn, cost=Flops(2e9))`; a plain number counts samples."""
 
     __slots__ = ()
+
+
+class Batches(float):
+    """The cost of training on `samples` samples in batches of `size`: `compute(fn, cost=Batches(1000, 8))`.
+
+    Each step has an overhead, so small batches take longer. As a number, it is the count of samples.
+    """
+
+    __slots__ = ("size",)
+    size: int
+
+    def __new__(cls, samples: float, size: int) -> Self:
+        """Raise `ValueError` if there are samples, and `size` is below 1."""
+        if samples and not size >= 1:
+            raise ValueError(f"The batch size of a cost is {size}; give 1 or more.")
+        made = super().__new__(cls, samples)
+        made.size = size
+        return made
 
 
 class Computation(partial[T]):

@@ -122,8 +122,9 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
         waits until it has.
 
         Args:
-            cost: the amount of work, for the simulator's clock: a number of samples (32 by default), or
-                `rc.Flops(...)`. It has no effect on other engines, where your functions always run in a thread.
+            cost: the amount of work, for the simulator's clock: a number of samples (32 by default),
+                `rc.Batches(samples, size)` or `rc.Flops(...)`. It has no effect on other engines, where your functions
+                always run in a thread.
         """
         result: T = await self._host.compute(function, args, cost)
         return result

@@ -50,7 +50,7 @@ class Worker:
 
 def replay(start, parts, arrivals, *, seed, lr, epochs, batch_size, validation, shared, send=lambda w: w, **on):
     """Return the final model and who pushed, given each local round as (worker, seconds) in the order of arrival."""
-    splits = {name: split(x, y, validation, 0) for name, (x, y) in parts.items()}
+    splits = {name: split(x, y, validation if on["loss_weights"] else 0, 0) for name, (x, y) in parts.items()}
     pool, held_out = (join([halves[half] for halves in splits.values()]) for half in (0, 1))
     first = (start - send(start)) / lr
     workers = {name: Worker(pool if shared else own, len(own[1]), first, start) for name, (own, _) in splits.items()}

@@ -74,6 +74,7 @@ def selsync(start, batches, rounds, lr, delta, factor, window):
     Returns the models and the rounds (from 1) in which they were averaged.
     """
     models, norms, averaged = np.tile(start, (len(batches), 1)), [[] for _ in batches], []
+    changes = [[] for _ in batches]
 
     def smoothed(values):
         last = np.array(values[-window:][::-1])
@@ -81,14 +82,13 @@ def selsync(start, batches, rounds, lr, delta, factor, window):
         return last @ ages / ages.sum()
 
     for k in range(rounds):
-        changes = []
         for i, source in enumerate(batches):
             node, step = next(source)
             gradient = node.gradient(models[i], step)
             models[i] -= lr * gradient
             norms[i].append(gradient @ gradient)
-            changes.append(abs(smoothed(norms[i]) / smoothed(norms[i][:-1]) - 1) if k else 0.0)
-        if max(changes) >= delta:
+            changes[i].append(abs(smoothed(norms[i]) / smoothed(norms[i][:-1]) - 1) if k else 0.0)
+        if k < window - 1 or max(map(smoothed, changes)) >= delta:
             models[:] = models.mean(axis=0)
             averaged.append(k + 1)
     return models, averaged

@@ -142,8 +142,9 @@ class Replica(RoundHooks, Worker):
         """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data."""
         data = self.data if data is None else data
         batch = partial(gradient_at, self.model, params, data, step=step, **self._batch_settings(data, step))
+        size = self._batch_samples(data)
         with self.busy():
-            found = await self.compute(computation(batch, self.model, data), cost=self._batch_samples(data))
+            found = await self.compute(computation(batch, self.model, data), cost=rc.Batches(size, size))
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
         await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
         return found
@@ -193,7 +194,7 @@ class Replica(RoundHooks, Worker):
         keep = self.local_training.keep_optimizer
         train = training(self.model, params, data, keep_optimizer=keep, memory=self.state.memory, **settings)
         with self.busy():
-            found = await self.compute(train, cost=samples)
+            found = await self.compute(train, cost=rc.Batches(samples, self._batch_samples(data)))
         self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
         what = f"{self.id}: the model after the steps of round {round}"
         try:

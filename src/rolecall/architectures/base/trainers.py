@@ -189,12 +189,13 @@ class Trainer(Learner, LocalTester):
         """Train once, in a worker thread. Variants override this method."""
         if self.keep_optimizer:
             require_kept_optimizer(self.model)
+        batch_size = resolve_batch_size(self.data, step.batch_size)
         train = training(
             self.model,
             params,
             self.data,
             epochs=step.epochs,
-            batch_size=resolve_batch_size(self.data, step.batch_size),
+            batch_size=batch_size,
             lr=step.lr,
             mu=self.mu,
             seed=seed,
@@ -203,7 +204,8 @@ class Trainer(Learner, LocalTester):
             memory=self.training.memory,
             control=self.control,
         )
-        found = await self.compute(train, cost=step.epochs * len(self.data))
+        cost = rc.Batches(step.epochs * len(self.data), min(batch_size, len(self.data)))
+        found = await self.compute(train, cost=cost)
         self.steps_made = found.steps
         if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
             self.training.memory = found.memory or None
@@ -251,7 +253,7 @@ class GradientTrainer(Worker):
         lr, seed = learn.lr_at(self.lr, step + 1), self.seed("batches")
         gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=seed, round=step + 1)
         compute = computation(gradient, self.model, self.data)
-        return await self.compute(compute, self.model, params, self.data, cost=size)
+        return await self.compute(compute, self.model, params, self.data, cost=rc.Batches(size, size))
 
 
 class ContinuousTrainer(GradientTrainer):

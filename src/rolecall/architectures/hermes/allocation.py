@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import cast
 
 import msgspec
 import numpy as np
@@ -51,6 +52,22 @@ def is_outlier(seconds: float, others: Sequence[float]) -> bool:
     return seconds >= high + margin or seconds <= low - margin
 
 
+def predict_step_s(measured: Mapping[int, float], latest: RoundTiming, size: int) -> float:
+    """Return K for a batch size: as measured, or on the line through the latest size and the one nearest to `size`.
+
+    With one size measured, K is the paper's constant. Noise cannot make it fall with the size, or outgrow it.
+    """
+    known = latest.workload.batch_size
+    others = [other for other, step_s in measured.items() if other != known and step_s]
+    if size == known or not others or not latest.step_s:
+        return latest.step_s
+    other = min(others, key=lambda other: abs(math.log(other / size)))
+    if other == size:
+        return measured[size]
+    growing = (measured[other] / latest.step_s - 1) / (other / known - 1)  # the part of K that grows with the size
+    return latest.step_s * (1 + min(max(growing, 0.0), 1.0) * (size / known - 1))
+
+
 @dataclass(frozen=True)
 class Allocator:
     """Gives a worker whose round time is an outlier a workload that takes the median time.
@@ -58,7 +75,8 @@ class Allocator:
     Args:
         tolerance: how far a round time may be from the target, as a fraction of it.
         batch_sizes: the candidates in addition to the builder's `batch_size`. With `()`, only shard sizes change.
-        max_shard_size: the maximum number of samples that fit in a worker's memory; by default unlimited.
+        max_shard_size: the number of samples that fit in a worker's memory, which no shard exceeds; by default
+            unlimited.
         freeze_target: compute the median once, when all workers have reported, as the authors' code does. With False
             it follows the latest times.
     """
@@ -71,6 +89,9 @@ class Allocator:
     def __post_init__(self) -> None:
         if not 0 < self.tolerance < 1:
             raise ConfigError("Allocator", f"tolerance is {self.tolerance}", hint="Give a fraction between 0 and 1")
+        if not isinstance(cast(object, self.batch_sizes), Collection):
+            hint = "Give a list of sizes, or () to keep the builder's batch_size"
+            raise ConfigError("Allocator", f"batch_sizes is {self.batch_sizes!r}", hint=hint)
         for size in self.batch_sizes:
             check_count("Allocator", 1, batch_sizes=size)
         if self.max_shard_size is not None:
@@ -95,15 +116,13 @@ class Allocator:
         """Return the workload whose predicted time is within the tolerance of the target, or else closest to it.
 
         If several qualify, the one whose batch size is closest to `batch_size` is chosen, since the learning rate is
-        tuned
-        for that size. A shard has at least one batch, and at most `available` samples.
+        tuned for that size. A shard has at least one batch, and at most `available` samples.
         """
         target_s = state.target_s or timing.seconds
         most = min(available, self.max_shard_size or available)
 
         def fit(size: int) -> tuple[int, float, WorkerLoad]:
-            # K depends on the batch size on real hardware, so one that was measured goes before the paper's constant.
-            sample_s = (state.step_s[worker].get(size) or timing.step_s) * timing.epochs / size
+            sample_s = predict_step_s(state.step_s[worker], timing, size) * timing.epochs / size
             shard_size = min(max(round(target_s / sample_s), size, 2), most)
             misses = int(abs(shard_size * sample_s - target_s) / (self.tolerance * target_s))
             return misses, abs(math.log(size / batch_size)), WorkerLoad(shard_size, size)

@@ -61,7 +61,8 @@ def app(
             worker's shards come from all samples if `partition` is "iid", and otherwise from its own partition.
         prefetch: a worker fetches its next shard from the data server while it trains.
         validation: the data that the server measures losses on: a dataset, or the fraction of each client's training
-            data to hold out. With a fraction, the server's node must be able to read the clients' data.
+            data to hold out. With a fraction, the server's node must be able to read the clients' data. Without
+            `loss_weights`, nothing is validated or held out.
         common: `upload` and `download` are "half" by default, and None sends models at their own precision.
     """
     common = {"upload": "half", "download": "half", **common}
@@ -72,6 +73,8 @@ def app(
     if "local_steps" in common:
         hint = "Give shard_size= and epochs="
         raise ConfigError("hermes", "local_steps is decided by the size of a worker's shard", hint=hint)
+    if data_server not in (None, True, False):
+        raise ConfigError("hermes", f"data_server is {data_server!r}", hint="Give True, False, or None for the default")
     check_shard_size(shard_size)
     if loss_weights:
         require_shared_layers(model)
@@ -113,13 +116,16 @@ def app(
         validating = rc.ElementSpec(factory=list_validation, options={"dataset": dataset_of(aligned)})
     of_server = {"coordinator": structs.replace(server, elements={**server.elements, "validation_data": validating})}
 
+    weighted = {"loss_weights": server.options["loss_weights"]}  # a parameter, which `--set` can change
     elements = {**_make_element("gate", gate, "push_gate", PushGate), **worker.elements}
     if is_one_dataset(data) if data_server is None else data_server:
-        of_server["data"] = rc.RoleSpec(DataServer, {}, {"samples": rc.ElementSpec(factory=read_pool, options=source)})
+        pool = rc.ElementSpec(factory=read_pool, options={**source, **weighted})
+        of_server["data"] = rc.RoleSpec(DataServer, {}, {"samples": pool})
         # A worker needs the dataset only to test on what it holds out, or for a DataLoader's settings.
         if isinstance(source["dataset"], str | ArrayDataset) and not clients_test(server):
             del elements["data"]
-    worker = structs.replace(worker, options={**worker.options, **held_out, "client": "$ordinal"}, elements=elements)
+    options = {**worker.options, **held_out, **weighted, "client": "$ordinal"}
+    worker = structs.replace(worker, options=options, elements=elements)
     sources = {clients: {"data_servers": ["server/data"] if "data" in of_server else []}}
     return structs.replace(
         built,

@@ -46,10 +46,11 @@ class SamplePool:
         """Return how many samples a client can draw."""
         return sum(map(len, self._sources(client)))
 
-    def draw(self, client: int, size: int | None, seed: int) -> list[Dataset]:
+    def draw(self, client: int, size: int | None, seed: int, max_size: int | None = None) -> list[Dataset]:
         """Return a random shard, in pieces; by default as large as the client's own part, and at most the paper's."""
         sources = self._sources(client)
         size = size or min(FIRST_SHARD_SIZE, len(self._parts[client % len(self._parts)]))
+        size = min(size, max_size or size)
         ends = np.cumsum([len(source) for source in sources])
         chosen = np.sort(np.random.default_rng(seed).choice(int(ends[-1]), min(size, int(ends[-1])), replace=False))
         pieces = zip(sources, np.split(chosen, np.searchsorted(chosen, ends[:-1])), ends, strict=True)
@@ -63,9 +64,17 @@ class SamplePool:
 
 
 def read_pool(
-    dataset: Any, clients: int, validation: float, *, partition: Partition = "iid", holds_out: bool = False, seed: int
+    dataset: Any,
+    clients: int,
+    validation: float,
+    *,
+    partition: Partition = "iid",
+    holds_out: bool = False,
+    loss_weights: bool = True,
+    seed: int,
 ) -> SamplePool:
     """Return the training samples of all clients; with an IID partition, all clients share one pool."""
+    validation = validation if loss_weights else 0.0
     parts = [split_validation(part, validation)[0] for part in _read(dataset, clients, partition, holds_out, seed)]
     return SamplePool(parts, is_shared=is_one_dataset(dataset) and partition == "iid")
 
@@ -119,14 +128,14 @@ class DataServer(rc.Role):
         self._pool = await self.samples(seed=derive_data_seed(self))
 
     @rc.service(concurrent=True)
-    async def fetch(self, client: int, size: int | None, seed: int) -> ShardReply:
+    async def fetch(self, client: int, size: int | None, seed: int, max_size: int | None = None) -> ShardReply:
         """Return a shard for the client with this index, sampled with `seed`."""
-        samples = await self.compute(self._pack, client, size, seed, cost=0)
+        samples = await self.compute(self._pack, client, size, seed, max_size, cost=0)
         self.log(shard_bytes=size_bytes(samples))
         return ShardReply(samples, self._pool.count_available(client))
 
-    def _pack(self, client: int, size: int | None, seed: int) -> ArrayShard | ItemShard:
-        pieces = self._pool.draw(client, size, seed)
+    def _pack(self, client: int, size: int | None, seed: int, max_size: int | None) -> ArrayShard | ItemShard:
+        pieces = self._pool.draw(client, size, seed, max_size)
         if not isinstance(pieces[0], ItemDataset):
             return pack(pieces)
         with PrivateRandom(seed).drawing(once=True):  # transforms use random numbers

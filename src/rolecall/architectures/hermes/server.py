@@ -84,10 +84,11 @@ class HermesServer(ParameterServer):
     def assign(self, worker: rc.RoleId) -> Job:
         lacks_reference = self.upload_codec is not None and worker not in self.hermes.pulled  # resumed with a codec
         pull = worker not in self.hermes.independent or lacks_reference
-        workload = self.hermes.workloads.get(worker) if self.allocation else None
-        if workload is None:
+        if not self.allocation:
             return HermesJob(pull=pull)
-        return HermesJob(pull=pull, shard_size=workload.shard_size, batch_size=workload.batch_size)
+        workload = self.hermes.workloads.get(worker)
+        sizes = {} if workload is None else msgspec.structs.asdict(workload)
+        return HermesJob(pull=pull, max_shard_size=self.allocator.max_shard_size, **sizes)
 
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
         if self.allocation and isinstance(update, HermesPush):

@@ -30,6 +30,7 @@ class HermesJob(Job, frozen=True, kw_only=True):
     """A local round. Its sizes are None until the allocator has chosen some."""
 
     shard_size: int | None = None
+    max_shard_size: int | None = None
 
 
 class HermesPush(Push, frozen=True, kw_only=True):
@@ -50,6 +51,7 @@ class ShardRequest(msgspec.Struct, frozen=True):
     clock: int
     shard_size: int | None
     batch_size: int
+    max_shard_size: int | None = None
 
 
 class HermesWorkerState(msgspec.Struct):
@@ -71,6 +73,7 @@ class HermesWorker(PushWorker):
     Args:
         client: the worker's index, from 0.
         validation: the fraction of `data` that is reserved for the server's validation, and not trained on.
+        loss_weights: the server's option; without it, nothing is reserved.
     """
 
     data: learn.Dataset = rc.element(optional=True)
@@ -94,6 +97,7 @@ class HermesWorker(PushWorker):
         prefetch: bool = True,
         validation: float = 0.0,
         client: int = 0,
+        loss_weights: bool = True,
     ) -> None:
         super().__init__("model", epochs, batch_size=batch_size, lr=lr, keep_optimizer=keep_optimizer)
         check_shard_size(shard_size)
@@ -101,7 +105,7 @@ class HermesWorker(PushWorker):
         self.shard_size = shard_size
         self.gate = gate
         self.prefetch = prefetch
-        self.validation = validation
+        self.validation = validation if loss_weights else 0.0
         self.client = client
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
@@ -161,8 +165,9 @@ class HermesWorker(PushWorker):
 
     async def _next_shard(self, job: Job) -> tuple[learn.Dataset, int, int]:
         """Return the shard of a job, its batch size, and the number of samples that it was drawn from."""
-        shard_size = (job.shard_size if isinstance(job, HermesJob) else None) or self.shard_size
-        wanted = ShardRequest(job.clock, shard_size, self._batch_size(job))
+        allocated = job if isinstance(job, HermesJob) else HermesJob()
+        shard_size = allocated.shard_size or self.shard_size
+        wanted = ShardRequest(job.clock, shard_size, self._batch_size(job), allocated.max_shard_size)
         if not self.data_servers:
             return await self._draw_own_shard(wanted)
         request, fetching = self.hermes.prefetched, self._fetching
@@ -179,14 +184,18 @@ class HermesWorker(PushWorker):
     async def fetch(self, request: ShardRequest) -> ShardReply:
         """Fetch a shard from a data server. This is the worker's own task, so starting it needs no round trip."""
         server = self.data_servers.choice(request.clock)
-        return await server.fetch(self.client, request.shard_size, self.seed("shard", request.clock))
+        seed = self.seed("shard", request.clock)
+        if request.max_shard_size is None:  # a subclass of the server may not take a limit
+            return await server.fetch(self.client, request.shard_size, seed)
+        return await server.fetch(self.client, request.shard_size, seed, request.max_shard_size)
 
     async def _draw_own_shard(self, request: ShardRequest) -> tuple[learn.Dataset, int, int]:
         if self._pool is None:
             if self.data is None:  # pyright: ignore[reportUnnecessaryComparison]
                 raise ConfigError(self.id, "it has neither data nor a data server", hint="Give it the element `data`")
             self._pool = SamplePool([(await self.compute(split_validation, self.data, self.validation, cost=0))[0]])
-        [shard] = await self.compute(self._pool.draw, 0, request.shard_size, self.seed("shard", request.clock), cost=0)
+        seed = self.seed("shard", request.clock)
+        [shard] = await self.compute(self._pool.draw, 0, request.shard_size, seed, request.max_shard_size, cost=0)
         return shard, request.batch_size, self._pool.count_available(0)
 
 

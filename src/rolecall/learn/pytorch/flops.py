@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -28,9 +29,18 @@ class _FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        if (formula := flop_registry.get(func.overloadpacket)) is not None:
+        if func.overloadpacket is torch.ops.aten.convolution_backward:
+            self.flops += _count_convolution_backward(*args)
+        elif (formula := flop_registry.get(func.overloadpacket)) is not None:
             self.flops += formula(*args, **(kwargs or {}), out_val=result)
         return result
+
+
+def _count_convolution_backward(grad: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, *settings: Any) -> int:
+    """Return one forward pass for each gradient. torch's formula for that of the weights ignores `groups`."""
+    is_transposed, wanted = settings[4], settings[7]
+    positions = len(x) * math.prod((x if is_transposed else grad).shape[2:])
+    return 2 * positions * weight.numel() * int(sum(wanted[:2]))
 
 
 def count_flops(module: nn.Module, inputs: Inputs) -> int:

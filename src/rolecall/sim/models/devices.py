@@ -8,18 +8,20 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio.lowlevel
 import msgspec
 
-from rolecall.core.context import Flops
+from rolecall.core.anyio_internals import run_inline
+from rolecall.core.context import Batches, Flops
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.tracing import COMPUTE_TIMES
-from rolecall.sim.loop.loop import VirtualLoop
-from rolecall.sim.loop.tasks import run_inline
 from rolecall.wire import size_bytes
+
+if TYPE_CHECKING:
+    from rolecall.sim.loop.loop import VirtualLoop
 
 
 class Disk:
@@ -49,6 +51,8 @@ SAMPLE_FLOPS: Final = 6e6
 """Cost of a sample for a role without a model."""
 SAMPLE_OVERHEAD_FLOPS: Final = SAMPLE_FLOPS - 20_224
 """Cost of a sample beside its model's operations: reading it, and the framework. The digits' `MLP` adds the rest."""
+STEP_FLOPS: Final = 16 * SAMPLE_OVERHEAD_FLOPS
+"""The part of a batch's overhead that does not grow with it: half, in a batch of 32."""
 FLOPS_PER_PARAMETER: Final = 6
 """Operations of a model that cannot be counted, for each value and sample: 2 forward and 4 backward."""
 DEFAULT_COST: Final = 32.0
@@ -87,7 +91,7 @@ class DeviceProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         """Return the time of a computation on one core at full speed."""
         if cost is None:
             cost = DEFAULT_COST
-        flops = cost if isinstance(cost, Flops) else cost * SAMPLE_FLOPS
+        flops = cost if isinstance(cost, Flops) else _convert_cost(cost, SAMPLE_FLOPS)
         return max(flops, 0.0) / self.flops_per_s
 
 
@@ -203,7 +207,7 @@ class ModelledComputing:
             await anyio.lowlevel.checkpoint()
             return run_inline(partial(function, *args))
         if not isinstance(cost, Flops) and cost != 0:
-            cost = Flops((DEFAULT_COST if cost is None else cost) * self._cost_of_sample(role, function, args))
+            cost = _convert_cost(DEFAULT_COST if cost is None else cost, self._cost_of_sample(role, function, args))
         core = await self.device.core()
         began_s = self._loop.time()
         try:
@@ -255,6 +259,13 @@ class ModelledComputing:
         """Run the function in no time; raise `OSError` if the disk is full."""
         self._disk.charge(_footprint(args[-1]) if args else 0)
         run_inline(partial(function, *args))
+
+
+def _convert_cost(samples: float, sample_flops: float) -> Flops:
+    """Return the operations of some samples; `sample_flops` includes a sample's share of a step in a batch of 32."""
+    if samples and isinstance(samples, Batches):
+        sample_flops += STEP_FLOPS * (1 / samples.size - 1 / DEFAULT_COST)
+    return Flops(samples * sample_flops)
 
 
 def _is_dataset(value: object) -> bool:

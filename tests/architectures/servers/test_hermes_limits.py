@@ -1,0 +1,50 @@
+"""Options of Hermes that apply to every worker, and its choice of a batch size."""
+
+from __future__ import annotations
+
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import hermes
+from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad, predict_step_s
+from rolecall.errors import ConfigError
+from tests.architectures.servers.test_hermes import PARTS, build, logged
+
+
+@pytest.mark.parametrize("data_server", [False, True])
+@pytest.mark.parametrize("shard_size", [None, 30])
+def test_no_shard_exceeds_the_limit(data_server, shard_size):
+    allocation = hermes.Allocator(max_shard_size=20)
+    app = build(allocation=allocation, shard_size=shard_size, data_server=data_server, devices=[1, 1, 1, 3], rounds=4)
+    assert set(logged(rc.run_sync(app, engine="sim"), "shard_size")) == {20}
+
+
+@pytest.mark.parametrize("data_server", [False, True])
+@pytest.mark.parametrize(
+    ("built", "overridden", "expected"), [(False, False, 40), (True, False, 40), (False, True, 36)]
+)
+def test_samples_are_reserved_only_for_loss_weights(data_server, built, overridden, expected):
+    app = build(data=PARTS, loss_weights=built, data_server=data_server, gate=False, rounds=1)
+    history = rc.run_sync(app, engine="sim", overrides=[f"loss_weights={overridden}"])
+    assert set(logged(history, "shard_size")) == {expected}
+
+
+def test_fast_worker_without_more_data_settles_on_smaller_batches():
+    # A sample takes 1 + 32 / batch_size ms on `edge`: the others need 3 ms, and so does this one with batches of 4.
+    options = {"allocation": True, "batch_size": 16, "devices": [1, 1, 1, 3], "network": "lan", "gate": False}
+    history = rc.run_sync(build(data=PARTS, **options), engine="sim")
+    assert set(logged(history, "batch_size", "client4/trainer")[-8:]) == {4}
+    assert logged(history, "compute_s", "client4/trainer")[-1] == pytest.approx(history.last("target_s"), rel=0.05)
+
+
+@pytest.mark.parametrize(("slope", "expected"), [(0.0, 1.0), (0.5, 0.625), (1.0, 0.25), (-0.5, 1.0), (1.5, 0.25)])
+def test_step_time_is_extrapolated_between_constant_and_proportional(slope, expected):
+    latest = RoundTiming(10.0, 1, WorkerLoad(160, 16))  # 1 s a step
+    assert predict_step_s({16: 1.0, 32: 1.0 + slope}, latest, 4) == pytest.approx(expected)
+
+
+def test_options_of_the_wrong_kind_are_refused():
+    with pytest.raises(ConfigError, match="data_server is 'false'"):
+        build(data_server="false")
+    with pytest.raises(ConfigError, match="batch_sizes is 8"):
+        hermes.Allocator(batch_sizes=8)
