@@ -26,6 +26,7 @@ from rolecall.app.spec import (
     Containers,
     ElementSpec,
     KeyPath,
+    Limits,
     Members,
     NodeSpec,
     RoleSpec,
@@ -34,12 +35,14 @@ from rolecall.app.spec import (
     with_source,
 )
 from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
-from rolecall.core.errors import nearest
+from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern
 from rolecall.runtime.messaging.directory import NATIVE
 
 SEED_LIMIT = 2**63
+LEAST_MESSAGE_BYTES = 1 << 20
+"""The conductor and the agents need messages of this size themselves."""
 
 
 def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) -> App:
@@ -49,13 +52,13 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
     is only checked again, since its file may have been edited.
 
     Args:
-        overrides: parameters with new values, such as `"rounds=3"`.
+        overrides: parameters with new values, such as `"rounds=3"`, or limits: `"limits.message_bytes=8e9"`.
         seed: replaces the application's seed; if neither is set, a random one is chosen.
 
     Raises:
         ConfigError: the application refers to an unknown node, role or parameter, or a value is invalid.
     """
-    overrides = (overrides,) if isinstance(overrides, str) else overrides
+    app, overrides = override_limits(app, (overrides,) if isinstance(overrides, str) else overrides)
     if not app.is_expanded:
         written = with_presets(_substituted(app, overrides))
         result = _Expansion(written, _seed(written, seed), with_fields(app, parameters=written.parameters)).app()
@@ -65,7 +68,32 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
     else:
         result = app if seed is None else with_fields(app, seed=_seed(app, seed))
     structure.check(result)
+    if (size := result.limits.message_bytes) is not None and size < LEAST_MESSAGE_BYTES:
+        problem = f"found {size}, expected at least {LEAST_MESSAGE_BYTES} (1 MiB)"
+        raise result.source.error(("limits", "message_bytes"), problem)
     return result
+
+
+def override_limits(app: App, overrides: Iterable[str]) -> tuple[App, list[str]]:
+    """Apply the overrides of `limits` that name no parameter; return the application and the other overrides."""
+    others, own = [], app.parameters.get("limits")
+    for text in overrides:
+        name, _, value = (part.strip() for part in text.partition("="))
+        group, _, key = name.partition(".")
+        if group != "limits" or not key or (isinstance(own, dict) and key.partition(".")[0] in own):
+            others.append(text)
+            continue
+        if key not in (known := Limits.__struct_fields__):
+            problem = f"there is no limit {key!r}.{nearest(key, known)}"
+            raise ConfigError(f"--set {text}", problem, hint=f"The limits are: {', '.join(known)}")
+        try:
+            number = float(value)
+        except ValueError:
+            number = 0.0
+        if not (1 <= number < 2**63 and number.is_integer()):
+            raise ConfigError(f"--set {text}", f"found {value!r}, expected a positive integer, such as 4 or 8e9")
+        app = with_fields(app, limits=msgspec.structs.replace(app.limits, **{key: int(number)}))
+    return app, others
 
 
 def _seed(app: App, given: int | None) -> int:

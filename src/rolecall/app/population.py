@@ -75,5 +75,5 @@ def compact(app: App) -> App:
     targets = (target for of in app.relationships.values() for target in of.values())
     if any(isinstance(target, Topology) and target.topology.startswith("file(") for target in targets):
         return app  # only the expanded application has the absolute path
-    located = {"import_from": app.import_from, "containers": app.containers}
+    located = {"import_from": app.import_from, "containers": app.containers, "limits": app.limits}
     return with_fields(app.roles.origin, seed=app.seed, heartbeat_timeout_s=app.heartbeat_timeout_s, **located)

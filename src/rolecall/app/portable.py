@@ -46,7 +46,7 @@ def packed(value: Any, most_arrays: int = DEFAULT_LIMITS.tensors) -> list[Any]:
     arrays = sum(entry[0] in _ARRAYS for entry in packer.table)
     if arrays > most_arrays:
         problem = f"{describe_object(value)} holds {arrays:,} arrays, and {most_arrays:,} can be sent at once"
-        raise NotPortable(problem, "Stack them into one array")
+        raise NotPortable(problem, "Stack them into one array, or raise the application's `limits.message_arrays`")
     return packer.table
 
 
@@ -150,7 +150,7 @@ def portable(app: App) -> dict[str, Any]:
     def mark(value: Any) -> dict[str, Any]:
         if id(value) not in tables:
             try:
-                tables[id(value)] = {"$object": packed(value)}
+                tables[id(value)] = {"$object": packed(value, app.limits.message_arrays or DEFAULT_LIMITS.tensors)}
             except NotPortable as error:
                 tables[id(value)] = {"$live": [str(error), error.hint]}
         return tables[id(value)]

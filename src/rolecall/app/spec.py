@@ -189,11 +189,16 @@ class Limits(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 
     `compute_threads` is the number of functions given to `compute` that run at once in each process. By default it is
     the number of cores, and up to 256 while the functions wait instead of computing.
+
+    `message_bytes` (4 GiB) and `message_arrays` (8,192) limit one message between nodes. They do not limit states,
+    checkpoints and final models, which are sent in parts.
     """
 
     mailbox_messages: int | None = None
     mailbox_bytes: int | None = None
     compute_threads: int | None = None
+    message_bytes: int | None = None
+    message_arrays: int | None = None
 
 
 class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -7,7 +7,7 @@ import shutil
 import stat
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,17 +18,21 @@ if TYPE_CHECKING:
 _OF_ONE_NAME = 1000
 
 
-def write_whole(path: Path, parts: Iterable[Buffer], *, mode: int | None = None) -> None:
+def write_whole(
+    path: Path, parts: Iterable[Buffer], *, mode: int | None = None, verify: Callable[[Path], object] | None = None
+) -> None:
     """Write `parts`, one after the other, to the file `path`, of which no reader ever sees less than all.
 
-    The directory must exist. The contents are on the disk before the file has its name. Where anything fails, the
-    error is the caller's as it was, what was there before still is, and nothing else.
+    Missing directories are created. The contents are on the disk before the file has its name. Where anything fails,
+    the error is the caller's as it was, and what was there before still is.
 
     Args:
         mode: the permissions of the file; by default those of the file that was there, and where there was none,
             those that a plain `open` gives.
+        verify: called with the complete new file; if it raises, that file does not replace the old one.
     """
     path = path.resolve()  # a link stays one
+    path.parent.mkdir(parents=True, exist_ok=True)
     mode = _mode_of(path) if mode is None else mode
     with into_place(path) as unfinished, unfinished.open("xb") as file:
         if mode is not None:
@@ -36,6 +40,8 @@ def write_whole(path: Path, parts: Iterable[Buffer], *, mode: int | None = None)
         file.writelines(parts)
         file.flush()
         os.fsync(file.fileno())  # or a power cut could leave the new name with nothing behind it
+        if verify is not None:
+            verify(unfinished)
 
 
 @contextmanager
@@ -43,14 +49,20 @@ def into_place(path: Path) -> Iterator[Path]:
     """Have the body write a file to the path it is given, which then takes the place of `path`.
 
     For what writes to a path only: to a file of the same name, in a directory beside `path` into which nobody else may
-    look. A body that fails, or that writes no file, leaves `path` as it was.
+    look. A body that fails, or that writes no file, leaves `path` as it was. An `OSError` names `path`, not the
+    temporary file.
     """
     prefix = f".{path.name}."
-    with tempfile.TemporaryDirectory(dir=path.parent, prefix=prefix, ignore_cleanup_errors=True) as aside:
-        unfinished = Path(aside, path.name)
-        yield unfinished
-        if unfinished.exists():
-            os.replace(unfinished, path)
+    try:
+        with tempfile.TemporaryDirectory(dir=path.parent, prefix=prefix, ignore_cleanup_errors=True) as aside:
+            unfinished = Path(aside, path.name)
+            yield unfinished
+            if unfinished.exists():
+                os.replace(unfinished, path)
+    except OSError as error:
+        if error.errno is None or prefix not in str(error.filename):
+            raise
+        raise OSError(error.errno, error.strerror, str(path)) from None
 
 
 def remove_unfinished(directory: Path, names: Iterable[str]) -> None:

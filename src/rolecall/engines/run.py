@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import anyio
 import anyio.to_thread
@@ -28,6 +28,7 @@ from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, Roleca
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.tracebacks import shorten_traceback
+from rolecall.engines.arguments import StopEvent, check_arguments, check_list, follow_stop
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
@@ -67,7 +68,7 @@ async def run(
     verify_messages: bool = False,
     heartbeat_timeout_s: float | None = None,
     on_failure: OnFailure | None = None,
-    stop: anyio.Event | None = None,
+    stop: StopEvent | None = None,
     states: Sequence[str] = ("*/*",),
     on_control: OnControl | None = None,
     workers: int | str | None = None,
@@ -90,7 +91,8 @@ async def run(
             a Docker swarm; `nodes`, on nodes started with `rolecall node`. A node of the application may name any
             engine but `sim` for itself.
         seed: replaces the seed of the application, or of the resumed run.
-        overrides: parameters to override, such as `"rounds=3"`. Give them again when you resume.
+        overrides: parameters to override, such as `"rounds=3"`, or limits, such as `"limits.message_bytes=8e9"`.
+            Give them again when you resume.
         observers: called with every record (metrics, changes of status, dead letters, log lines) as it arrives. An
             observer's error is logged and does not affect the others; after ten errors it is no longer called.
         verify_messages: encode and decode every message, as between nodes, and check that nothing changes after it was
@@ -99,7 +101,7 @@ async def run(
             which is 90 s by default. The exit of a process is detected at once.
         on_failure: replaces the application's policy for roles that fail or are lost: "rerun", "reassign", "resign" or
             "fail"; see `with_policy`.
-        stop: set it to end the run at its next safe points.
+        stop: an `Event` of threading, multiprocessing, asyncio or anyio; set it to end the run at its next safe points.
         states: patterns of the roles whose states the history has, such as `"client*/trainer"`; by default all. Those
             of roles with a start call are always included; with `()`, no other state leaves its node.
         on_control: called once, when the nodes have started, with a `ControlHandle` to manage them.
@@ -126,6 +128,14 @@ async def run(
         ApplicationFailed: a role failed; its error is the cause. `history` holds the results so far.
     """
     require_no_import()
+    check_arguments(
+        app=app, engine=engine, verify_messages=verify_messages, heartbeat_timeout_s=heartbeat_timeout_s, stop=stop,
+        on_control=on_control, checkpoints=checkpoints, checkpoint_every=checkpoint_every, resume=resume,
+        tensorboard=tensorboard, mlflow=mlflow, wandb=wandb, monitor=monitor, trace=trace,
+    )  # fmt: skip
+    overrides, states = check_list("overrides", overrides), check_list("states", states)
+    observers = check_list("observers", observers)
+    checkpoint_every = None if checkpoint_every is None else int(checkpoint_every)  # numpy's cannot be sent
     require_engine(engine)
     if resume is not None:
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
@@ -145,10 +155,10 @@ async def run(
         await anyio.to_thread.run_sync(_require_importable, deployed.app, engine, line)
     state = RunState(
         deployed,
-        list(map(_Guarded, [observers] if callable(observers) else observers)),
+        list(map(_Guarded, observers)),
         verify_messages=verify_messages,
-        stop=stop or anyio.Event(),
-        states=[states] if isinstance(states, str) else states,
+        stop=anyio.Event(),
+        states=states,
         checkpoints=kept,
         is_script=is_script,
     )
@@ -169,7 +179,8 @@ async def run(
         state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline
         earlier_s = kept.earlier_metrics[-1].time_s if kept is not None and kept.earlier_metrics else 0.0
         async with record_trace(trace, deployed.app, engine, earlier_s) as state.cache.trace:
-            return await _run(state, engine, controls, options)
+            with follow_stop(stop, state.observers) as state.stop:
+                return await _run(state, engine, controls, options)
 
     return await tracked(deployed.app, places, body)
 
@@ -270,7 +281,7 @@ class _Guarded:
             logger.exception("the observer %r failed at %r%s", self._observer, record, last)
 
 
-def run_sync(app: App | Deployment | str | Path, *, stop: anyio.Event | None = None, **options: Any) -> History:
+def run_sync(app: App | Deployment | str | Path, *, stop: StopEvent | None = None, **options: Any) -> History:
     """Run an application and wait for its end, from synchronous code such as a script or a notebook; see `run`.
 
     Ctrl-C, or a notebook's "interrupt", stops the run gracefully: the history has the status "stopped" and the results
@@ -278,10 +289,11 @@ def run_sync(app: App | Deployment | str | Path, *, stop: anyio.Event | None = N
 
     Inside a running event loop, as in a notebook, the run gets its own thread and loop.
     """
+    check_arguments(stop=stop)
     is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     signals = [signal.SIGINT] if is_default else []  # a program that handles Ctrl-C by itself goes on doing so
     try:
-        with Interrupts(_notify, signals=signals, stop=stop) as interrupts:
+        with Interrupts(_notify, signals=signals, stop=cast("anyio.Event | None", stop)) as interrupts:
             main = functools.partial(interrupts.run, lambda stop: run(app, stop=stop, **options))
             return run_aside(run_on_loop, main) if asyncio._get_running_loop() is not None else run_on_loop(main)
     except Aborted:

@@ -142,8 +142,8 @@ def test_no_changed_byte_of_a_checkpoint_changes_what_is_resumed(checkpoint):
 
 
 def test_a_newer_checkpoint_and_a_model_file_are_refused_by_name(checkpoint):
-    checkpoint.write_bytes(checkpoint.read_bytes().replace(b'"rolecall.format":"2"', b'"rolecall.format":"3"'))
-    with pytest.raises(rc.errors.DataError, match=r"last-checkpoint.safetensors: .*format 3.*Upgrade rolecall"):
+    checkpoint.write_bytes(checkpoint.read_bytes().replace(b'"rolecall.format":"3"', b'"rolecall.format":"4"'))
+    with pytest.raises(rc.errors.DataError, match=r"last-checkpoint.safetensors: .*format 4.*Upgrade rolecall"):
         rc.run_sync(learner(), resume=checkpoint)
     with pytest.raises(rc.errors.DataError, match=r"model.safetensors: this is not a checkpoint"):
         rc.run_sync(learner(), resume=checkpoint.with_name("model.safetensors"))

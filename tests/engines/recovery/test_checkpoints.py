@@ -187,7 +187,13 @@ def test_checkpoints_that_cannot_be_written_are_told_and_cost_nothing_else(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     place = tmp_path / "lost"
-    observers = [lambda record: place.rmdir() if isinstance(record, Metric) and place.exists() else None]
+
+    def block(record: Record) -> None:
+        if isinstance(record, Metric) and place.is_dir():
+            place.rmdir()
+            place.touch()  # a missing directory would be created again
+
+    observers = [block]
     history = rc.run_sync(counters(counter(rounds=2)), checkpoints=place, checkpoint_every=2, observers=observers)
     assert history.status == "ok"
     assert "none was saved after round 2" in caplog.text and "cannot be written" in caplog.text

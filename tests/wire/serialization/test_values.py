@@ -88,8 +88,8 @@ def test_a_failed_save_leaves_the_old_file_and_no_other(tmp_path: Path, monkeypa
 
 
 def test_a_directory_that_is_not_there(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="cannot be written: No such file"):
-        save_value(tmp_path / "nowhere" / "v", 1)
+    save_value(tmp_path / "nowhere" / "v", 1)
+    assert load_value(tmp_path / "nowhere" / "v") == 1
     with pytest.raises(DataError, match="cannot be read: No such file"):
         load_value(tmp_path / "v")
 

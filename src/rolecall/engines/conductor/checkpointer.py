@@ -97,10 +97,14 @@ class Checkpointer:
         Raises:
             ConfigError: their data or frozen weights do not fit it.
         """
-        checkpoints, resumed = self._checkpoints, self._checkpoints.resumed
         self._legends = await self._collect_legends()
-        if resumed is None:
-            return
+        if (resumed := self._checkpoints.resumed) is not None:
+            await self._compare_with(resumed)
+            if not self._run.policies.any_restarts:  # a restart before the first snapshot needs them
+                self._checkpoints.release(role for roles in self._places.roles.values() for role in roles)
+
+    async def _compare_with(self, resumed: Checkpoint) -> None:
+        checkpoints = self._checkpoints
         require_same_legends(resumed.legends, self._legends)
         if not checkpoints.frozen and resumed.criterion == self._criterion:
             return
@@ -191,6 +195,7 @@ class Checkpointer:
                     await self._call(Agent.go_on, self._limit, self._round)
                 with anyio.CancelScope(shield=True):  # `finish` may halt the rounds meanwhile
                     await self._write(taken)
+                del taken  # or two checkpoints would be in memory while the next is taken
 
     def _rounds(self, round_s: float) -> int:
         """Return after how many rounds of so many seconds the next checkpoint is due: if possible, after a test."""

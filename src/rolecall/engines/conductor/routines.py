@@ -118,12 +118,13 @@ class Routines:
         role, node = RoleId(call.role), ""
         self._calls[number] = call
         try:
-            value = None
-            while value is None:  # it has moved
+            has_returned = False
+            while not has_returned:  # it has moved
                 await self._places.wait_for_move(role)
                 node = self._places.node_of(role)
                 arguments = None if node == role.home else self._run.arguments_of(number)
-                value = await self._members.agent(node).call_started(number, arguments)
+                has_returned = await self._members.agent(node).call_started(number, arguments)
+            value = await self._members.ask(node, Agent.take_result, number)
             declared = declarations(self._run.roles[role].role_class)
             hint = declared.channels[call.channel].signature(declared.role_class).result
             self._result.returned[name] = value.of_type(hint, name)

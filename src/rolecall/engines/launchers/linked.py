@@ -26,6 +26,7 @@ from rolecall.engines.node.agent import Agent, ConductorApi
 from rolecall.engines.node.relaying import RelayedFrames
 from rolecall.engines.node.reports import RoleLocations, unpacked
 from rolecall.engines.node.stacks import blocked_at
+from rolecall.engines.node.transfers import CALLED_IN_PARTS, call_in_parts, set_link_limits
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.group_calls import LocalGroupCall
 from rolecall.runtime.hosting.node import Node
@@ -61,6 +62,10 @@ class LinkedNodes(ConductorApi):
     @classmethod
     async def on(cls, node: Node, run: RunState, links: NodeNetwork) -> LinkedNodes:
         """Host the role on a node that has these links."""
+        limits = run.app.limits
+        wire = links.manager.limits.session.wire.with_message_limits(limits.message_bytes, limits.message_arrays)
+        node.wire_limits = wire
+        set_link_limits(links.manager, wire)
         agents = Target(tuple(f"{name}/{NATIVE}" for name in run.app.nodes))
         node.relate_all(run.conductor.name, {"agents": agents})
         instance = node.host(ResolvedRole(id=run.conductor, role_class=cls, options={"run": run, "links": links}))
@@ -117,6 +122,10 @@ class LinkedNodes(ConductorApi):
         deadline_s: float | None = None,
     ) -> AsyncIterator[tuple[str, T]]:
         """See `Connections`; arguments that several nodes have in common are serialised once."""
+        if channel.name in CALLED_IN_PARTS:
+            for answered in (await self._call_in_parts(channel.name, plan, failures, deadline_s)).items():
+                yield answered
+            return
         bound: dict[int, Bound[Agent, T]] = {}
         calls = {
             RoleId.of(node, NATIVE): bound.setdefault(id(args), channel.bind(*args)) for node, args in plan.items()
@@ -131,6 +140,41 @@ class LinkedNodes(ConductorApi):
             raise AgentFailed(self._nodes[agent], cast(Exception, error)) from error
         if failures is not None:
             failures.update((self._nodes[agent], error) for agent, error in called.failures.items())
+
+    async def _call_in_parts(
+        self,
+        name: str,
+        plan: Mapping[str, tuple[Any, ...]],
+        failures: dict[str, Exception] | None,
+        deadline_s: float | None,
+    ) -> dict[str, Any]:
+        """Return the answers of `call` for a service whose arguments or result may be too large for a message."""
+        answers: dict[str, Any] = {}
+        errors: dict[str, Exception] = {}
+        limits = self._links.manager.limits.session.wire
+
+        async def ask(node: str) -> None:
+            try:
+                answers[node] = await call_in_parts(
+                    self.agent(node), Agent, name, plan[node], limits, self._run.on_part
+                )
+            except Exception as error:
+                errors[node] = error
+                if failures is None:
+                    tasks.cancel_scope.cancel()
+
+        with anyio.move_on_after(deadline_s):
+            async with anyio.create_task_group() as tasks:
+                for node in plan:
+                    tasks.start_soon(ask, node)
+        for node in plan:
+            if node not in answers and node not in errors and (failures is not None or not errors):
+                errors[node] = TimeoutError(f"it has not answered within {deadline_s} s")
+        if failures is not None:
+            failures.update(errors)
+        for node, error in errors.items() if failures is None else ():
+            raise AgentFailed(node, error) from error
+        return answers
 
     async def prepare(self, nodes: Iterable[str]) -> None:
         """See `Connections`."""

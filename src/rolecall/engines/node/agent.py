@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 import anyio
 import anyio.lowlevel
 import anyio.to_thread
+from msgspec.structs import replace
 
 from rolecall.app.importing import ImportPolicy, adopt_arguments, modules, sources
 from rolecall.app.node_role import MovedRole
@@ -42,6 +43,7 @@ from rolecall.engines.node.reports import (
     packed,
 )
 from rolecall.engines.node.tracing import start_tracing, stop_tracing
+from rolecall.engines.node.transfers import TransferAgent, set_link_limits
 from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.runtime.hosting.context import NodeOptions, Target
 from rolecall.runtime.hosting.run_cache import RunCache
@@ -49,6 +51,7 @@ from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import portable as portable_error
 from rolecall.runtime.messaging.failures import to_wire
+from rolecall.wire.serialization.limits import DEFAULT_LIMITS, LimitExceeded, WireLimits
 
 if TYPE_CHECKING:
     from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
@@ -91,7 +94,7 @@ class ConductorApi(Role):
         """Carry frames from the caller to another node; return when that has them."""
 
 
-class Agent(ActivityAgent, MonitoredNode):
+class Agent(ActivityAgent, TransferAgent, MonitoredNode):
     """Manages a node for a conductor, which is in its relationship `manager`; `policy` is the node's for imports."""
 
     def __init__(self, conductor: RoleId, policy: ImportPolicy) -> None:
@@ -99,6 +102,10 @@ class Agent(ActivityAgent, MonitoredNode):
         self._conductor, self._policy = conductor, policy
         self._deploying = asyncio.Lock()
         self._relays: Relays | None = None
+        self._results: dict[int, TypedValue] = {}
+        """The results of start calls, by their numbers, until the conductor takes them."""
+        self._own_limits: WireLimits | None = None
+        """The limits of the links without the application's."""
 
     async def setup(self) -> None:
         self._records, self._reports = ReportQueue(), False
@@ -142,6 +149,10 @@ class Agent(ActivityAgent, MonitoredNode):
     def _host_roles(self, deployed: Deployment, request: DeployRequest) -> None:
         self._app = deployed.app
         self._node.configure(self._options(deployed, request))
+        if self.links is not None:
+            limits, self._own_limits = deployed.app.limits, self.links.manager.limits.session.wire
+            wire = self._own_limits.with_message_limits(limits.message_bytes, limits.message_arrays)
+            set_link_limits(self.links.manager, wire)
         start_tracing(self._node, request, self._conductor, self.report)
         self._keep_rounds(deployed.app, request)
         self._follow_routines(request)
@@ -212,6 +223,7 @@ class Agent(ActivityAgent, MonitoredNode):
             mailbox=limits.mailbox_messages,
             mailbox_bytes=limits.mailbox_bytes,
             files=self._policy.files,
+            wire=DEFAULT_LIMITS.with_message_limits(limits.message_bytes, limits.message_arrays),
             role_relationships={**relationships, NATIVE: {**own, "manager": managed_by(self._conductor, own)}},
         )
 
@@ -288,8 +300,13 @@ class Agent(ActivityAgent, MonitoredNode):
 
     def _relays_of(self, linked: NodeNetwork) -> Relays:
         if self._relays is None:
-            self._relays = Relays(linked.network, self._carry, self._runtime.spawn, linked.disconnect)
+            self._relays = Relays(
+                linked.network, self._carry, self._runtime.spawn, linked.disconnect, self._wire_limits
+            )
         return self._relays
+
+    def _wire_limits(self) -> WireLimits:
+        return self._node.wire_limits
 
     async def _carry(self, peer: str, batches: list[RelayedFrames]) -> None:
         await self._conductor_api.relay(peer, batches)
@@ -320,6 +337,9 @@ class Agent(ActivityAgent, MonitoredNode):
             async with anyio.create_task_group() as tasks:
                 for instance in roles:
                     tasks.start_soon(start, instance)
+        for instance in roles:
+            if instance.hosting.snapshot is not None and instance.status is Status.READY and not instance.is_dormant:
+                instance.hosting = replace(instance.hosting, snapshot=None)  # or its memory would never be free
         await self._heard()
         await self._all_reported()
         return {str(instance.id): found for instance in roles if (found := _classes_of(instance))}
@@ -337,11 +357,11 @@ class Agent(ActivityAgent, MonitoredNode):
         self.report(RoutineEnded(role, phase, failure, self._policy_of(role)))
 
     @task(allow="manager", concurrent=True)
-    async def call_started(self, number: int, given: dict[str, Any] | None = None) -> TypedValue | None:
-        """Make one of the application's start calls, in the name of this node, and return its result.
+    async def call_started(self, number: int, given: dict[str, Any] | None = None) -> bool:
+        """Make one of the application's start calls, in the name of this node, and keep its result for `take_result`.
 
         Its arguments are `given` if its role belongs to another node, which alone has been sent their objects.
-        Returns None if the role has moved: the call is then made on its new node, so that this one is not needed.
+        Returns False if the role has moved: the call is then made on its new node, so that this one is not needed.
         """
         app = self._require_app()
         call = calls(app)[number]
@@ -355,9 +375,15 @@ class Agent(ActivityAgent, MonitoredNode):
             result = await handle.result()
         except LifecycleError:
             if instance.status is Status.MOVED:
-                return None
+                return False
             raise
-        return self.handed_over(result, mailbox.signature.result, call.call)
+        self._results[number] = self.handed_over(result, mailbox.signature.result, call.call)
+        return True
+
+    @service(allow="manager")
+    async def take_result(self, number: int) -> TypedValue:
+        """Return the result of a start call, once."""
+        return self._results.pop(number)
 
     # ------------------------------------------------------------------------------------------ ending
 
@@ -390,6 +416,11 @@ class Agent(ActivityAgent, MonitoredNode):
         self._app = self._specs = None
         self._forget_run()
         self.forget_moves()
+        self._arguments.clear()
+        self._results.clear()
+        self._node.wire_limits = DEFAULT_LIMITS
+        if self.links is not None and self._own_limits is not None:
+            set_link_limits(self.links.manager, self._own_limits)
 
     def _set_closing(self, closing: bool) -> None:
         """Say whether all roles end together, so that none needs to learn of the others."""
@@ -435,8 +466,17 @@ class Agent(ActivityAgent, MonitoredNode):
                 encoded.append(packed(record))
             except NotEncodable as error:
                 self._node.log("error", self.id, f"a record cannot be reported: {error}")
+        await self._send_records(encoded)
+
+    async def _send_records(self, encoded: list[bytes]) -> None:
         try:
             await self._conductor_api.report(encoded)
+        except LimitExceeded as error:
+            if len(encoded) < 2:
+                self._node.log("error", self.id, f"a record cannot be reported: {error}")
+                return
+            await self._send_records(encoded[: len(encoded) // 2])
+            await self._send_records(encoded[len(encoded) // 2 :])
         except RoleLost as error:  # this node ends, or waits for the next conductor
             logger.debug("%s: %d records are lost: %s", self._node.name, len(encoded), error)
 

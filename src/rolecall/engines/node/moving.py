@@ -22,25 +22,22 @@ from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import ConfigError, NotAllowed, RolecallError, UnknownRole
 from rolecall.core.ids import RoleId
 from rolecall.engines.node.reports import TypedValue
-from rolecall.engines.node.shipments import Pieces, Shipment, ShippedValue, segments_of
+from rolecall.engines.node.shipments import Pieces, SegmentCollector, Shipment, ShippedValue, split_segments
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.elements import load_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
-from rolecall.wire import Segment
 from rolecall.wire.serialization.extensions import keeping_torch
 
 
 class MovedState(msgspec.Struct, frozen=True):
     """All that moves with a role: its snapshot, and whether its main routine continues.
 
-    `sizes` are those of the segments of the snapshot. `former` are the nodes that it has been on, `rounds` what its
-    routines have begun since the last checkpoint.
+    `former` are the nodes that it has been on, `rounds` what its routines have begun since the last checkpoint.
     """
 
-    sizes: list[int]
     snapshot: ShippedValue
     main_goes_on: bool
     former: list[str]
@@ -50,7 +47,6 @@ class MovedState(msgspec.Struct, frozen=True):
 class Waiting(msgspec.Struct, frozen=True):
     """The messages that waited for a role where it was: of inboxes, and of event handlers by their numbers."""
 
-    sizes: list[int]
     inboxes: dict[str, ShippedValue]
     events: dict[str, ShippedValue]
 
@@ -68,13 +64,8 @@ class _Arrival:
     def __init__(self, source: str) -> None:
         self.source = source
         self.instance: RoleInstance | None = None
-        self.pieces: Pieces = []
+        self.parts = SegmentCollector()
         self.main_goes_on = False
-
-    async def segments(self, sizes: list[int]) -> list[Segment]:
-        """Return the segments of what has come in parts."""
-        pieces, self.pieces = self.pieces, []
-        return await anyio.to_thread.run_sync(segments_of, pieces, sizes)
 
 
 class MovingAgent(NodeRole):
@@ -129,7 +120,7 @@ class MovingAgent(NodeRole):
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
             goes_on, begun = instance.main_goes_on, self._node.gate.begun if self._node.gate is not None else {}
             rounds = {routine: count for routine, count in begun.items() if routine.startswith(f"{role}.")}
-            state = MovedState(shipment.sizes, snapshot, goes_on, former, rounds)
+            state = MovedState(snapshot, goes_on, former, rounds)
             await target.take_state(role, state)
         except BaseException:
             instance.stay()
@@ -158,9 +149,8 @@ class MovingAgent(NodeRole):
     def _shipment(self) -> Shipment:
         return Shipment(local=self._is_local)
 
-    @staticmethod
-    async def _send(target: MovingAgent, role: RoleId, shipment: Shipment) -> None:
-        for part in shipment.parts():
+    async def _send(self, target: MovingAgent, role: RoleId, shipment: Shipment) -> None:
+        for part in split_segments(shipment.segments, self._node.wire_limits):
             await target.take_part(role, part)
 
     @service(allow="manager")
@@ -195,7 +185,7 @@ class MovingAgent(NodeRole):
         inboxes = {n: self._carried(shipment, m, types[n], role, n) for n, m in queued.inboxes.items() if m}
         events = {n: self._carried(shipment, m, types[n], role, n) for n, m in queued.events.items()}
         await self._send(target, role, shipment)
-        await target.take_messages(role, Waiting(shipment.sizes, inboxes, events))
+        await target.take_messages(role, Waiting(inboxes, events))
         for channel, answers in instance.late.take_all().items():
             await self._pass_on(instance, channel, answers)
         del self._left[role]
@@ -260,13 +250,13 @@ class MovingAgent(NodeRole):
     @service(concurrent=True)
     async def take_part(self, role: RoleId, pieces: Pieces) -> None:
         """Take the next part of what a role takes along."""
-        self._arrival(role).pieces += pieces
+        self._arrival(role).parts.add(pieces)
 
     @service(concurrent=True)
     async def take_state(self, role: RoleId, state: MovedState) -> None:
         """Give a role that has been made here its state; messages for it are taken from now on."""
         arrival = self._arrival(role)
-        instance, segments = self._made(arrival, role), await arrival.segments(state.sizes)
+        instance, segments = self._made(arrival, role), arrival.parts.take()
         snapshot = state.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state")
         admitted: dict[str, Any] = {}
         if snapshot.elements is not None:
@@ -290,7 +280,7 @@ class MovingAgent(NodeRole):
     async def take_messages(self, role: RoleId, waiting: Waiting) -> None:
         """Take the messages that waited for a role where it was, and subscribe to what it hears."""
         arrival = self._arrival(role)
-        instance, segments = self._made(arrival, role), await arrival.segments(waiting.sizes)
+        instance, segments = self._made(arrival, role), arrival.parts.take()
         types = _message_types(instance.declared)
 
         def read(values: Mapping[str, ShippedValue]) -> dict[str, list[tuple[RoleId, Any]]]:

@@ -7,13 +7,15 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeAlias
 
 import msgspec
+import numpy as np
 
 from rolecall.core.errors import RolecallError
+from rolecall.engines.node.shipments import SegmentCollector, split_segments
 from rolecall.runtime.remote.network import RemoteNodes
 from rolecall.wire import Segment
 from rolecall.wire.link.chunk_header import Flow
 from rolecall.wire.link.frames import Frame, decode_frame, encode_frame
-from rolecall.wire.serialization.limits import LinkOverflow
+from rolecall.wire.serialization.limits import DEFAULT_LIMITS, LinkOverflow, WireLimits
 
 WAITING_PARCELS = 65_536
 WAITING_BYTES = 256 << 20
@@ -23,17 +25,21 @@ Carry: TypeAlias = "Callable[[str, list[RelayedFrames]], Coroutine[Any, Any, Non
 
 
 class RelayedFrames(msgspec.Struct, frozen=True, array_like=True):
-    """A frame between two nodes on its way through a third, with its payload."""
+    """A frame between two nodes on its way through a third, with its payload.
+
+    A large payload `is_split`: each part is sent by itself, and only the last has the frame.
+    """
 
     frame: bytes
     payload: list[bytes]
+    is_split: bool = False
 
 
 class Relays:
     """What one node sends to others through its conductor, and gets from them.
 
     `carry` has the conductor carry batches to a node, and returns when that has taken them; `spawn` starts a task.
-    `lose` is called with a node, and why, when that fails.
+    `lose` is called with a node, and why, when that fails. `limits` returns the present limits of a message.
     """
 
     def __init__(
@@ -42,7 +48,9 @@ class Relays:
         carry: Carry,
         spawn: Callable[[Callable[[], Coroutine[Any, Any, None]], str], None],
         lose: Callable[[str, str], None],
+        limits: Callable[[], WireLimits] = lambda: DEFAULT_LIMITS,
     ) -> None:
+        self._limits = limits
         self._network, self._carry, self._spawn, self._mark_lost = network, carry, spawn, lose
         self._relays: dict[str, _Relay] = {}
 
@@ -52,7 +60,7 @@ class Relays:
     def open(self, peer: str) -> None:
         """Use this way to a node from now on."""
         if peer not in self._relays:
-            relay = self._relays[peer] = _Relay(peer, self._give_up)
+            relay = self._relays[peer] = _Relay(peer, self._give_up, self._limits)
             self._spawn(lambda: self._flow(relay), f"relay to {peer}")
             self._network.join(peer, relay)
 
@@ -89,8 +97,9 @@ class Relays:
 class _Relay:
     """The way to one node; to the network it is what a link is."""
 
-    def __init__(self, peer: str, give_up: Callable[[str, str], None]) -> None:
-        self.peer, self._give_up = peer, give_up
+    def __init__(self, peer: str, give_up: Callable[[str, str], None], limits: Callable[[], WireLimits]) -> None:
+        self.peer, self._give_up, self._limits = peer, give_up, limits
+        self._arriving: SegmentCollector | None = None
         self.on_frame: Callable[[Any, Sequence[memoryview]], None] | None = None
         self._parcels: list[RelayedFrames] = []
         self._bytes = 0
@@ -103,6 +112,7 @@ class _Relay:
 
         Raises:
             LinkOverflow: too much waits already.
+            LimitExceeded: the other side would refuse the frame.
         """
         if self._closed:
             return
@@ -111,12 +121,24 @@ class _Relay:
             raise LinkOverflow(self.peer, "frames", len(self._parcels) + 1, WAITING_PARCELS)
         if self._parcels and self._bytes + size > WAITING_BYTES:
             raise LinkOverflow(self.peer, "bytes", self._bytes + size, WAITING_BYTES)
-        self._parcels.append(RelayedFrames(encode_frame(frame), [bytes(segment) for segment in segments]))
-        self._bytes += size
+        self._limits().check("message_bytes", size)
+        self._limits().check("segments", len(segments))
+        if size <= self._batch_bytes:
+            parcels = [RelayedFrames(encode_frame(frame), [bytes(segment) for segment in segments])]
+        else:
+            parts = split_segments(segments, self._limits(), self._batch_bytes)
+            parcels = [RelayedFrames(b"", [piece.tobytes() for piece in part], is_split=True) for part in parts]
+            parcels[-1] = RelayedFrames(encode_frame(frame), parcels[-1].payload, is_split=True)
+        self._parcels += parcels
+        self._bytes += sum(len(piece) for parcel in parcels for piece in parcel.payload)
         self._news.set()
 
+    @property
+    def _batch_bytes(self) -> int:
+        return min(BATCH_BYTES, self._limits().message_bytes // 4)
+
     def withdraw(self, flow: Flow) -> bool:
-        """Return False: what is relayed is not cut into pieces."""
+        """Return False: what is relayed is always sent to its end."""
         return False
 
     def when_room(self, go_on: Callable[[], None]) -> None:
@@ -133,8 +155,8 @@ class _Relay:
             self._news.clear()
             await self._news.wait()
         count = size = 0
-        while count < len(self._parcels) and (count == 0 or size < BATCH_BYTES):
-            size += sum(map(len, self._parcels[count].payload))
+        while count < len(self._parcels) and (count == 0 or size < self._batch_bytes):
+            size += len(self._parcels[count].frame) + sum(map(len, self._parcels[count].payload))
             count += 1
         batch, self._parcels = self._parcels[:count], self._parcels[count:]
         self._bytes -= sum(sum(map(len, batch.payload)) for batch in batch)
@@ -145,9 +167,16 @@ class _Relay:
 
     def take(self, batch: RelayedFrames) -> None:
         """Hand over a frame that has come."""
+        payload: Sequence[Segment] = batch.payload
+        if batch.is_split:
+            self._arriving = self._arriving or SegmentCollector(self._limits())
+            self._arriving.add([np.frombuffer(piece, np.uint8) for piece in batch.payload])
+            if not batch.frame:
+                return
+            payload, self._arriving = self._arriving.take(), None
         frame = decode_frame(batch.frame)
         if self.on_frame is not None:
-            self.on_frame(frame, [memoryview(part) for part in batch.payload])
+            self.on_frame(frame, [memoryview(part) for part in payload])
 
     def close(self) -> None:
         """End what waits."""

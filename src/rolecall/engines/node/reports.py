@@ -23,12 +23,14 @@ from rolecall.wire import decode, encode
 from rolecall.wire.link.frames import WireError
 from rolecall.wire.serialization.codec import encodable
 from rolecall.wire.serialization.extensions import keeping_torch
+from rolecall.wire.serialization.limits import ANY_SIZE
 
 if TYPE_CHECKING:
     from rolecall.runtime.hosting.role_host import RoleInstance
 
 WAITING_RECORDS = 100_000
 BATCH_RECORDS = 1_000
+_INLINE_BYTES = 64 << 10
 ACTIVATION = "activation"
 """The phase in which a dormant role loads its elements."""
 
@@ -82,25 +84,30 @@ class RoleLocations(msgspec.Struct, frozen=True):
 class TypedValue(msgspec.Struct, frozen=True):
     """A value for another node or a file: encoded by its declared type, or the object itself (`local`).
 
-    It shares the memory of the arrays in the value, which must not be changed any more.
+    It shares the memory of the arrays in the value, which must not be changed any more. A large `head` is the first of
+    the `arrays` instead (`is_head_apart`), so that it is not copied into the message or file that has this value.
     """
 
     head: bytes = b""
     arrays: list[Array] = []
     local: Any = None
+    is_head_apart: bool = False
 
     @classmethod
     def encoded(cls, value: Any, hint: Any, where: str) -> TypedValue:
         """Return a value encoded as its declared type, so that instances of subclasses stay that."""
         with keeping_torch():
             head, *arrays = encode(value, hint, where=where)
+        if len(head) > _INLINE_BYTES:
+            return cls(arrays=[np.frombuffer(raw, np.uint8) for raw in (head, *arrays)], is_head_apart=True)
         return cls(bytes(head), [np.frombuffer(raw, np.uint8) for raw in arrays])
 
     def of_type(self, hint: Any, where: str) -> Any:
         """Return the value as one of its declared type."""
-        if not self.head:
+        if not self.head and not self.is_head_apart:
             return self.local
-        return decode([self.head, *(array.data for array in self.arrays)], hint, where=where)
+        segments = [array.data for array in self.arrays]
+        return decode(segments if self.is_head_apart else [self.head, *segments], hint, limits=ANY_SIZE, where=where)
 
 
 class RoleEnded(msgspec.Struct, frozen=True, tag="ended"):
@@ -186,7 +193,7 @@ def packed(record: Reported) -> bytes:
 
 def unpacked(data: bytes) -> Reported:
     """Return a record from a report; raise `RolecallError` for any other data."""
-    record: Reported = decode([data], Reported, where="a record")
+    record: Reported = decode([data], Reported, limits=ANY_SIZE, where="a record")
     return record
 
 

@@ -1,21 +1,20 @@
 """The file of a checkpoint: its content, its format version and its checksum.
 
-It is a safetensors file, laid out as `rolecall.wire.save_value` lays out values.
+It is a safetensors file. Formats 1 and 2 have one tensor for each array, and all other content in the header.
 
 | format | differences                                                                                   |
 |--------|-----------------------------------------------------------------------------------------------|
 | 1      | no version and no checksum; metrics, parameters and the best model are in the files beside it |
 | 2      | the header has `rolecall.format`, and `rolecall.checksum`: the CRC-32 of all of the content   |
+| 3      | the header has no content, which may thus have any size; see `segment_files`                  |
 """
 
 from __future__ import annotations
 
 import base64
-import zlib
 from collections.abc import Iterable, Mapping
-from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 import numpy as np
@@ -23,24 +22,28 @@ import numpy as np
 from rolecall.app.conversion import leaves, read
 from rolecall.app.spec import dotted
 from rolecall.core.errors import ConfigError, DataError, RolecallError
-from rolecall.core.files import write_whole
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, MetricValue
-from rolecall.core.tensor_buffers import Array, read_safetensors, safetensors_header
+from rolecall.core.tensor_buffers import Array, read_safetensors
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, ScoredRound
 from rolecall.engines.node.models import HeldModel
 from rolecall.engines.node.reports import Legend, TypedValue
 from rolecall.observe.run_directory import read_metrics
-from rolecall.wire import WireLimits, decode, encode
+from rolecall.wire import Segment, decode, encode
+from rolecall.wire.serialization.limits import ANY_SIZE
+from rolecall.wire.serialization.segment_files import (
+    CHECKSUM,
+    SEGMENTS,
+    compute_checksum,
+    read_metadata,
+    read_segments,
+    write_segments,
+)
 
-if TYPE_CHECKING:
-    from typing_extensions import Buffer
+FORMAT: Final = 3
 
-FORMAT: Final = 2
-
-_VALUE, _FORMAT, _CHECKSUM = "rolecall.value", "rolecall.format", "rolecall.checksum"
-_LIMITS: Final = WireLimits(message_bytes=1 << 62, segments=1 << 30, tensors=1 << 30)
+_VALUE, _FORMAT = "rolecall.value", "rolecall.format"
 _DAMAGED_HINT: Final = "Copy it again, or resume from another checkpoint"
 _Rows = list[tuple[float, str, dict[str, MetricValue]]]
 
@@ -95,16 +98,15 @@ def describe_parameters(parameters: Mapping[str, Any]) -> dict[str, str]:
 
 
 def write_checkpoint(file: Path, checkpoint: Checkpoint) -> None:
-    """Write a checkpoint atomically; raises `OSError`."""
+    """Write a checkpoint atomically; it replaces the old file only if it can be read back.
+
+    Raises:
+        OSError: it cannot be written.
+        RolecallError: it cannot be encoded, or read back.
+    """
     segments = encode(checkpoint, where=str(file))
-    head, *arrays = segments
-    spans = pairwise(accumulate(map(len, arrays), initial=0))
-    entries = {
-        str(number): {"dtype": "U8", "shape": [end - start], "data_offsets": [start, end]}
-        for number, (start, end) in enumerate(spans, 1)
-    }
-    metadata = {_FORMAT: str(FORMAT), _CHECKSUM: _checksum(segments), _VALUE: base64.b64encode(head).decode()}
-    write_whole(file, [safetensors_header(metadata, entries), *arrays])
+    decode(segments, Checkpoint, limits=ANY_SIZE, where=str(file)).metrics()  # `write_segments` checks only the bytes
+    write_segments(file, {_FORMAT: str(FORMAT), SEGMENTS: str(len(segments))}, segments)
 
 
 def read_checkpoint(file: Path) -> Checkpoint:
@@ -114,12 +116,12 @@ def read_checkpoint(file: Path) -> Checkpoint:
         DataError: it is damaged, is no checkpoint, or was written by a newer version.
     """
     checkpoint, version = _read(file)
-    return checkpoint if version == FORMAT else _upgrade(checkpoint, file.parent)
+    return _upgrade(checkpoint, file.parent) if version == 1 else checkpoint
 
 
 def _read(file: Path) -> tuple[Checkpoint, int]:
-    metadata, entries = read_safetensors(file)
-    has_checksum = _FORMAT in metadata or _CHECKSUM in metadata
+    metadata = read_metadata(file)
+    has_checksum = _FORMAT in metadata or CHECKSUM in metadata
     version = metadata.get(_FORMAT, "")
     if version.isdecimal() and len(version) < 10 and int(version) > FORMAT:
         problem = f"this checkpoint has format {version}, and this version of rolecall reads formats up to {FORMAT}"
@@ -127,21 +129,23 @@ def _read(file: Path) -> tuple[Checkpoint, int]:
     if not has_checksum and _VALUE not in metadata:
         raise DataError(file, "this is not a checkpoint", "Name the directory, or last-checkpoint.safetensors in it")
     try:
-        arrays = [entries[str(number)]["data"] for number in range(1, len(entries) + 1)]
-        segments = [base64.b64decode(metadata[_VALUE]), *arrays]
-        if has_checksum and (version != str(FORMAT) or metadata.get(_CHECKSUM) != _checksum(segments)):
-            raise ValueError("its checksum does not match its content")
-        checkpoint = decode(segments, Checkpoint, limits=_LIMITS, where="its content")
+        segments = read_segments(file) if version == str(FORMAT) else _read_older(file, has_checksum)
+        checkpoint = decode(segments, Checkpoint, limits=ANY_SIZE, where="its content")
+    except DataError:
+        raise
     except (KeyError, ValueError, RolecallError) as error:
         raise DataError(file, f"the checkpoint is damaged: {error}", _DAMAGED_HINT) from error
-    return checkpoint, FORMAT if has_checksum else 1
+    return checkpoint, int(version) if has_checksum else 1
 
 
-def _checksum(segments: Iterable[Buffer]) -> str:
-    crc = 0
-    for segment in segments:
-        crc = zlib.crc32(segment, crc)
-    return f"crc32:{crc:08x}"
+def _read_older(file: Path, has_checksum: bool) -> list[Segment]:
+    """Return the segments in a file of format 2 or, without a checksum, of format 1."""
+    metadata, entries = read_safetensors(file)
+    arrays = [entries[str(number)]["data"] for number in range(1, len(entries) + 1)]
+    segments = [base64.b64decode(metadata[_VALUE]), *arrays]
+    if has_checksum and (metadata.get(_FORMAT) != "2" or metadata.get(CHECKSUM) != compute_checksum(segments)):
+        raise ValueError("its checksum does not match its content")
+    return segments
 
 
 # ------------------------------------------------------------------------------------------------------------- format 1

@@ -47,6 +47,7 @@ from rolecall.runtime.hosting.role_host import snapshot_type
 
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
 _FILES = (*_MODEL.values(), *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
+_RELEASED_BYTES = 1 << 20
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +86,7 @@ class Checkpoints:
         """The round that this run has written to `best-model.safetensors`."""
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
-        self._is_source_best = False
+        self._is_source_best = self._has_released = False
 
     @property
     def resumed_model_file(self) -> Path | None:
@@ -162,7 +163,19 @@ class Checkpoints:
 
     def last(self) -> Checkpoint | None:
         """Return the last checkpoint of this run, else the one that it resumed from; raise `DataError` if damaged."""
-        return read_checkpoint(self._written) if self._written is not None else self.resumed
+        if self._written is not None:
+            return read_checkpoint(self._written)
+        if self.resumed is None or self._source is None or not self._has_released:
+            return self.resumed
+        return msgspec.structs.replace(self.resumed, roles=read_checkpoint(self._source).roles | self.resumed.roles)
+
+    def release(self, roles: Iterable[RoleId]) -> None:
+        """Drop the large states of some roles from `resumed`; `last` reads them from the file again."""
+        saved = {} if self.resumed is None else self.resumed.roles
+        for role in roles:
+            if role in saved and sum(array.nbytes for array in saved[role].arrays) >= _RELEASED_BYTES:
+                del saved[role]
+                self._has_released = True
 
     def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
         """Return a checkpoint as it is written: with the last saved states of the roles that were lost since."""

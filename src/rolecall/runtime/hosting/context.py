@@ -30,6 +30,7 @@ from rolecall.runtime.hosting.waits import NodeWaits
 from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.directory import NATIVE, Directory
 from rolecall.runtime.messaging.tracing import NodeTracer
+from rolecall.wire.serialization.limits import DEFAULT_LIMITS, WireLimits
 from rolecall.wire.transport.identity import printable
 
 DEAD_LETTERS = 1000
@@ -71,7 +72,8 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     `mailbox` and `mailbox_bytes` replace the defaults of channels that set none of their own. Elements are saved to and
     restored from files in the directory `files` alone, where that is set. With `may_work_ahead`, nobody follows the
-    records as they come, so a role may start a round before it has logged all of the last.
+    records as they come, so a role may start a round before it has logged all of the last. `wire` limits the messages
+    that the node decodes.
     """
 
     seed: int = 0
@@ -81,6 +83,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     mailbox_bytes: int | None = None
     files: str | None = None
     may_work_ahead: bool = False
+    wire: WireLimits = DEFAULT_LIMITS
     relationships: Mapping[str, Target] = MappingProxyType({})
     role_relationships: Mapping[str, Mapping[str, Target]] = MappingProxyType({})
 
@@ -116,6 +119,7 @@ class NodeContext(ABC):
         "shared_elements",
         "tracer",
         "waits_",
+        "wire_limits",
     )  # fmt: skip
 
     computing: ComputeBackend
@@ -159,9 +163,9 @@ class NodeContext(ABC):
 
     def configure(self, options: NodeOptions) -> None:
         """Set the options of roles that are hosted from now on."""
-        self.options = options
+        self.options, self.wire_limits = options, options.wire
         self.computing = self._computing or Threads(options.compute_threads)
-        self.checker = Checker(self.dead_letter) if options.verify_messages else None
+        self.checker = Checker(self.dead_letter, options.wire) if options.verify_messages else None
 
     # ------------------------------------------------------------------------------------------ of roles
 

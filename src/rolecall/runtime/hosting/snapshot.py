@@ -46,15 +46,15 @@ from rolecall.runtime.hosting.contents import (
 )
 from rolecall.runtime.hosting.settings import BUILT, apply_settings, mark_rebuilt, read_settings
 from rolecall.runtime.hosting.snapshot_packing import LOCAL, PART, SnapshotPacker, find_trusted, is_trusted
-from rolecall.wire import Segment, WireLimits, decode, encode
+from rolecall.wire import Segment, decode, encode
 from rolecall.wire.serialization.extensions import is_torch, keeping_torch
 from rolecall.wire.serialization.inspection import load_value, save_value
+from rolecall.wire.serialization.limits import ANY_SIZE
 from rolecall.wire.serialization.objects import NotPortable
 
 S = TypeVar("S")
 E = TypeVar("E")
 
-_ANY_SIZE: Final = WireLimits(message_bytes=1 << 62, segments=1 << 30, tensors=1 << 30)
 _BLOCK_BYTES: Final = 1 << 20
 """Smaller arrays are joined, because a message has a limited number of segments."""
 _ALIGNMENT: Final = 16
@@ -302,7 +302,7 @@ class RoleElements:
             part, table, where = parts[path], saved[path].table, f"{self.role}.{path}"
             if saved[path].is_typed:
                 segments = [array.data for array in table]
-                content = copy.deepcopy(decode(segments, annotated_type(part), limits=_ANY_SIZE))
+                content = copy.deepcopy(decode(segments, annotated_type(part), limits=ANY_SIZE))
             else:
                 content = unpack(table, where, {})
             _load_part(part, with_settings(path, content), where)
@@ -325,7 +325,7 @@ class RoleElements:
     def _decode(self, contents: ElementContents) -> _Body:
         try:
             segments = [contents.blocks[block].data[start : start + size] for block, start, size in contents.spans]
-            return decode(segments, _Body, limits=_ANY_SIZE, where="its content")
+            return decode(segments, _Body, limits=ANY_SIZE, where="its content")
         except (IndexError, RolecallError) as error:
             raise DataError(self.role, f"its snapshot is damaged: {error}") from error
 

@@ -18,8 +18,9 @@ from rolecall.core.ids import RoleId
 from rolecall.core.signatures import Signature
 from rolecall.core.tensors import Tensors
 from rolecall.runtime.messaging.failures import from_wire, to_wire
-from rolecall.wire import ArgsCodec, chunk_decode, chunk_encode, decode, encode, fingerprint
+from rolecall.wire import ArgsCodec, Segment, WireLimits, decode, encode, fingerprint
 from rolecall.wire.link.frames import FailedFrame, encode_frame
+from rolecall.wire.serialization.limits import DEFAULT_LIMITS
 
 WATCHED = 64
 
@@ -61,6 +62,11 @@ Handed: TypeAlias = tuple[Frozen | None, Frozen | None]
 """The arguments of a call as they were sent, and as its handler got them."""
 
 
+def _copy_segments(segments: list[Segment]) -> list[Segment]:
+    """Return segments in memory of their own, as they arrive at another node."""
+    return [memoryview(bytes(segment)) for segment in segments]
+
+
 class Checker:
     """Checks the values that the roles of one node receive, return and emit.
 
@@ -68,8 +74,10 @@ class Checker:
         violations: changes that no caller could be told of; a checked run fails with the first.
     """
 
-    def __init__(self, dead_letter: Callable[[str, RoleId, str, BaseException], None]) -> None:
-        self._dead_letter = dead_letter
+    def __init__(
+        self, dead_letter: Callable[[str, RoleId, str, BaseException], None], limits: WireLimits = DEFAULT_LIMITS
+    ) -> None:
+        self._dead_letter, self._limits = dead_letter, limits
         self._watched: deque[Frozen] = deque()
         self.violations: list[ValueChanged] = []
 
@@ -81,10 +89,10 @@ class Checker:
         codec = ArgsCodec.of(signature)
         store, key = shared if shared is not None else ({}, 0)
         if key not in store:
-            packed = chunk_encode(codec.encode(args, kwargs))
+            packed = _copy_segments(codec.encode(args, kwargs))
             store[key] = packed, self._watch((*args, *kwargs.values()), label, "an argument", caller)
         packed, sent = store[key]
-        args, kwargs = codec.decode(chunk_decode(packed), label)
+        args, kwargs = codec.decode(packed, label, self._limits)
         received = self._watch((*args, *kwargs.values()), label, "an argument, as its handler received it,", caller)
         self.look()
         return args, kwargs, (sent, received)
@@ -122,7 +130,7 @@ class Checker:
     def handed_over(self, value: Any, hint: Any, channel: str, what: str, owner: str) -> Any:
         """Return a value as its receiver gets it; from now on neither side may change it."""
         where = f"{channel}: {what}"
-        arrived = decode(chunk_decode(chunk_encode(encode(value, hint, where=where))), hint, where=where)
+        arrived = decode(_copy_segments(encode(value, hint, where=where)), hint, limits=self._limits, where=where)
         self.look()
         article = "an" if what[0] in "aeiou" else "a"
         self._watch(value, channel, f"{article} {what}", owner)

@@ -22,7 +22,7 @@ from rolecall.core.role import Role
 from rolecall.core.signatures import Signature, accepted_classes
 from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.tracing import NodeTracer
-from rolecall.wire import Segment
+from rolecall.wire import Segment, WireLimits
 
 CANCEL_WAIT_S = 1.0
 GRACE_S = 0.05
@@ -40,6 +40,7 @@ class NodeServices(Protocol):
     loop: asyncio.AbstractEventLoop
     checker: Checker | None
     tracer: NodeTracer | None
+    wire_limits: WireLimits
 
     def new_call_id(self) -> int:
         """Return an id that no other call of the run has."""

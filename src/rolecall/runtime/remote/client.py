@@ -205,6 +205,7 @@ class RemoteChannel(CallTarget):
     def _result(self, segments: Sequence[memoryview]) -> Any:
         if self._results is None:
             self._results = Codec(self.signature.result, where=f"{self.label}: result")
+        self._results.limits = self.node.wire_limits  # the channel of an agent outlives an application
         return self._results.decode(segments)
 
     def failed(self, number: int, error: Any) -> None:
@@ -243,7 +244,8 @@ class RemoteChannel(CallTarget):
             invocation = self.under_way[number]
             if invocation.reports is not None:
                 try:
-                    report = decode(segments, self.options.progress or Any, where=f"{self.label}: progress")
+                    hint, limits = self.options.progress or Any, self.node.wire_limits
+                    report = decode(segments, hint, limits=limits, where=f"{self.label}: progress")
                 except RolecallError as error:
                     self.node.dead_letter("progress", self.role, self.name, error)
                 else:
@@ -263,7 +265,8 @@ class RemoteChannel(CallTarget):
             invocation = self.under_way[number]
             if invocation.items is not None:
                 try:
-                    item = decode(segments, self.signature.item, where=f"{self.label}: item")
+                    limits = self.node.wire_limits
+                    item = decode(segments, self.signature.item, limits=limits, where=f"{self.label}: item")
                 except RolecallError as error:
                     self.interrupt(invocation)
                     invocation.fail(error)

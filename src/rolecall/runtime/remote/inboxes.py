@@ -134,7 +134,8 @@ class RemoteInbox:
         """Put a message that was kept into the inbox, which is on this node now."""
         self._kept.pop(message, None)
         try:
-            item = decode([memoryview(part) for part in message.segments], self.type, where=self.label)
+            limits = self._network.node.wire_limits
+            item = decode([memoryview(part) for part in message.segments], self.type, limits=limits, where=self.label)
             admission = find().offer(message.caller, item)
         except RolecallError as error:
             message.future.set_exception(error)

@@ -227,7 +227,7 @@ class PeerRequestServer:
         *,
         reserved: bool = False,
     ) -> None:
-        args, kwargs = ArgsCodec.of(mailbox.signature).decode(segments, mailbox.label)
+        args, kwargs = ArgsCodec.of(mailbox.signature).decode(segments, mailbox.label, mailbox.node.wire_limits)
         invocation = Invocation(mailbox, caller, args, kwargs, parent=RemoteHandling.of(frame.chain), deadline=deadline)
         invocation.call_id = frame.id
         invocation.bytes = len(segments[0]) if len(segments) == 1 else sum(map(len, segments))
@@ -359,7 +359,8 @@ class PeerRequestServer:
         *,
         reserved: bool = False,
     ) -> None:
-        item = decode(segments, inbox.declaration.type, where=f"{where}: message")
+        limits = self._network.node.wire_limits
+        item = decode(segments, inbox.declaration.type, limits=limits, where=f"{where}: message")
         size = size_bytes(item)
         admission = inbox.buffer.offer(caller, item, size, reserved=reserved)
         if admission is None:

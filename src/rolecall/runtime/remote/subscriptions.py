@@ -83,8 +83,9 @@ class RemoteSubscriber:
 
     def suspend(self) -> list[Any]:
         """See `Sink`."""
+        limits = self._network.node.wire_limits
         kept = [
-            decode([memoryview(part) for part in segments], self.type, where=self.label)
+            decode([memoryview(part) for part in segments], self.type, limits=limits, where=self.label)
             for segments, _ in self._kept or ()
         ]
         self.close()
@@ -192,7 +193,7 @@ class RemoteTopic:
             return
         admission = None
         try:
-            item = decode(segments, self.declaration.type, where=self._where)
+            item = decode(segments, self.declaration.type, limits=self._network.node.wire_limits, where=self._where)
             admission = own.sink.offer(self._role, item, size_bytes(item))
         except BaseException as error:
             pass_interrupt(error)

@@ -55,7 +55,8 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     connections: int = 2_048
     """The maximum number of incoming connections, including those that are not links yet."""
     handshake_s: float = 5.0
-    """The timeout from opening a connection until the link is established."""
+    """The first timeout for a step of a handshake. It doubles with each timeout, up to a third of the heartbeat
+    timeout."""
     dial_attempts: int = 8
     """The number of attempts to connect."""
     dial_pause_s: float = 0.05

@@ -167,10 +167,10 @@ _PLAIN: Final = frozenset(get_args(Frame)) - {FailedFrame, SubscribeFrame}
 class Receiver:
     """Takes chunks apart; `received` counts entries, `duplicates` those that had come before."""
 
-    __slots__ = ("_assembly", "_buffer_pool", "_limits", "duplicates", "lane", "received")
+    __slots__ = ("_assembly", "_buffer_pool", "duplicates", "lane", "limits", "received")
 
     def __init__(self, limits: WireLimits, buffer_pool: BufferPool) -> None:
-        self._limits, self._buffer_pool = limits, buffer_pool
+        self.limits, self._buffer_pool = limits, buffer_pool
         self._assembly: Reassembler | None = None
         self.received = self.duplicates = 0
         self.lane: SharedLane | None = None
@@ -228,12 +228,12 @@ class Receiver:
                 raise Malformed("A frame in pieces began before the one before it was complete.")
             if entry.segments:
                 raise Malformed("A frame in pieces began with segments of its own.")
-            self._assembly = Reassembler(frame, entry.sizes, entry.unpacked or (), self._limits, self._buffer_pool)
+            self._assembly = Reassembler(frame, entry.sizes, entry.unpacked or (), self.limits, self._buffer_pool)
             return self._complete(self._assembly)
         if entry.unpacked:
-            payload = decompress_segments(payload, entry.unpacked, self._limits)
+            payload = decompress_segments(payload, entry.unpacked, self.limits)
         if entry.shared is not None and self.lane is not None:
-            payload = [*payload, *self.lane.take(entry.shared, self._limits)]
+            payload = [*payload, *self.lane.take(entry.shared, self.limits)]
         return frame, payload
 
     def _take_piece(
@@ -252,5 +252,5 @@ class Receiver:
             return None
         self._assembly = None
         if assembly.unpacked:
-            return assembly.frame, decompress_segments(assembly.segments, assembly.unpacked, self._limits)
+            return assembly.frame, decompress_segments(assembly.segments, assembly.unpacked, self.limits)
         return assembly.frame, assembly.segments

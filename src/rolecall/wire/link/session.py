@@ -9,13 +9,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 
+import msgspec
+
 from rolecall.wire.link.chunk_header import chunk_header, decode_header
 from rolecall.wire.link.limits import SessionLimits
 from rolecall.wire.link.receiver import BufferPool, Received, Receiver
 from rolecall.wire.link.sender import Sender
 from rolecall.wire.link.shared_lane import SharedLane
 from rolecall.wire.serialization.extensions import Segment
-from rolecall.wire.serialization.limits import Malformed
+from rolecall.wire.serialization.limits import Malformed, WireLimits
 
 CHUNK_BYTES = 1 << 20
 
@@ -50,6 +52,11 @@ class Session(Sender):
         """Number of connections so far."""
         self.resent = 0
         """Number of entries that were in flight when a connection ended."""
+
+    def set_wire_limits(self, wire: WireLimits) -> None:
+        """Apply other limits to the messages that are sent and received from now on."""
+        self.limits = msgspec.structs.replace(self.limits, wire=wire)
+        self._receiver.limits = wire
 
     def use(self, lane: SharedLane) -> None:
         """Send and receive large payloads through shared memory from now on."""

@@ -281,15 +281,17 @@ class ArgsCodec:
     def _packed(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Segment]:
         return with_names(pack((args, kwargs) if kwargs else (args,)), (args, kwargs), self._search)
 
-    def decode(self, segments: Sequence[Segment], where: str = "") -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return positional and keyword arguments, as the caller gave them.
+    def decode(
+        self, segments: Sequence[Segment], where: str = "", limits: WireLimits | None = None
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return positional and keyword arguments, as the caller gave them; `limits` replace those of the codec.
 
         Raises `WrongType` (`Trainer.train: argument 'params': expected Tensors, found str`), `WrongArgument`
         where they do not fit the signature in number or name, and `Malformed`, `LimitExceeded` or `RemoteError` as
         `rolecall.wire.decode`; the last names the channel as `where`, such as `client1/trainer.train`.
         """
         try:
-            call = unpack_raw(self._decoder, segments, self.limits)
+            call = unpack_raw(self._decoder, segments, limits or self.limits)
         except msgspec.ValidationError as error:
             self._raise_mismatch(mismatch_of(error))
         except RolecallError:

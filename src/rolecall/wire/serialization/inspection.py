@@ -24,7 +24,8 @@ from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.codec import decode, encode, pack
 from rolecall.wire.serialization.explain import not_encodable
 from rolecall.wire.serialization.extensions import Segment, enc_hook, is_torch, outgoing
-from rolecall.wire.serialization.limits import Malformed, WireLimits
+from rolecall.wire.serialization.limits import ANY_SIZE, Malformed
+from rolecall.wire.serialization.segment_files import SEGMENTS, read_metadata, read_segments, write_segments
 
 _sorted_packer = msgspec.msgpack.Encoder(enc_hook=enc_hook, order="deterministic")
 
@@ -201,16 +202,17 @@ T = TypeVar("T")
 
 _VALUE = "rolecall.value"
 _ATTACHMENT = "rolecall.attachment"
-
-# A file is as large as its owner made it.
-_LIMITS = WireLimits(message_bytes=1 << 62, segments=1 << 30, tensors=1 << 30)
+_HEADER_BYTES = 16 << 20
+_ENTRY_BYTES = 128
+"""What an array adds to a header at most."""
 
 
 def save_value(path: str | os.PathLike[str], value: Any, *, attachment: Any = None) -> None:
-    """Write any encodable value to a safetensors file, atomically; the directory must exist.
+    """Write any encodable value to a safetensors file, atomically.
 
     `Tensors` keep their names and shapes. The arrays of other values become one-dimensional tensors named `1`, `2`,
-    and so on. Other programs can read both. An `attachment` is a second value, which `load_value` ignores.
+    and so on. Other programs can read both. An `attachment` is a second value, which `load_value` ignores. A
+    value whose other content is too large for the file's header is stored as one tensor of bytes.
 
     Raises:
         NotEncodable: the value cannot be encoded.
@@ -231,13 +233,16 @@ def save_value(path: str | os.PathLike[str], value: Any, *, attachment: Any = No
             arrays.append(raw)
 
         segments, dtypes = _encoded(value, str(path))
+        attached = [] if attachment is None else encode(attachment, where=str(path))
+        if len(segments[0]) + _ENTRY_BYTES * (len(segments) + len(attached)) > _HEADER_BYTES:
+            write_segments(Path(path), {SEGMENTS: str(len(segments))}, [*segments, *attached])
+            return
         metadata[_VALUE] = base64.b64encode(segments[0]).decode()
         for number, (raw, dtype) in enumerate(zip(segments[1:], dtypes, strict=True), 1):
             add(str(number), raw, dtype)
-        if attachment is not None:
-            segments = encode(attachment, where=str(path))
-            metadata[_ATTACHMENT] = str(len(segments))
-            for number, raw in enumerate(segments):
+        if attached:
+            metadata[_ATTACHMENT] = str(len(attached))
+            for number, raw in enumerate(attached):
                 add(f"{_ATTACHMENT}.{number}", raw, "uint8")
         write_whole(Path(path), [safetensors_header(metadata, entries), *arrays])
     except OSError as error:
@@ -246,12 +251,16 @@ def save_value(path: str | os.PathLike[str], value: Any, *, attachment: Any = No
 
 def load_attachment(path: str | os.PathLike[str], type: type[T]) -> T | None:
     """Return the attachment of a file that `save_value` wrote, or None; raises as `load_value` does."""
-    metadata, entries = read_safetensors(Path(path))
-    if _ATTACHMENT not in metadata:
+    metadata = read_metadata(Path(path))
+    if _ATTACHMENT not in metadata and SEGMENTS not in metadata:
         return None
     try:
+        if SEGMENTS in metadata:
+            segments = read_segments(Path(path))[int(metadata[SEGMENTS]) :]
+            return decode(segments, type, limits=ANY_SIZE, where=str(path)) if segments else None
+        _, entries = read_safetensors(Path(path))
         segments = [entries[f"{_ATTACHMENT}.{number}"]["data"] for number in range(int(metadata[_ATTACHMENT]))]
-        return decode(segments, type, limits=_LIMITS, where=str(path))
+        return decode(segments, type, limits=ANY_SIZE, where=str(path))
     except (KeyError, ValueError, Malformed) as error:
         raise DataError(path, f"the file is damaged: {error}") from error
 
@@ -266,12 +275,16 @@ def load_value(path: str | os.PathLike[str], type: Any = Any) -> Any:
     Raises `DataError` for a file that is missing, damaged or of another format, and `WrongType`, which says where,
     for a value of another type.
     """
-    metadata, entries = read_safetensors(Path(path))
-    if _VALUE not in metadata:
+    metadata = read_metadata(Path(path))
+    if _VALUE not in metadata and SEGMENTS not in metadata:
         return _as(type, Tensors.load(path), str(path))
     try:
+        if SEGMENTS in metadata:
+            segments = read_segments(Path(path))[: int(metadata[SEGMENTS])]
+            return decode(segments, type, limits=ANY_SIZE, where=str(path))
+        _, entries = read_safetensors(Path(path))
         arrays = [entries[str(i)]["data"] for i in range(1, len(entries) - int(metadata.get(_ATTACHMENT, 0)) + 1)]
-        return decode([base64.b64decode(metadata[_VALUE]), *arrays], type, limits=_LIMITS, where=str(path))
+        return decode([base64.b64decode(metadata[_VALUE]), *arrays], type, limits=ANY_SIZE, where=str(path))
     except (KeyError, ValueError, Malformed) as error:
         raise DataError(path, f"does not hold a complete value saved by rolecall: {error}") from error
 

@@ -12,6 +12,9 @@ from rolecall.core.errors import RolecallError
 if TYPE_CHECKING:
     import numpy.typing as npt
 
+_OPTIONS = {"message_bytes": "limits.message_bytes", "tensors": "limits.message_arrays"}
+"""The options of an application that set limits."""
+
 
 class Malformed(RolecallError):
     """Raised when received bytes are not a valid message: truncated, corrupted, or written by another program."""
@@ -22,6 +25,8 @@ class LimitExceeded(Malformed):
 
     def __init__(self, limit: str, found: int, allowed: int) -> None:
         other = f", or raise WireLimits({limit}=...) on the receiver" if limit in WireLimits.__struct_fields__ else ""
+        if (option := _OPTIONS.get(limit)) is not None:
+            other = f", or raise the application's `{option}`, as with `--set {option}={1 << found.bit_length()}`"
         super().__init__(
             f"A message exceeds the limit `{limit}`: {found:,}, where {allowed:,} are allowed. "
             f"Send less at once{other}."
@@ -63,8 +68,17 @@ class WireLimits(msgspec.Struct, frozen=True, kw_only=True):
         if found > allowed:
             raise LimitExceeded(limit, found, allowed)
 
+    def with_message_limits(self, message_bytes: int | None, tensors: int | None) -> WireLimits:
+        """Return these limits with those that are given."""
+        if message_bytes is None and tensors is None:
+            return self
+        given = {"message_bytes": message_bytes or self.message_bytes, "tensors": tensors or self.tensors}
+        return msgspec.structs.replace(self, **given)
+
 
 DEFAULT_LIMITS = WireLimits()
+ANY_SIZE = WireLimits(message_bytes=1 << 62, segments=1 << 30, tensors=1 << 40)
+"""For states and files, which are in memory already and are not one message."""
 
 
 # ------------------------------------------------------------------------------------------------------------- message
