@@ -137,7 +137,7 @@ async def run(
     observers = check_list("observers", observers)
     checkpoint_every = None if checkpoint_every is None else int(checkpoint_every)  # numpy's cannot be sent
     require_engine(engine)
-    if resume is not None:
+    if is_resuming := resume is not None:
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
     if resume is not None and seed is None and not isinstance(app, Deployment):
         seed = await anyio.to_thread.run_sync(seed_of, resume, checkpoints)
@@ -149,6 +149,7 @@ async def run(
     kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     is_script = deployed is not app  # commands prepare their applications
     if kept is not None:
+        await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming)
         deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
     engine, options = _engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:

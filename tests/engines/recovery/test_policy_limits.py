@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from typing import Any
 
@@ -326,16 +325,6 @@ async def test_all_rounds_since_the_last_snapshot_are_charged(failing, lost, mon
 @pytest.mark.simulation
 async def test_a_restart_is_charged_in_addition_to_the_lost_rounds_of_the_user():
     assert await spend(private(2, lost_rounds=2), crash_in=1) == pytest.approx(await spend(private(5)))
-
-
-@pytest.mark.may_block
-async def test_a_resume_charges_the_restarts_since_its_checkpoint(tmp_path):
-    await rc.run(private(2), engine="sim", checkpoints=tmp_path)
-    line = {"time_s": 9.0, "role": "conductor/conductor", "failed": "server/coordinator", "action": "rerun"}
-    with (tmp_path / "metrics.jsonl").open("a") as file:
-        file.write(json.dumps(line) + "\n")
-    resumed = await rc.run(private(3), engine="sim", resume=tmp_path)
-    assert resumed.last("epsilon") == pytest.approx((await rc.run(private(4), engine="sim")).last("epsilon"))
 
 
 # --------------------------------------------------------------------------------------------------------- partitions

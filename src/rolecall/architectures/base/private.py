@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, Final, cast
+from typing import Any, ClassVar, Final, cast
 
 import msgspec
 import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.coordinators import Coordinator
+from rolecall.architectures.base.host import record_release
 from rolecall.architectures.base.secure import SecureSummation
 from rolecall.architectures.base.selectors import ClientSelector, LossSelector, RandomSelector
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, merging, overrides
 from rolecall.architectures.base.trainers import Learner, LocalTester
 from rolecall.core.errors import ConfigError
+from rolecall.core.privacy_account import Release
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update, mean_metrics
 from rolecall.learn.merging import Weighting, validate_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, clip_change
-from rolecall.learn.privacy.accounting import PrivacyLedger
+from rolecall.learn.privacy.accounting import compute_spent_epsilon
 from rolecall.learn.privacy.changes import (
     AVERAGED,
     apply_noisy_change,
@@ -66,7 +68,7 @@ class SecretSampling(rc.Extension, ClientSelector):
             return None
         own = cast(RandomSelector, self)
         expected = own.fraction * len(clients) if self.privacy.sampling == "poisson" else own.count(clients)
-        return ClientSampling(self.privacy.sampling, len(clients), expected)
+        return ClientSampling(self.privacy.sampling, len(clients), float(expected))
 
 
 class ClippingState(msgspec.Struct):
@@ -121,10 +123,11 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     sampler: SecretSampling = rc.one("selector")
     private_trainers: rc.Group[PrivateTraining] = rc.many("trainers")
     clipping = rc.State(ClippingState)
-    ledger = rc.State(PrivacyLedger)
+    keeps_privacy_account: ClassVar[bool] = True
     _mean_vote = 0.0
     _population: list[rc.RoleId] = []
     _has_named_buffers = False
+    _has_recorded_no_privacy = False
     _has_warned_of_scores = False
 
     async def round(self, round: int, params: Tensors) -> Tensors:
@@ -151,20 +154,27 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         privacy = self.privacy
         if privacy is None:
+            if not self._has_recorded_no_privacy:  # one such round makes epsilon infinite
+                await record_release(self, Release(str(self.id), round, "none"), 0)
+                self._has_recorded_no_privacy = True
             return await self._average_round(chosen, round, params)
-        bound = self.clipping.get_bound(privacy)
+        noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
         if isinstance(privacy, CentralDP):
             sampling = await self._describe_sampling(privacy, chosen)
-            self.ledger.add_central_round(privacy, sampling)
-            epsilon = await self.compute(self.ledger.compute_epsilon, privacy, round, cost=0)
+            await self._spend(privacy, Release(str(self.id), round, "central", noise, bound, sampling))
             params = await self._central_round(privacy, bound, sampling.expected or 1, chosen, round, params)
         else:
-            self.ledger.add_local_round(privacy, chosen)
-            epsilon = await self.compute(self.ledger.compute_epsilon, privacy, round, cost=0)
+            clients = list(map(str, chosen))  # one that seems to have failed may have sent its update
+            await self._spend(privacy, Release(str(self.id), round, "local", noise, bound, clients=clients))
             params = await self._local_round(privacy, bound, chosen, round, params)
         self.clipping.bound = privacy.adapt_bound(bound, self._mean_vote)
-        self.log(round=round, epsilon=epsilon, clip=bound)
         return params
+
+    async def _spend(self, privacy: CentralDP | LocalDP, release: Release) -> None:
+        """Record a round and log its epsilon before any client is called, so that no crash can hide it."""
+        spending = await record_release(self, release, int(privacy.lost_rounds))
+        epsilon = await self.compute(compute_spent_epsilon, spending, privacy.delta, cost=0)
+        self.log(round=release.round, epsilon=epsilon, clip=release.clip or 0.0)
 
     async def _average_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
         """Run a round without noise at the server."""

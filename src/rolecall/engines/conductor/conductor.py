@@ -32,6 +32,7 @@ from rolecall.engines.node.reports import (
     RoutineEnded,
     RoutineWaits,
 )
+from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.messaging.failures import from_wire
 
@@ -53,6 +54,7 @@ class Conductor:
         self.places = RolePlaces(members.nodes, members.agent, members.call, self.routine_ended, run.deployed, warn)
         self.dormant: dict[str, tuple[str, ...]] = {}
         """The nodes that the engine opens when they are needed, with the names of their roles."""
+        self.ledger = Ledger() if run.checkpoints is None else run.checkpoints.ledger
         self._checkpointer: Checkpointer | None = None
         if run.checkpoints is not None:
             self._checkpointer = Checkpointer(run, run.checkpoints, members.call, self.places)

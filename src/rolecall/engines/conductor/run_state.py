@@ -132,8 +132,10 @@ class RunState:
 
     def observe(self, record: Record) -> None:
         """Pass a record to the observers, unless it is a metric that a restarted role has logged before."""
-        if self.policies.any_restarts and isinstance(record, Metric) and self.repeats.is_repeat(record):
-            return
+        if self.policies.any_restarts and isinstance(record, Metric):
+            if (new := self.repeats.filter(record)) is None:
+                return
+            record = new
         for observer in self.observers:
             observer(record)
 

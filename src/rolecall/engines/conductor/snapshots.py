@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final
@@ -21,7 +20,6 @@ from rolecall.engines.conductor.model_role import started_roles
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
-from rolecall.engines.recovery.accounts import charge_lost_rounds
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.hosting.waits import NAMED
 
@@ -50,8 +48,6 @@ class SnapshotKeeper:
         self._saved: _Saved = {}
         self._behind: set[RoleId] = set()
         """The roles whose snapshots are not of the last safe point of the start call that drives them."""
-        self._intervals = Counter[RoleId]()
-        """For a role with a routine, how often it was due for a snapshot, from the one that is kept on."""
         self._rounds: dict[str, int] = {}
         """For each routine, the rounds of the run before its snapshot, as checkpoints count them."""
         self._covered: set[RoleId] = set()
@@ -79,18 +75,9 @@ class SnapshotKeeper:
         return self._waits > 0
 
     def take_for_restart(self, roles: Iterable[RoleId]) -> dict[RoleId, TypedValue]:
-        """Return the snapshots of some roles; their privacy accounts are charged for the rounds that are lost."""
-        found = {}
-        for role in roles:
-            saved = self._saved.get(role, self._resumed.get(role))
-            intervals = self._intervals.pop(role, int(role in self._saved))
-            if intervals and role in self._run.roles:
-                role_class, rounds = self._run.roles[role].role_class, self._run.app.recovery.snapshot_every
-                if (charged := charge_lost_rounds(saved, role, role_class, intervals * rounds)) is not saved:
-                    saved = self._saved[role] = charged
-            if saved is not None:
-                found[role] = saved
-        return found
+        """Return the last snapshots of some roles."""
+        found = {role: self._saved.get(role, self._resumed.get(role)) for role in roles}
+        return {role: saved for role, saved in found.items() if saved is not None}
 
     # ------------------------------------------------------------------------------------------ taking
 
@@ -98,7 +85,6 @@ class SnapshotKeeper:
         """Take the snapshots for a routine on a node, which is between two rounds; return False if it is lost."""
         role = RoleId(routine.rpartition(".")[0])
         is_start_call = role in self._started and routine != f"{role}.main"
-        self._intervals[role] += 1
         driven = self._driven_nodes(node) if is_start_call else []
         if not self._run.policies.restarts(role):
             driven = [other for other in driven if self._has_restarting(other)]
@@ -121,7 +107,6 @@ class SnapshotKeeper:
         self._saved |= own
         self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
         self._behind.difference_update(own)
-        self._intervals[role] = 1
         self._covered.update(own)
         self._rounds[routine] = before + rounds
         self._run.repeats.commit(own)

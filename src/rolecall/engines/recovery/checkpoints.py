@@ -39,9 +39,10 @@ from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
-from rolecall.engines.recovery.accounts import carry_accounts
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
+from rolecall.engines.recovery.ledger import Ledger
+from rolecall.engines.recovery.ledger_places import open_ledger
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
 
@@ -87,6 +88,11 @@ class Checkpoints:
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
         self._is_source_best = self._has_released = False
+        self.ledger = Ledger()
+
+    def open_ledger(self, deployed: Deployment, is_resuming: bool) -> None:
+        """Read the privacy ledger that the run continues, or begin one; see `ledger_places.open_ledger`."""
+        self.ledger = open_ledger(deployed, self.directory, self.resumed, self._source, is_resuming)
 
     @property
     def resumed_model_file(self) -> Path | None:
@@ -179,6 +185,7 @@ class Checkpoints:
 
     def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
         """Return a checkpoint as it is written: with the last saved states of the roles that were lost since."""
+        checkpoint = msgspec.structs.replace(checkpoint, ledger=self.ledger.pack())
         roles = checkpoint.roles
         if not self.roles <= roles.keys():
             before = self.last()
@@ -265,8 +272,6 @@ def checkpoints_for(
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, parameters)
-    newer = [file.with_name(_CHECKPOINT.format(name)) for name in ("failed", "last")]
-    resumed = carry_accounts(resumed, file, newer, deployed)
     return Checkpoints(place, every, resumed, file, data, parameters)
 
 

@@ -24,16 +24,21 @@ class RepeatedMetrics:
         """The roles that have logged something since their last snapshots."""
         return list(self._recent)
 
-    def is_repeat(self, metric: Metric) -> bool:
-        """Return whether a metric repeats one, which then takes its numbers: they describe the round that counts."""
+    def filter(self, metric: Metric) -> Metric | None:
+        """Return what is new in a metric. If it repeats one, that takes its numbers: they are of the round that counts.
+
+        A repeated round spends privacy again, so its epsilon is new. It is returned without the round.
+        """
         if not isinstance(metric.values.get("round"), int):
-            return False
+            return metric
         waiting = self._expected.get(_key(metric)) if self._expected else None
         first = waiting.pop() if waiting else metric
         self._recent[metric.role].append(first)
-        if first is not metric:
-            first.values.update(metric.values)
-        return first is not metric
+        if first is metric:
+            return metric
+        first.values.update(metric.values)
+        epsilon = metric.values.get("epsilon")
+        return None if epsilon is None else Metric(metric.time_s, metric.role, {"epsilon": epsilon})
 
     def commit(self, roles: Iterable[RoleId]) -> None:
         """Note that these roles will not repeat what they have logged so far."""

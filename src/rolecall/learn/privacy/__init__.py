@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rolecall.learn.privacy.accounting import ClientSampling, NoisyRounds, compute_epsilon
+from rolecall.core.privacy_account import ClientSampling, NoisyRounds
+from rolecall.learn.privacy.accounting import compute_epsilon
 from rolecall.learn.privacy.fixed_point import FixedPoint, FixedPointOverflow
 from rolecall.learn.privacy.mechanisms import CentralDP, GaussianPrivacy, LocalDP, clip_change
 from rolecall.learn.privacy.names import make_privacy, make_secure

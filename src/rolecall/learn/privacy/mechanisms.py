@@ -29,8 +29,8 @@ class GaussianPrivacy:
         clip_lr: the step size of that adaptation.
         count_noise: the standard deviation of the noise on the count of unclipped changes. By default a twentieth of
             the expected clients of a round, and at least `noise_multiplier`.
-        lost_rounds: how many rounds a crashed run made after its last checkpoint. Each resume that is given them adds
-            them to the privacy account permanently.
+        lost_rounds: rounds that the privacy ledger lacks, for example because its file was lost. Each run that is
+            given them adds them to the account permanently.
         noise_seed: makes noise and sampling reproducible, for experiments. Anyone who knows it can remove the noise.
     """
 
