@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
+from rolecall.app.expansion import override_limits
 from rolecall.app.values import overridden
 from rolecall.cli.options import notify
 from rolecall.core.errors import ConfigError
@@ -58,7 +59,7 @@ def still_applicable(app: App, earlier: Collection[str]) -> list[str]:
     applicable = []
     for override in earlier:
         try:
-            overridden(app.parameters, [override])
+            overridden(app.parameters, override_limits(app, [override])[1])
         except ConfigError as error:
             notify(f"warning: resume: an earlier option no longer applies: {error}")
         else:

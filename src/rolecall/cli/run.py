@@ -343,9 +343,13 @@ def demo(
 
 def _packaged(name: str, nodes: int | None, overrides: list[str]) -> App:
     """Return the packaged application of an architecture, with another number of nodes if given."""
+    from rolecall.app.expansion import override_limits
     from rolecall.comparing.workload import packaged
 
-    return packaged(name, nodes=nodes, overrides=overrides, where="rolecall demo", what="demo")
+    limits = [text for text in overrides if text.lstrip().startswith("limits.")]
+    options = [text for text in overrides if text not in limits]
+    app = packaged(name, nodes=nodes, overrides=options, where="rolecall demo", what="demo")
+    return override_limits(app, limits)[0]
 
 
 # -------------------------------------------------------------------------------------------------------------- replay

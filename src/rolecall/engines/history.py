@@ -13,6 +13,7 @@ from rolecall.app.spec import App
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, RoleFailure
+from rolecall.core.scores import group_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
@@ -181,9 +182,9 @@ class History(msgspec.Struct, kw_only=True):
             return [m for m in found if m.role in matching]
         kinds: dict[str, set[str]] = {}
         for metric in found:
-            kinds.setdefault(RoleId(metric.role).name, set()).add(metric.role)
-        rarest = min(kinds, key=lambda kind: len(kinds[kind]), default=None)
-        return [m for m in found if RoleId(m.role).name == rarest]
+            kinds.setdefault(group_of(metric.role, metric.values), set()).add(metric.role)
+        rarest = min(kinds, key=lambda kind: 0 if "/" in kind else len(kinds[kind]), default=None)  # the model first
+        return [m for m in found if group_of(m.role, m.values) == rarest]
 
     def _repr_html_(self) -> str:
         """Return a table and a plot of the main metrics, for notebooks."""

@@ -182,7 +182,8 @@ class Conductor:
     async def _rescue_states(self) -> None:
         """Keep the states of the roles that can still be reached, after the run has failed."""
         try:
-            with anyio.fail_after(RESCUE_S):
+            with anyio.fail_after(RESCUE_S) as scope:  # large states take longer, as long as they keep arriving
+                self._run.on_part = lambda: setattr(scope, "deadline", anyio.current_time() + RESCUE_S)
                 await self._keep(with_failed=True)
                 if self._checkpointer is not None:
                     await self._checkpointer.rescue()
