@@ -137,7 +137,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         seed = self.seed("batches")
         gradient = partial(learn.gradient_at, step=batch, batch_size=size, lr=lr, seed=seed, round=job.round)
         compute = computation(gradient, self.model, self.data)
-        return await self.compute(compute, self.model, params, self.data, cost=size)
+        return await self.compute(compute, self.model, params, self.data, cost=rc.Batches(size, size))
 
     async def train_model(self, params: Tensors, job: Job, data: learn.Dataset | None = None) -> learn.Update:
         """Train for the job's steps or epochs, on `data` or else the local data, and report the samples."""
@@ -163,7 +163,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
             memory=self.training.memory,
         )
         cost = steps * min(batch_size, len(data)) if steps else epochs * len(data)
-        found = await self.compute(train, cost=cost)
+        found = await self.compute(train, cost=rc.Batches(cost, min(batch_size, len(data))))
         if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later jobs
             self.training.memory = found.memory or None
         update = found.update
