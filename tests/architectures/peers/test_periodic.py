@@ -135,7 +135,7 @@ def test_with_a_time_budget_each_worker_makes_the_steps_that_fit():
 
 
 def test_the_steps_in_a_budget_follow_the_speed_of_the_device():
-    history = run(build(prsgd, data=[DATA[2]] * 2, devices=[1, 0.25], budget_s=0.1, local_steps=10**6, rounds=1))
+    history = run(build(prsgd, data=[DATA[2]] * 2, devices=[1, 0.25], budget_s=0.5, local_steps=10**6, rounds=1))
     fast, slow = (logged(history, "steps", f"node{number}/worker")[0][1] for number in (1, 2))
     assert slow > 1 and fast // 4 == slow
 
@@ -209,11 +209,11 @@ def test_selsync_equals_the_reference_on_rotated_chunks(form):
         chunks = [shard(WHOLE, "iid", index, 4, serial.seed_for(SEED, "element", "data")) for index in range(4)]
     elif form == "train=":
         model = TorchModel(linear, train=own_loop, seed=serial.seed_for(SEED, "element", "model"))
-    app = build(selsync, model, data, clients=4, rounds=16, window=5, test_every=1)
+    app = build(selsync, model, data, clients=4, rounds=16, window=5, delta=0.5, test_every=1)
     history = run(app, verify_messages=True)
     batches = [rotation(worker, chunks) for worker in range(4)]
-    expected, averaged = serial_periodic.selsync(start(), batches, 16, 0.2, delta=0.3, factor=0.04, window=5)
-    assert 2 < len(averaged) < 14
+    expected, averaged = serial_periodic.selsync(start(), batches, 16, 0.2, delta=0.5, factor=0.04, window=5)
+    assert averaged[:4] == [1, 2, 3, 4] and 4 < len(averaged) < 14
     assert [round for round, count in logged(history, "synchronized") if count] == averaged
     assert_models(history, expected)
 

@@ -16,7 +16,7 @@ def loss(params, x, y):
 
 def split(x, y, fraction, seed):
     order = np.random.default_rng(seed).permutation(len(y))
-    count = max(1, round(fraction * len(y)))
+    count = max(1, round(fraction * len(y))) if fraction else 0
     kept, held = np.sort(order[count:]), np.sort(order[:count])
     return (x[kept], y[kept]), (x[held], y[held])
 

@@ -137,7 +137,7 @@ def test_prefetch_hides_the_transfer_of_shards():
     def waits(prefetch):
         return logged(run(prefetch=prefetch, devices=0.001, rounds=3), "shard_wait_s", WORKERS[0])
 
-    assert max(waits(True)[1:]) == 0 and min(waits(False)) > 0.05
+    assert max(waits(True)[1:]) == 0 and min(waits(False)) > 0.025 + 36 * 40 * 8 / 1.5e6  # a round trip, and the shard
 
 
 @pytest.mark.simulation
@@ -256,7 +256,7 @@ def test_a_resumed_run_keeps_its_gates_allocation_and_local_models(tmp_path):
 
 @pytest.mark.simulation
 async def test_its_roles_can_migrate():
-    app = build(gate=hermes.PushGate(), devices=[0.01, 0.0101, 0.0099, 0.004], upload="half")
+    app = build(gate=hermes.PushGate(), devices=[0.02, 0.0202, 0.0198, 0.008], upload="half")
     async with rc.simulation(app) as sim:
         for role, to in ("server/data", "client1"), ("client2/trainer", "client3"), ("server/coordinator", "client2"):
             await anyio.sleep(0.3)

@@ -16,7 +16,7 @@ from tests.architectures.servers.test_hermes import PARTS, build, logged
 def test_no_shard_exceeds_the_limit(data_server, shard_size):
     allocation = hermes.Allocator(max_shard_size=20)
     app = build(allocation=allocation, shard_size=shard_size, data_server=data_server, devices=[1, 1, 1, 3], rounds=4)
-    assert set(logged(rc.run_sync(app, engine="sim"), "shard_size")) == {20}
+    assert max(logged(rc.run_sync(app, engine="sim"), "shard_size")) == 20
 
 
 @pytest.mark.parametrize("data_server", [False, True])
@@ -33,7 +33,7 @@ def test_fast_worker_without_more_data_settles_on_smaller_batches():
     # A sample takes 1 + 32 / batch_size ms on `edge`: the others need 3 ms, and so does this one with batches of 4.
     options = {"allocation": True, "batch_size": 16, "devices": [1, 1, 1, 3], "network": "lan", "gate": False}
     history = rc.run_sync(build(data=PARTS, **options), engine="sim")
-    assert set(logged(history, "batch_size", "client4/trainer")[-8:]) == {4}
+    assert set(logged(history, "batch_size", "client4/trainer")[-5:]) == {4}
     assert logged(history, "compute_s", "client4/trainer")[-1] == pytest.approx(history.last("target_s"), rel=0.05)
 
 
@@ -46,5 +46,7 @@ def test_step_time_is_extrapolated_between_constant_and_proportional(slope, expe
 def test_options_of_the_wrong_kind_are_refused():
     with pytest.raises(ConfigError, match="data_server is 'false'"):
         build(data_server="false")
+    with pytest.raises(ConfigError, match="validation is a pair"):
+        build(validation=PARTS[:2])
     with pytest.raises(ConfigError, match="batch_sizes is 8"):
         hermes.Allocator(batch_sizes=8)

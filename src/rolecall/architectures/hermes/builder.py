@@ -85,6 +85,9 @@ def app(
     if not is_fraction and validation is (getattr(data, "held_out", None) if test is None else test):
         hint = "Give other samples, or a fraction of the training data"
         raise ConfigError("hermes", "validation is the test data, which would leak into training", hint=hint)
+    if isinstance(given, list | tuple) and getattr(dataset_of(given), "held_out", None) is not None:
+        hint = "Join them into one dataset, or give a fraction of the training data"
+        raise ConfigError("hermes", "validation is a pair of datasets, of which the second would be ignored", hint=hint)
     built = parameter_server_app(
         "hermes",
         HermesServer,

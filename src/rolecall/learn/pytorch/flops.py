@@ -9,10 +9,9 @@ from typing import Any
 import torch
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
+from rolecall.learn.pytorch.internals import TorchDispatchMode, tree_leaves
 from rolecall.learn.pytorch.reading import Inputs, run_with_repairs
 
 
