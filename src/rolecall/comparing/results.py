@@ -174,7 +174,7 @@ class Comparison:
             return
         records = self.records()
         columns = dict.fromkeys(("name", "seed", *Point.__struct_fields__, *(key for row in records for key in row)))
-        rows = [list(columns), *([row.get(key) for key in columns] for row in records)]
+        rows: list[list[Any]] = [list(columns), *([row.get(key) for key in columns] for row in records)]
         text = io.StringIO()
         csv.writer(text, delimiter=separator).writerows(map(_escape_formula, row) for row in rows)
         write_whole(path, [text.getvalue().encode()])

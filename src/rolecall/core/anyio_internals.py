@@ -95,7 +95,7 @@ def run_inline(function: Callable[[], T]) -> T:
             del threadlocals.current_cancel_scope
 
 
-def patch_anyio(virtual: type[Any], refuse: Callable[[str, str], NoReturn]) -> None:
+def patch_anyio(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
     """Make cancel scopes hash by serial number and run worker threads inline, on loops of the class `virtual` only.
 
     Raises:
@@ -115,7 +115,7 @@ def patch_anyio(virtual: type[Any], refuse: Callable[[str, str], NoReturn]) -> N
 
 
 @cache
-def _patch_once(virtual: type[Any], refuse: Callable[[str, str], NoReturn]) -> None:
+def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
     real_thread, real_call_back, real_await_back = (getattr(_backend.AsyncIOBackend, name) for name in _THREAD_METHODS)
 
     class SerialScope(_backend.CancelScope):  # type: ignore[misc, name-defined]
@@ -154,5 +154,6 @@ def _patch_once(virtual: type[Any], refuse: Callable[[str, str], NoReturn]) -> N
         return real_await_back(func, args, token)
 
     _backend.CancelScope = SerialScope
-    for name, method in zip(_THREAD_METHODS, (run_in_thread, call_back, await_back), strict=True):
+    methods: list[Callable[..., Any]] = [run_in_thread, call_back, await_back]
+    for name, method in zip(_THREAD_METHODS, methods, strict=True):
         setattr(_backend.AsyncIOBackend, name, classmethod(method))

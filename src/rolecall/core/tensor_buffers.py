@@ -369,7 +369,7 @@ def _open_safetensors(path: Path) -> Iterator[tuple[dict[str, str], dict[str, An
         if path.exists() and not path.is_file():  # a device may never end
             raise DataError(path, "cannot be read: it is not a regular file", "Give a .safetensors file")
         with path.open("rb") as file:
-            with safetensors.safe_open(path, "numpy"):  # type: ignore[no-untyped-call]
+            with safetensors.safe_open(path, "numpy"):
                 pass
             entries = msgspec.json.decode(read_at_most(file, int.from_bytes(file.read(8), "little")))
             start = file.tell()
