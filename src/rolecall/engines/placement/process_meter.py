@@ -10,9 +10,10 @@ import os
 import platform
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Final
 
 import psutil
@@ -24,10 +25,13 @@ REUSE_S: Final = 0.1
 """The nodes of one process share a reading that is no older than this."""
 _TASKS: Final = "/proc/self/task"
 _CGROUP: Final = Path("/sys/fs/cgroup")
-_MEMORY_FILES: Final = (
-    ("memory.max", "memory.current", "memory.stat", "inactive_file"),
-    ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat", "total_inactive_file"),
-)
+_MEMBERSHIP: Final = Path("/proc/self/cgroup")
+# By controller, which is "" in version 2 of cgroups.
+_CPU_FILES: Final = {"": ("cpu.max",), "cpu": ("cpu.cfs_quota_us", "cpu.cfs_period_us")}
+_MEMORY_FILES: Final = {
+    "": ("memory.max", "memory.current", "inactive_file"),
+    "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+}
 
 
 class ProcessMeter:
@@ -56,7 +60,8 @@ class ProcessMeter:
         self._stalled_s += self._read_new_delays_s() if self._has_schedstat else self._estimate_new_delays_s(cpu_s)
         memory = psutil.virtual_memory()
         free_bytes, total_bytes = memory.available, memory.total
-        if (limited := read_cgroup_memory(_CGROUP)) is not None and limited[1] < total_bytes:
+        membership = _read_membership()
+        if (limited := read_cgroup_memory(_CGROUP, membership)) is not None and limited[1] < total_bytes:
             free_bytes, total_bytes = min(free_bytes, limited[0]), limited[1]
         self._last = HostUsage(
             machine=self._machine,
@@ -64,7 +69,7 @@ class ProcessMeter:
             clock_s=now_s,
             cpu_s=cpu_s,
             stalled_s=self._stalled_s,
-            cores=min(float(usable_cores()), read_cgroup_cores(_CGROUP) or float("inf")),
+            cores=min(float(usable_cores()), read_cgroup_cores(_CGROUP, membership) or float("inf")),
             memory_bytes=self._process.memory_info().rss,
             free_bytes=free_bytes,
             total_bytes=total_bytes,
@@ -104,21 +109,48 @@ def _identify_machine() -> str:
         return platform.node()
 
 
-def read_cgroup_cores(root: Path) -> float | None:
-    """Return the CPU limit of this container in cores, or None. psutil reports only the machine."""
-    for names in (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")):
-        with suppress(OSError, ValueError):  # "max" means no limit
-            quota, period = (int(word) for name in names for word in (root / name).read_text().split())
-            return quota / period if quota > 0 else None
-    return None
+def _read_membership() -> str:
+    try:
+        return _MEMBERSHIP.read_text(errors="surrogateescape")
+    except OSError:
+        return ""
 
 
-def read_cgroup_memory(root: Path) -> tuple[int, int] | None:
-    """Return the free memory and the memory limit of this container, or None. Reclaimable cache counts as free."""
-    for limit_file, usage_file, statistics_file, cache_key in _MEMORY_FILES:
-        with suppress(OSError, ValueError):
-            limit = int((root / limit_file).read_text())
-            statistics = dict(line.split() for line in (root / statistics_file).read_text().splitlines())
-            used = int((root / usage_file).read_text()) - int(statistics.get(cache_key, 0))
-            return max(limit - used, 0), limit
-    return None
+def _list_cgroups(root: Path, membership: str, controller: str) -> Iterator[Path]:
+    """Yield the folders of this process's cgroup and of its ancestors, any of which may have a limit.
+
+    Slurm and systemd limit a cgroup below the root. In a container, the root is the container's own cgroup, and the
+    other folders may not exist.
+    """
+    lines = (line.split(":", 2) for line in membership.splitlines() if line.count(":") >= 2)
+    own = next((PurePosixPath(path.lstrip("/")) for _, names, path in lines if controller in names.split(",")), None)
+    if own is None or ".." in own.parts:  # outside of the cgroup namespace
+        own = PurePosixPath()
+    return (root / controller / path for path in (own, *own.parents))
+
+
+def read_cgroup_cores(root: Path, membership: str = "") -> float | None:
+    """Return the lowest CPU limit of this process in cores, or None. psutil reports only the machine.
+
+    `membership` is the text of /proc/self/cgroup.
+    """
+    limits = []
+    for controller, names in _CPU_FILES.items():
+        for folder in _list_cgroups(root, membership, controller):
+            with suppress(OSError, ValueError):  # "max" means no limit, and so does -1
+                quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
+                limits += [quota / period] if quota > 0 else []
+    return min(limits, default=None)
+
+
+def read_cgroup_memory(root: Path, membership: str = "") -> tuple[int, int] | None:
+    """Return the least free memory and the lowest limit of this process, or None. Reclaimable cache counts as free."""
+    found = []
+    for controller, (limit_file, usage_file, cache_key) in _MEMORY_FILES.items():
+        for folder in _list_cgroups(root, membership, controller):
+            with suppress(OSError, ValueError):
+                limit = int((folder / limit_file).read_text())
+                statistics = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
+                used = int((folder / usage_file).read_text()) - int(statistics.get(cache_key, 0))
+                found.append((max(limit - used, 0), limit))
+    return (min(free for free, _ in found), min(limit for _, limit in found)) if found else None
