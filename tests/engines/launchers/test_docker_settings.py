@@ -64,9 +64,9 @@ def engine(monkeypatch):
         server.shutdown()
 
 
-def run_in(engine, node="a"):
-    roles = {node: {"idle": rc.RoleSpec(Idle)}}
-    app = rc.App(name="idle", nodes={node: rc.NodeSpec()}, roles=roles, containers=Containers(image="some"))
+def run_in(engine, node="a", role=Idle, **settings):
+    roles = {node: {"idle": rc.RoleSpec(role)}}
+    app = rc.App(name="idle", nodes={node: rc.NodeSpec()}, roles=roles, containers=Containers(image="some", **settings))
     rc.run_sync(app, engine=engine, workers="each")
 
 
@@ -127,6 +127,17 @@ def test_an_engine_that_knows_no_swarm(engine):
     engine.answers["info"] = (200, {})
     with pytest.raises(rc.errors.ConfigError, match="the Docker Engine is not a swarm manager"):
         run_in("swarm")
+
+
+@pytest.mark.parametrize(("runtime", "gpus", "warns"), [("runc", 1, True), ("nvidia", 1, False), ("runc", None, False)])
+def test_a_swarm_whose_runtime_hides_gpus_gets_a_warning(engine, monkeypatch, caplog, runtime, gpus, warns):
+    monkeypatch.setattr("rolecall.engines.launchers.docker.swarm.address_toward", lambda host: "127.0.0.2")
+    swarm = {"ControlAvailable": True, "NodeAddr": "127.0.0.2", "Nodes": 1}
+    engine.answers["info"] = (200, {"Swarm": swarm, "DefaultRuntime": runtime})
+    engine.answers["secrets/create"] = (500, {"message": "far enough"})
+    with pytest.raises(rc.errors.RolecallError, match="far enough"):
+        run_in("swarm", role=rc.Role, gpus=gpus)  # the modules of the tests are too large for a secret
+    assert ("default runtime is 'runc'" in caplog.text) == warns
 
 
 def test_names_suit_a_swarm_and_a_network_needs_no_gateway(engine, monkeypatch):

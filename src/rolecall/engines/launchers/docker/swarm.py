@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from base64 import b64encode
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,6 +27,8 @@ _ENDED: Final = frozenset(("complete", "failed", "shutdown", "rejected", "orphan
 _POLL_S: Final = 0.5
 _LOGS_S: Final = 5.0
 """How long the output of a task may take to arrive; the manager waits for a machine that has failed meanwhile."""
+
+logger = logging.getLogger(__name__)
 
 
 class SwarmEngine(WorkerEngine):
@@ -79,7 +82,16 @@ class SwarmLauncher(DockerLauncher):
         return await anyio.to_thread.run_sync(address_toward, manager) or manager
 
     async def _find_gpus(self) -> None:
-        """Do nothing: the swarm assigns GPUs."""
+        """Warn if the swarm may assign GPUs that the containers do not see: a service cannot choose its runtime."""
+        if not self._settings.gpus:
+            return
+        runtime = (await self._request("swarm", self._docker.system.info)).get("DefaultRuntime")
+        if runtime != "nvidia":
+            logger.warning(
+                "swarm: the manager's default runtime is %r. Workers see their GPUs only on machines where it is "
+                "'nvidia'; set \"default-runtime\" in their /etc/docker/daemon.json.",
+                runtime,
+            )
 
     async def _launch(self, worker: WorkerHost, name: str, config: bytes) -> None:
         what = f"task of {worker.name}"

@@ -20,6 +20,8 @@ import msgspec
 from rolecall.app.importing import modules
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.files import script_name
+from rolecall.core.python_internals import list_interpreter_flags
+from rolecall.core.randomness import find_accelerator_type
 from rolecall.engines.launchers.fork.server import (
     SIZE_BYTES,
     Exited,
@@ -37,7 +39,6 @@ _RUNTIME: Final = (
     "numpy.ma",  # numpy itself imports it when it reads text
     "encodings.idna",  # asyncio does when it looks up a host
     "uvloop",
-    "anyio._backends._asyncio",
     "rolecall.engines.node.process",
 )
 _TORCH: Final = (
@@ -52,6 +53,10 @@ _USE_TORCH: Final = frozenset(("rolecall.learn.models", "rolecall.learn.pytorch.
 # The first step of an optimizer of torch's own imports its compiler; in each node that would take two seconds.
 _OPTIMIZERS: Final = ("torch._dynamo",)
 _LARGE: Final = ("torch", "torchvision", "torchaudio", "sklearn", "scipy", "pandas", "transformers")
+# A GPU's driver is unusable after a fork once it has been asked for devices, which transformers does at import.
+# Only CUDA has a way to ask without the driver.
+_ASK_FOR_GPUS: Final = frozenset(("transformers",))
+_SPARE_CUDA: Final = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 
 
 def preloaded(application: dict[str, Any]) -> list[str]:
@@ -64,10 +69,12 @@ def preloaded(application: dict[str, Any]) -> list[str]:
     found = [*_RUNTIME]
     found += [name for name in named if _package(name) == "rolecall"]
     used = _used(named)
-    if "torch" in used or not _USE_TORCH.isdisjoint(named):
+    if used & {"torch", "transformers"} or not _USE_TORCH.isdisjoint(named):
         found += _TORCH
     if any("adam" in text or "torch.optim" in text for text in _texts(application)):
         found += _OPTIMIZERS
+    if find_accelerator_type() not in (None, "cuda"):
+        used -= _ASK_FOR_GPUS
     found += [name for name in sys.modules if _package(name) in used]
     return list(dict.fromkeys(found))
 
@@ -249,10 +256,10 @@ class ForkServer:
 
 def _start(descriptor: int) -> subprocess.Popen[bytes]:
     """Start the fork server, with what this interpreter was started with; its own output is for people."""
-    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    flags = list_interpreter_flags()
     code = _START.format(path=sys.path, descriptor=descriptor)
     return subprocess.Popen(
-        [sys.executable, *flags, "-c", code],
+        [sys.executable, *flags, "-c", code], env=_SPARE_CUDA | os.environ,
         stdin=subprocess.DEVNULL, stdout=2, pass_fds=[descriptor], start_new_session=True,
     )  # fmt: skip
 
