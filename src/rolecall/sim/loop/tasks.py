@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from types import CodeType
 from typing import Any, Final, Literal, NoReturn, TypeAlias, get_args
 
-from rolecall.core.anyio_internals import run_inline as run_inline
 from rolecall.core.context import HERE
 from rolecall.core.errors import CallerError, ConfigError, RolecallError, nearest
 
