@@ -104,6 +104,13 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         self._averages = 0
         self._chunk: tuple[int, Dataset] | None = None
 
+    def snapshot(self) -> Any:
+        return super().snapshot(), self._averages
+
+    def restore(self, snapshot: Any) -> None:
+        unreported, self._averages = snapshot or (None, 0)
+        super().restore(unreported)
+
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         state = self.state
         self._wants_average = round * self.local_steps + 1 < self.window  # the window is not full at the first step

@@ -131,6 +131,14 @@ class Replica(RoundHooks, Worker):
     def personal(self, params: Tensors) -> Tensors:
         return personal(params, self.state.memory)
 
+    def snapshot(self) -> Any:
+        """Return what was measured since the last report."""
+        measured = [(each.samples, each.loss, each.metrics) for each in self.unreported]
+        return msgspec.to_builtins(measured, enc_hook=float) or None
+
+    def restore(self, snapshot: Any) -> None:
+        self.unreported = [Update(NO_TENSORS, *measured) for measured in snapshot or ()]
+
     @property
     def params(self) -> Tensors:
         """The node's current model; all nodes start from the same one."""

@@ -272,6 +272,12 @@ class ContinuousTrainer(GradientTrainer):
         self.most = most
         self._steps, self._finish = 0, False
 
+    def snapshot(self) -> int | None:
+        return self._steps
+
+    def restore(self, snapshot: int | None) -> None:
+        self._steps = snapshot or 0
+
     @rc.task(progress=int)
     async def accumulate(self, params: Tensors, round: int) -> learn.Gradient:
         """Return the mean gradient at `params` of the batches read until `finish` is called (at least one)."""
