@@ -40,7 +40,7 @@ class ExchangeAggregator(PeerCaller):
     The active side sends requests and the passive side answers them; `mode` selects one side, or `both`. A node refuses
     requests while it is averaging. When refused, it tries another neighbour, up to `tries` times in total, after a
     random back-off that avoids repeated collisions. It skips a neighbour that fails or does not reply within
-    `deadline_s`.
+    `deadline_s` after the transfer last made progress.
     """
 
     on_failure = "continue"
@@ -106,7 +106,9 @@ class ExchangeAggregator(PeerCaller):
         self.averaging = True
         try:
             asked = present_among(self.neighbours, [neighbour.id])
-            theirs = await self.call_peers(asked, self.state.asked, ExchangeAggregator.exchange, self.params)
+            theirs = await self.call_peers(
+                asked, self.state.asked, ExchangeAggregator.exchange, self.params, wait_for_transfers=True
+            )
             if not theirs:
                 return False
             async with self.changing:

@@ -25,7 +25,7 @@ from rolecall.architectures.base.catching_up import RejoiningReplica, wait_for_m
 from rolecall.architectures.base.collectives import AllReduceAggregator, Vector
 from rolecall.architectures.base.collectives_elastic import ATTEMPTS
 from rolecall.architectures.base.host import may_return, tolerates_losses
-from rolecall.architectures.base.matchmaking import PATIENCE
+from rolecall.architectures.base.matchmaking import PATIENCE, choose_cut_off
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, peers_app
 from rolecall.architectures.base.tolerance import Tolerant, merging, overrides
@@ -201,6 +201,11 @@ class AllReduceWorker(RejoiningReplica):
             self._attempt.cancel()
         return self._describe_progress()
 
+    @rc.service(concurrent=True)
+    async def tell_unreachable(self, deadline_s: float | None) -> list[str]:
+        """Return the nodes of the members that the worker's aggregator cannot reach."""
+        return [who.home for who in await self.aggregator.find_unreachable(deadline_s)]
+
     def _describe_progress(self) -> StepProgress:
         round = self.state.round
         has_gradient = self._gradient_round == round
@@ -319,6 +324,8 @@ class StepCoordinator(Tolerant):
         culprits = _find_culprits(missed.failures, formation.members)
         if not culprits and any(isinstance(error, rc.errors.DeadlineExceeded) for error in missed.failures.values()):
             culprits = await self._find_late_workers()
+        if all(isinstance(error, rc.errors.RoleLost) and who in self.workers for who, error in culprits.items()):
+            culprits = await self._find_cut_off_workers() or culprits
         if len(culprits) == len(formation.members):
             raise missed
         self._exclude(culprits)
@@ -342,6 +349,12 @@ class StepCoordinator(Tolerant):
             if len(late) <= len(ready):
                 break
         return {who: rc.errors.DeadlineExceeded(who, deadline_s) for who in late}
+
+    async def _find_cut_off_workers(self) -> dict[rc.RoleId, BaseException]:
+        """Return one end of each broken link between workers that both answer; each end blames the other."""
+        members = self._formation.members.within(quorum=0, deadline_s=self.deadline_s)
+        nodes = await members.call(AllReduceWorker.tell_unreachable, self.deadline_s and self.deadline_s / 2)
+        return dict(choose_cut_off({who: [other for other in nodes if other.home in nodes[who]] for who in nodes}))
 
     def _exclude(self, failures: Mapping[rc.RoleId, BaseException]) -> None:
         self.leave_out(failures, self.state.round + 1)

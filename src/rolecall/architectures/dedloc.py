@@ -1,8 +1,8 @@
 """DeDLOC, distributed deep learning in open collaborations (Diskin et al. 2021).
 
-Peers accumulate gradients at their own pace and publish their sample counts b_i. When these add up to the target batch
-size, all run one all-reduce, `g = sum_i b_i g_i / sum_i b_i`, and take the same optimizer step. A peer that has fallen
-behind downloads the state from another.
+Peers accumulate gradients at their own pace and publish their sample counts b_i in the background. When these add up to
+the target batch size, all run one all-reduce, `g = sum_i b_i g_i / sum_i b_i`, and take the same optimizer step. A peer
+that has fallen behind downloads the state from another.
 
 Each peer reduces a fraction of the gradient that suits its bandwidth, and helpers without data may reduce the rest. So
 the all-reduce turns into a parameter server where one machine has most of the bandwidth.
@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Unpack, cast
+from dataclasses import dataclass
+from typing import Final, Unpack, cast
 
+import anyio
 import msgspec
 
 import rolecall as rc
@@ -32,6 +34,18 @@ from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 from rolecall.learn.codecs import Codec
 
 __all__ = ("DeDLOCHelper", "DeDLOCWorker", "app", "balance_load")
+
+REPLY_WAIT: Final = 0.1
+"""For which fraction of a batch's duration a worker waits for the total, so as not to begin a needless batch."""
+
+
+@dataclass
+class _Progress:
+    """A worker's samples in a round, how many of them the leader has confirmed, and the total of all at that time."""
+
+    samples: int = 0
+    reported: int = 0
+    total: float = 0.0
 
 
 class DeDLOCWorker(SharedStepPeer):
@@ -60,19 +74,46 @@ class DeDLOCWorker(SharedStepPeer):
         self.bandwidth = bandwidth
 
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
-        mean = RunningMean()
-        samples = 0
-        while True:
+        mean, progress = RunningMean(), _Progress()
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._report_progress, progress, round)
+                await self._accumulate(params, mean, progress)
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+        return await merging(self, params, mean.result), progress.samples
+
+    async def _accumulate(self, params: Tensors, mean: RunningMean, progress: _Progress) -> None:
+        target = self.target_batch_size
+
+        def has_share_left() -> bool:
+            # The total is a round trip old, so each worker computes only its share of what was missing then.
+            missing = target - progress.total
+            return missing <= 0 or (progress.samples - progress.reported) * len(self.members) < missing
+
+        while progress.total < target:
+            began_s = anyio.current_time()
             gradient, batch_size = await self.compute_next_gradient(params)
             await merging(self, params, mean.add, gradient, batch_size)
-            samples += batch_size
-            if await self.share_progress(round, samples) >= self.target_batch_size:
-                return await merging(self, params, mean.result), samples
+            progress.samples += batch_size
+            self.wake_waiters()
+            with anyio.move_on_after(REPLY_WAIT * (anyio.current_time() - began_s)):
+                await self.wait_until(lambda: progress.reported == progress.samples or progress.total >= target)
+            await self.wait_until(has_share_left)
+
+    async def _report_progress(self, progress: _Progress, round: int) -> None:
+        while progress.total < self.target_batch_size:
+            await self.wait_until(lambda: progress.samples > progress.reported)
+            samples = progress.samples
+            progress.total = await self.share_progress(round, samples)
+            progress.reported = samples
+            self.wake_waiters()
 
     def divide_work(self, requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, float]:
         # A helper that has stopped answering cannot be told from a slow one, so a second attempt uses none.
         is_first_attempt = not any(request.attempt for request in requests.values())
         helpers = [who for who in self.reducers if is_first_attempt and who.home in self.helpers]
+        helpers = [who for who in helpers if not any(who in request.unreachable for request in requests.values())]
         bandwidths = [request.bandwidth for request in requests.values()]
         fractions = balance_load(bandwidths, [self.helpers[who.home] for who in helpers])
         return {who: fraction for who, fraction in zip([*requests, *helpers], fractions, strict=True) if fraction}
@@ -180,4 +221,10 @@ def app(
         roles={**built.roles, nodes: {"reducer": rc.RoleSpec(DeDLOCHelper, elements=elements)}},
         relationships={**built.relationships, "node*/worker": of_workers, nodes: {"members": "node*/worker"}},
     )
-    return with_hardware(built, common.get("devices"), common.get("network"), clients="node*")
+    return with_hardware(
+        built,
+        common.get("devices"),
+        common.get("network"),
+        clients="node*",
+        server_network=common.get("server_network"),
+    )

@@ -47,7 +47,7 @@ class PushAggregator(PeerCaller):
     """Pushes a node's model to `fanout` neighbours at a time, and stores received models until they are fetched.
 
     Only the latest model of each neighbour is kept, which bounds the memory of a slow node. A push skips a neighbour
-    that fails or does not reply within `deadline_s`.
+    that fails, or does not reply within `deadline_s` after the transfer last made progress.
     """
 
     on_failure = "continue"
@@ -72,7 +72,7 @@ class PushAggregator(PeerCaller):
             group = present_among(group, self.changing_graph.receivers_of(self, step))
         ranks = self.rng("push", step).permutation(len(group))[: self.fanout]
         some = group.only(group.ids[int(rank)] for rank in ranks)
-        await self.call_peers(some, step + 1, PushAggregator.accept, model, late="ignore")
+        await self.call_peers(some, step + 1, PushAggregator.accept, model, late="ignore", wait_for_transfers=True)
 
     @rc.service(allow="neighbours")
     async def accept(self, model: AgedModel) -> None:
@@ -179,7 +179,7 @@ def app(
         keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
         fanout: the number of neighbours that each model is pushed to.
         period_s: the minimum time between two pushes of a node.
-        deadline_s: how long a push waits for a neighbour, which replies immediately unless overloaded or lost.
+        deadline_s: how long a push waits for a neighbour, not counting the transfer of the model.
         common: see `rolecall.architectures.base.peers.Common`.
     """
     parameters = BuilderParameters("gossip", rounds=150, lr=0.3)

@@ -25,7 +25,7 @@ from rolecall.architectures.allreduce import ButterflyAllReduce
 from rolecall.architectures.base.catching_up import CommonModel
 from rolecall.architectures.base.changing_graphs import present_among
 from rolecall.architectures.base.collectives import AllReduceAggregator
-from rolecall.architectures.base.host import tolerates_losses
+from rolecall.architectures.base.host import is_lost, tolerates_losses
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Peer, peers_app
@@ -200,7 +200,8 @@ class WAGMAWorker(Matchmaker, Peer):
             with anyio.fail_after(deadline_s):
                 return await average()
         except rc.errors.RoleLost as lost:
-            self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
+            if is_lost(self, rc.RoleId(lost.role)):  # else another worker has lost it, and reports that
+                await self.report_loss(lost, round + 1)
         except (TimeoutError, rc.errors.DeadlineExceeded):
             self.logger.info("keeps its own model in round %d: the average missed the deadline", round + 1)
         return None

@@ -39,6 +39,7 @@ class Within(msgspec.Struct, frozen=True, kw_only=True):
     enough: int | float | None = None
     deadline_s: float | None = None
     late: Late = "cancel"
+    wait_for_transfers: bool = False
 
     def needed(self, members: int) -> int:
         """Return how many answers end the wait."""
@@ -181,6 +182,7 @@ class Group(Generic[Role_co]):
         enough: int | float | None = None,
         deadline_s: float | None = None,
         late: Late = "cancel",
+        wait_for_transfers: bool = False,
     ) -> Group[Role_co]:
         """Return the same group with a quorum or a deadline for its calls.
 
@@ -199,8 +201,12 @@ class Group(Generic[Role_co]):
             deadline_s: the seconds after which a call stops waiting.
             late: what happens to late members: `cancel` their calls, `ignore` their replies, or `keep` these for
                 `replies.late` of a later call of the same channel.
+            wait_for_transfers: restart the deadline whenever a transfer to or from a member that has not replied makes
+                progress, so that a slow line does not make it late. The members are not told the deadline.
         """
-        within = Within(quorum=quorum, enough=enough, deadline_s=deadline_s, late=late)
+        within = Within(
+            quorum=quorum, enough=enough, deadline_s=deadline_s, late=late, wait_for_transfers=wait_for_transfers
+        )
         within.check()
         group: Group[Role_co] = Group(self._host, self._relationship, self._ids, within)
         group._index = self._index

@@ -106,14 +106,14 @@ class RejoiningReplica(Replica):
         Returns `params` if no other peer is left.
 
         Raises:
-            CallerError: no peer has sent its model within ten times `deadline_s`.
+            CallerError: no peer has sent its model within ten times `deadline_s`, and none is still averaging.
         """
         deadline_s = None if self.deadline_s is None else PATIENCE * self.deadline_s
         failed = {self.id}
         while others := self.peer_replicas.only(who for who in self.peer_replicas if who not in failed):
             others = others.within(quorum=0, enough=1, deadline_s=deadline_s)
             ahead = await others.call(RejoiningReplica.wait_for_round, round + 1)
-            if not ahead and any(who in self.peer_replicas for who in others):
+            if not ahead and any(who in self.peer_replicas for who in others) and not await self._is_group_averaging():
                 problem = f"{self.id} has missed round {round + 1}, and no peer sent the model within {deadline_s} s"
                 raise CallerError(f"{problem}. Raise deadline_s.")
             for source in list(ahead)[:1]:
@@ -122,11 +122,15 @@ class RejoiningReplica(Replica):
                 failed.add(source)
         return params
 
+    async def _is_group_averaging(self) -> bool:
+        return False
+
     async def download_model(self, source: rc.RoleId) -> Tensors | None:
         """Download, load and return a peer's model; return None if the peer fails or its model is incompatible."""
         peers = self.peer_replicas
         deadline_s = None if self.deadline_s is None else PATIENCE * self.deadline_s
-        asked = peers.only([source] if source in peers else []).within(quorum=0, deadline_s=deadline_s)
+        asked = peers.only([source] if source in peers else [])
+        asked = asked.within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
         replies = await asked.call(RejoiningReplica.provide_model)
         round = self.state.round + 1
         self.leave_out(replies.failures, round)

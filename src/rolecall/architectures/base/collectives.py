@@ -60,7 +60,8 @@ class AllReduceAggregator(rc.Role):
     """Sums vectors with the other members, with bitwise identical results; subclasses define the algorithm.
 
     The members are those present at the first sum, unless a step names its own. When one is lost, `reduce` fails on all
-    others with a `RoleLost` that names it. They can continue after `reform`, or with a different `among`.
+    others with a `RoleLost` that names it. So it does when only one member has lost another, because their link is
+    broken. They can continue after `reform`, or with a different `among`.
     """
 
     members: rc.Group[AllReduceAggregator] = rc.many()
@@ -68,6 +69,9 @@ class AllReduceAggregator(rc.Role):
     _among: rc.Group[AllReduceAggregator] | None = None
     _formation = 0
     _formed: list[rc.RoleId] | None = None
+    _summing: tuple[int, int] | None = None  # the formation and the step
+    _aborted: tuple[tuple[int, int], rc.RoleId] | None = None  # likewise, and the member that another has lost
+    _partner: rc.RoleId | None = None  # of the last hop
 
     async def setup(self) -> None:
         self.all: rc.Group[AllReduceAggregator] | None = None
@@ -93,13 +97,49 @@ class AllReduceAggregator(rc.Role):
                 break
         if among is not None and self.id not in among:
             raise CallerError(f"{self.id}: `among` of step {step} lacks the member itself. Add it.")
-        lost = next((who for who in (self.all if among is None else among) if who not in self.members), None)
-        with anyio.CancelScope() as self.reducing:
-            if lost is None:
-                self._among = None if among is None else self.members.only(among)
-                return await self._average(mine, step, weight)
-        problem = f"{self.id} cannot continue step {step} without it"
-        raise rc.errors.RoleLost(str(lost or self.lost), problem, "unknown")
+        ring = self.all.ids if among is None else among
+        lost = next((who for who in ring if who not in self.members), None)
+        summing = self._summing = (self._formation, step)
+        if lost is None and self._aborted is not None and self._aborted[0] == summing and self._aborted[1] in ring:
+            lost = self._aborted[1]
+        try:
+            with anyio.CancelScope() as self.reducing:
+                if lost is None:
+                    self._among = None if among is None else self.members.only(among)
+                    return await self._average(mine, step, weight)
+            who = rc.RoleId(str(lost or self.lost))
+            problem = f"{self.id} cannot continue step {step} without it"
+            if who not in self.members:
+                problem += f"; it has ended, or the link between {self.id.home} and {who.home} is broken"
+            raise rc.errors.RoleLost(who, problem, "unknown")
+        except rc.errors.RoleLost as error:
+            self._summing = None
+            if error.role not in self.members:  # the others may still reach it, and would wait for this member
+                others = self.members.others
+                told = others.only(who for who in ring if who in others)
+                told = told.within(quorum=0, deadline_s=0.001, late="ignore")
+                await told.call(AllReduceAggregator.abort_sum, *summing, rc.RoleId(error.role))
+            raise
+
+    @rc.service(concurrent=True, allow="members")
+    async def abort_sum(self, formation: int, step: int, lost: rc.RoleId) -> None:
+        """Fail the sum of a step, also if it has yet to begin here, because the caller has lost a member."""
+        self._aborted = ((formation, step), lost)
+        if self._summing == (formation, step):
+            await self.gone(lost)
+
+    @rc.service(concurrent=True)
+    async def find_unreachable(self, deadline_s: float | None) -> list[rc.RoleId]:
+        """Return the members that this one has lost, and the partner of its last hop if that does not answer."""
+        members = self.members
+        asked = members.only(who for who in members if who == self._partner)
+        asked = asked.within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
+        silent = (await asked.call(AllReduceAggregator.answer_ping)).failures
+        return [who for who in self._formed or self.all or () if who in silent or who not in self.members]
+
+    @rc.service(concurrent=True, allow="members")
+    async def answer_ping(self) -> None:
+        """Return at once, to show that the link works."""
 
     @rc.service(concurrent=True)
     async def reform(self, among: list[rc.RoleId], formation: int) -> None:
@@ -150,11 +190,12 @@ class AllReduceAggregator(rc.Role):
 
     async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:
         """Send a chunk of a sum to the member of this rank; `of` is the whole vector."""
+        self._partner = self.ring.ids[rank % len(self.ring)]
         await self.ring.at(rank).parts.put(PartialSum(step, hop, of.size, data, self._formation))
 
     async def receive(self, rank: int, step: int, hop: int, of: Vector) -> Vector:
         """Wait for the chunk from the member of this rank; raise `WrongType` if its vector has another length."""
-        source = self.ring.ids[rank % len(self.ring)]
+        source = self._partner = self.ring.ids[rank % len(self.ring)]
         with record_wait(self, lambda: [source], step + 1, "all-reduce"):
             part = await self.parts.take(_make_key(step, hop, self._formation), source=source)
         if part.of != of.size:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import rolecall as rc
 from rolecall.architectures.base.catching_up import RejoiningReplica
 from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
+from rolecall.architectures.base.matchmaking import Matchmaker
 from rolecall.architectures.base.peers import Peer
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
@@ -55,15 +56,19 @@ class CatchUpPeer(ElasticAllReduce, Peer):
             text = "the codec's rounding error is larger than the model's change in round %d, so training may stall. %s"
             self.logger.warning(text, round, "Remove codec, or use more local steps")
 
+    async def _is_group_averaging(self) -> bool:
+        others = self.members.others.within(quorum=0, deadline_s=self.deadline_s, wait_for_transfers=True)
+        return any(status.is_held_up for status in (await others.call(Matchmaker.tell_status, 0)).values())
+
     async def report_round(self, round: int, params: Tensors) -> None:
-        self._note_lost_peers(round)
+        await self._note_lost_peers(round)
         await super().report_round(round, params)
 
-    def _note_lost_peers(self, round: int) -> None:
+    async def _note_lost_peers(self, round: int) -> None:
         """Count the peers that are left, by which the run's model is chosen; the first of them reports the lost."""
         replicas = self.peer_replicas
         if replicas.ids[0] == self.id:
-            lost = [who for who in self._reachable if who not in replicas]
-            self.leave_out({who: rc.errors.RoleLost(who, "it has left the group", "unknown") for who in lost}, round)
+            for who in [who for who in self._reachable if who not in replicas]:
+                await self.report_loss(rc.errors.RoleLost(who, "it has left the group", "unknown"), round)
         self._reachable = tuple(replicas.ids)
         self.state.reachable_peers = len(replicas)

@@ -5,7 +5,8 @@ the role that reduces it, which answers with the mean of that part: a reduce-sca
 trip. The parts are arguments of calls, so an attempt that is abandoned leaves nothing behind.
 
 After a failed attempt, some members may hold the result already. The others fetch it from them, and form a new group
-only if nobody does. That is how survivors agree.
+only if nobody does. That is how survivors agree. A member whose attempt fails tells the others, who may be waiting for
+its parts without having lost anybody.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 import anyio
@@ -28,6 +31,7 @@ from rolecall.architectures.base.collectives_parts import (
     drop_frozen,
     join_slices,
 )
+from rolecall.architectures.base.host import find_last_transfer
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import CallerError, summary_of
@@ -47,11 +51,37 @@ class GroupAverage(msgspec.Struct, frozen=True):
     weights: dict[rc.RoleId, float]
 
 
+class _Abandoned(Exception):
+    """Raised when the exchange has failed at another member."""
+
+
+def _describe_abandonment(why: str | None) -> Exception:
+    return TimeoutError() if why is None else _Abandoned(why)
+
+
+def _describe_loss(who: rc.RoleId) -> rc.errors.RoleLost:
+    return rc.errors.RoleLost(who, "it left during an all-reduce", "unknown")
+
+
+@dataclass
+class _Exchange:
+    """The exchange of parts in one group, and the error that has ended it."""
+
+    roster: Roster
+    scope: anyio.CancelScope
+    error: Exception | None = None
+
+    def fail(self, error: Exception) -> None:
+        self.error = self.error or error
+        self.scope.cancel()
+
+
 class ElasticAllReduce(PartReducer, Matchmaker):
     """Adds `all_reduce` to a role: a mean over its relationship `members` that tolerates lost and late members.
 
     Derive a worker from it, as in `class MyWorker(ElasticAllReduce, Peer)`, and set `members` to all such workers.
-    The role's `deadline_s` limits the wait for the group's members, and separately the exchange of the tensors.
+    The role's `deadline_s` limits the wait for the group's members, and separately the time for which the exchange of
+    the tensors may make no progress.
     The optional element `codec` compresses the tensors in both directions.
     """
 
@@ -59,7 +89,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
     survivors: rc.Group[ElasticAllReduce] = rc.many("members")
     _was_late = False
     _last_average: GroupAverage | None = None
-    _exchange: tuple[Roster, anyio.CancelScope] | None = None
+    _exchange: _Exchange | None = None
 
     async def all_reduce(
         self,
@@ -129,8 +159,9 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             if isinstance(verdict, Roster):
                 try:
                     return GroupAverage(await self._exchange_parts(mine, request.step, verdict), verdict.weights)
-                except (rc.errors.QuorumMissed, rc.errors.RoleLost, TimeoutError) as error:
+                except (rc.errors.QuorumMissed, rc.errors.RoleLost, TimeoutError, _Abandoned) as error:
                     self.logger.info("the group of step %d re-forms: %s", request.step, summary_of(error))
+                    await self._announce_failure(verdict, error)
                     request = msgspec.structs.replace(request, attempt=request.attempt + 1)
                     roles = (*verdict.weights, *verdict.fractions)
                     failed[roles] += 1
@@ -144,7 +175,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
     def _explain_failure(self, step: int, error: Exception) -> CallerError:
         problem = f"{self.id}: the all-reduce of step {step} failed {ATTEMPTS} times with the same members"
         if isinstance(error, TimeoutError):
-            return CallerError(f"{problem}: it takes longer than deadline_s={self.deadline_s}. Raise deadline_s.")
+            return CallerError(f"{problem}: it stalls for longer than deadline_s={self.deadline_s}. Raise deadline_s.")
         return CallerError(f"{problem}: {summary_of(error)}")
 
     async def _exchange_parts(self, mine: Tensors, step: int, roster: Roster) -> Tensors:
@@ -166,26 +197,97 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             return join_slices(mine, [self.unpack(means[who]) for who in parts])
 
         parts = await merging(self, mine, make_parts)
-        with anyio.fail_after(self.deadline_s), anyio.CancelScope() as scope:
-            self._exchange = (roster, scope)
-            if self._find_lost(roster) is None:
-                means = await self.reducers.only(parts).call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
-                return await merging(self, mine, join_means, means)
-        raise rc.errors.RoleLost(str(self._find_lost(roster)), "it left during an all-reduce", "unknown")
+        return await merging(self, mine, join_means, await self._collect_means(roster, parts))
 
-    def _find_lost(self, roster: Roster) -> rc.RoleId | None:
+    async def _collect_means(
+        self, roster: Roster, parts: Mapping[rc.RoleId, TensorPart]
+    ) -> Mapping[rc.RoleId, PackedValues]:
+        if lost := self._list_lost(roster):
+            raise _describe_loss(lost[0])
+        if roster.name in self._abandoned:
+            raise _describe_abandonment(self._abandoned[roster.name])
+        reducers, means = self.reducers.only(parts), None
+        async with anyio.create_task_group() as tasks:
+            exchange = self._exchange = _Exchange(roster, tasks.cancel_scope)
+            if self.deadline_s is not None:
+                tasks.start_soon(self._watch_progress, exchange, self.deadline_s)
+            self._is_exchanging = True
+            try:
+                means = await reducers.call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
+            except rc.errors.RolecallError as error:
+                exchange.fail(error)
+            finally:
+                self._is_exchanging = False
+                self._exchange = None
+            tasks.cancel_scope.cancel()
+        if means is None:
+            raise exchange.error or TimeoutError
+        return means
+
+    async def _watch_progress(self, exchange: _Exchange, deadline_s: float) -> None:
+        """End an exchange once no transfer in its group has made progress for `deadline_s`.
+
+        A mean may wait for a transfer between two other roles, so the members are asked after half of that time.
+        """
+        roles = list({**exchange.roster.weights, **exchange.roster.fractions})
+        active_s = anyio.current_time()
+        while anyio.current_time() < active_s + deadline_s:
+            await anyio.sleep_until(active_s + deadline_s / 2)
+            if (latest_s := find_last_transfer(self, roles)) <= active_s:
+                asked_s, others = anyio.current_time(), self.survivors.others
+                others = others.only(who for who in roles if who in others)
+                for who in others:
+                    self._suspects.setdefault(who, asked_s)
+                asked = others.within(quorum=0, deadline_s=deadline_s / 2)
+                idle = await asked.call(ElasticAllReduce.tell_idle_time, roles)
+                for who in idle:
+                    self._suspects.pop(who, None)
+                await anyio.sleep_until(active_s + deadline_s)
+                latest_s = max([find_last_transfer(self, roles), *(asked_s - idle_s for idle_s in idle.values())])
+            active_s = max(active_s, latest_s)
+        exchange.fail(TimeoutError())
+
+    @rc.service(concurrent=True, allow="survivors")
+    async def tell_idle_time(self, roles: list[rc.RoleId]) -> float:
+        """Return the seconds since a transfer between this member and any of these roles last made progress."""
+        return anyio.current_time() - find_last_transfer(self, roles)
+
+    def _list_lost(self, roster: Roster) -> list[rc.RoleId]:
         reducers = self.reducers
-        return next((who for who in (*roster.weights, *roster.fractions) if who not in reducers), None)
+        return [who for who in (*roster.weights, *roster.fractions) if who not in reducers]
+
+    async def _announce_failure(self, roster: Roster, error: Exception) -> None:
+        self._suspects.update(dict.fromkeys(self._list_lost(roster), anyio.current_time()))
+        others = self.survivors.others
+        others = others.only(who for who in roster.weights if who in others)
+        why = None if isinstance(error, TimeoutError) else summary_of(error)
+        await others.within(quorum=0, deadline_s=0.001, late="ignore").call(
+            ElasticAllReduce.abandon_group, roster.name, why
+        )
+
+    @cached_property
+    def _abandoned(self) -> dict[str, str | None]:
+        """The last groups that others have abandoned, possibly before this member has heard of them."""
+        return {}
+
+    @rc.service(concurrent=True, allow="survivors")
+    async def abandon_group(self, name: str, why: str | None) -> None:
+        """Stop the exchange of a group, which has failed at the caller; `why` is None for a timeout."""
+        self._abandoned.setdefault(name, why)
+        if len(self._abandoned) > ATTEMPTS:
+            del self._abandoned[next(iter(self._abandoned))]
+        if self._exchange is not None and self._exchange.roster.name == name:
+            self._exchange.fail(_describe_abandonment(why))
 
     @survivors.on_leave
     async def abandon_exchange(self, who: rc.RoleId) -> None:
         """Stop waiting for a mean that depends on a member that has left."""
-        if self._exchange is not None and who in self._exchange[0].weights:
-            self._exchange[1].cancel()
+        if self._exchange is not None and who in self._exchange.roster.weights:
+            self._exchange.fail(_describe_loss(who))
 
     async def _fetch_average(self, mine: Tensors, step: int, former: set[rc.RoleId]) -> GroupAverage | None:
         """Return the result of a failed attempt from a member that has completed it, if there is one."""
-        others = self.survivors.others.within(quorum=0, deadline_s=self.deadline_s)
+        others = self.survivors.others.within(quorum=0, deadline_s=self.deadline_s, wait_for_transfers=True)
         steps = await others.only(who for who in former if who in others).call(ElasticAllReduce.tell_finished_step)
         for who in [who for who, finished in steps.items() if finished == step]:
             average = (await others.only([who]).call(ElasticAllReduce.recall_average, step)).get(who)

@@ -58,12 +58,15 @@ class PeerCaller(Tolerant):
         channel: Callable[[R], Endpoint[..., M]],
         *args: object,
         late: Late = "cancel",
+        wait_for_transfers: bool = False,
     ) -> rc.Replies[M]:
         """Call a service of some peers, and return the replies that arrive within `deadline_s`.
 
         Peers that fail, are lost or are late are reported for `round` (counted from 1). A refusal is not a failure.
+        `late` and `wait_for_transfers` are those of `Group.within`.
         """
-        replies = await peers.within(quorum=0, deadline_s=self.deadline_s, late=late).call(channel, *args)
+        peers = peers.within(quorum=0, deadline_s=self.deadline_s, late=late, wait_for_transfers=wait_for_transfers)
+        replies = await peers.call(channel, *args)
         failures = {who: error for who, error in replies.failures.items() if not isinstance(error, rc.Refused)}
         self.leave_out(failures, round)
         return replies

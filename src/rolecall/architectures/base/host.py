@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from math import inf
 from typing import Any
 
 import rolecall as rc
@@ -36,6 +37,19 @@ def explain_silence(role: rc.Role, who: rc.RoleId) -> str:
 def is_lost(role: rc.Role, who: rc.RoleId) -> bool:
     """Return whether another role has ended; no relationship needs to name it."""
     return _get_host(role).node.directory.loss(who) is not None
+
+
+def measure_silence(role: rc.Role, who: rc.RoleId) -> float:
+    """Return for how many seconds nothing has been heard from the node of another role; infinite without a link."""
+    network = _get_host(role).node.network
+    remote = None if network is None else network.roles.get(who)
+    return 0.0 if remote is None else float(network.silent_s(remote.home))
+
+
+def find_last_transfer(role: rc.Role, others: Iterable[rc.RoleId]) -> float:
+    """Return the time at which a transfer to or from the nodes of other roles last made progress."""
+    network = _get_host(role).node.network
+    return -inf if network is None else float(network.transfer_s(others))
 
 
 def may_return(role: rc.Role, who: rc.RoleId) -> bool:

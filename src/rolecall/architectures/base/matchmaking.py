@@ -3,21 +3,29 @@
 The first member of the relationship that answers is the leader. The others ask it to join, and it forms the group when
 all have asked, or at the deadline. A request waits a short time and is then repeated, so that the leader holds no call
 for long and can migrate, and so that a leader that has stopped answering is noticed.
+
+A link can break between two members that both still reach the others. Each request therefore names the members that
+its sender cannot reach, and the leader excludes one end of each such link.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import statistics
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.host import is_lost, measure_silence
 from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.core.channels import Unbound
+from rolecall.core.ids import natural_key
 
 __all__ = ("JoinRequest", "Matchmaker", "Roster")
 
@@ -26,6 +34,8 @@ POLL_S: Final = 2.0
 """The longest time for which the leader holds one request."""
 PATIENCE: Final = 10
 """For how many deadlines a group waits while fewer than half of its members are ready."""
+WITNESSES: Final = 2
+"""How many other members are asked whether they still reach one that seems lost."""
 
 
 class JoinRequest(msgspec.Struct, frozen=True):
@@ -36,6 +46,7 @@ class JoinRequest(msgspec.Struct, frozen=True):
         layout: a fingerprint of its tensors. Only members with the same fingerprint are grouped.
         round: the round for which absent members are reported.
         bandwidth: the member's bandwidth, for `divide_work`.
+        unreachable: the roles that it has lost, or that do not answer it.
     """
 
     step: int
@@ -45,6 +56,14 @@ class JoinRequest(msgspec.Struct, frozen=True):
     layout: str
     round: int
     bandwidth: float = 1.0
+    unreachable: tuple[rc.RoleId, ...] = ()
+
+
+class MemberStatus(msgspec.Struct, frozen=True):
+    """The last step that a member has completed, and whether it is exchanging tensors or waits for an earlier group."""
+
+    finished_step: int | None
+    is_held_up: bool
 
 
 class Roster(msgspec.Struct, frozen=True):
@@ -67,6 +86,9 @@ class _Ticket:
     verdict: Verdict = "wait"
     decided: anyio.Event = field(default_factory=anyio.Event)
 
+    def is_repeated_by(self, request: JoinRequest) -> bool:
+        return msgspec.structs.replace(self.request, unreachable=request.unreachable) == request
+
     def decide(self, verdict: Verdict) -> None:
         self.verdict = verdict
         self.decided.set()
@@ -84,38 +106,94 @@ class Matchmaker(Tolerant):
     """The last step that this member has completed with a group."""
     bandwidth: float = 1.0
     _silent: tuple[int, set[rc.RoleId]] | None = None  # the leaders that have not answered in a step
+    _joining_step: float = math.inf
+    _is_exchanging = False
+    _round_trip_s = 0.0  # of the last report of progress
 
     async def ask_to_join(self, request: JoinRequest) -> Verdict:
         """Ask the leader once for a place in a group."""
-        return await self._call_leader(request.step, request.among, lambda leader: leader.join_group(request))
+        request = msgspec.structs.replace(request, unreachable=self._list_unreachable())
+        self._joining_step = request.step
+        try:
+            return await self._call_leader(request.step, request.among, Matchmaker.join_group, request)
+        finally:
+            self._joining_step = math.inf
 
     async def share_progress(self, step: int, amount: float) -> float:
         """Publish this member's progress towards a step, and return the total of all members.
 
         The total becomes infinite once a member has asked to join the step's group, so that all others join too.
         """
-        return await self._call_leader(step, None, lambda leader: leader.tally_progress(step, amount))
+        began_s = anyio.current_time()
+        total = await self._call_leader(step, None, Matchmaker.tally_progress, step, amount, self._round_trip_s)
+        self._round_trip_s = anyio.current_time() - began_s
+        return total
 
     async def _call_leader(
-        self, step: int, among: Sequence[rc.RoleId] | None, call: Callable[[Matchmaker], Awaitable[T]]
+        self, step: int, among: Sequence[rc.RoleId] | None, channel: Unbound[Any, ..., T], *args: object
     ) -> T:
         """Call the first member that answers. One that is lost or silent is skipped for the rest of the step."""
         if self._silent is None or self._silent[0] != step:
             self._silent = (step, set())
         silent = self._silent[1]
-        while (leader := next(who for who in self._expect(among) if who not in silent)) != self.id:
-            try:
-                with anyio.fail_after(POLL_S + (self.deadline_s or math.inf)):
-                    return await call(self.members[leader])
-            except (rc.errors.RoleLost, TimeoutError):
-                silent.add(leader)
-        return await call(self.members[leader])
+        while True:
+            leader = next(who for who in self._expect(among) if who not in silent)
+            deadline_s = None if leader == self.id or self.deadline_s is None else POLL_S + self.deadline_s
+            asked = self.members.only([leader]).within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
+            replies = await asked.call(channel, *args)
+            if leader in replies:
+                return replies[leader]
+            error = replies.failures[leader]
+            if leader == self.id or not isinstance(error, rc.errors.RoleLost | rc.errors.DeadlineExceeded):
+                raise error
+            silent.add(leader)
+
+    @cached_property
+    def _suspects(self) -> dict[rc.RoleId, float]:
+        """The roles that may be unreachable, each with the time since which it owes an answer."""
+        return {}
+
+    def _list_unreachable(self) -> tuple[rc.RoleId, ...]:
+        now_s, suspects = anyio.current_time(), self._suspects
+        for who, since_s in list(suspects.items()):
+            if not is_lost(self, who) and measure_silence(self, who) <= now_s - since_s:
+                del suspects[who]
+        overdue_s = now_s - (self.deadline_s or math.inf) / 4
+        return tuple(who for who, since_s in suspects.items() if since_s <= overdue_s or is_lost(self, who))
+
+    async def report_loss(self, error: rc.errors.RoleLost, round: int) -> None:
+        """Report a role that this member has lost, unless only their link is broken and that role is the earlier one.
+
+        Each end of a broken link takes the other for lost, but only the later one is excluded.
+        """
+        who = rc.RoleId(error.role)
+        if natural_key(who) < natural_key(self.id):
+            others = self.members.others
+            witnesses = others.only([other for other in others if other.home != who.home][:WITNESSES])
+            witnesses = witnesses.within(quorum=0, deadline_s=2 * POLL_S, wait_for_transfers=True)
+            if any((await witnesses.call(Matchmaker.can_reach, who)).values()):
+                return
+        self.leave_out({who: error}, round)
 
     @rc.service(concurrent=True, allow="members")
-    async def tally_progress(self, step: int, amount: float) -> float:
-        """Note the caller's progress towards a step, and return the total."""
+    async def can_reach(self, who: rc.RoleId) -> bool:
+        """Return whether a role is alive, and the member on its node answers this one."""
+        asked = self.members.only(member for member in self.members if member.home == who.home)
+        asked = asked.within(quorum=0, deadline_s=POLL_S, wait_for_transfers=True)
+        return not is_lost(self, who) and bool(await asked.call(Matchmaker.tell_finished_step))
+
+    @rc.service(concurrent=True, allow="members")
+    async def tally_progress(self, step: int, amount: float, round_trip_s: float = 0.0) -> float:
+        """Note the caller's progress towards a step, and return the total.
+
+        The leader's own call takes as long as the others' do, or it would contribute more than they can.
+        """
         desk = self._desk
         desk.progress[rc.caller()] = (step, amount)
+        if rc.caller() != self.id:
+            desk.round_trips_s[rc.caller()] = round_trip_s
+        elif desk.round_trips_s:
+            await anyio.sleep(min(POLL_S, statistics.median_low(desk.round_trips_s.values())))
         if self._is_late(rc.caller(), step) or any(ticket.request.step >= step for ticket in desk.tickets.values()):
             return math.inf
         return sum(done for its_step, done in desk.progress.values() if its_step == step)
@@ -126,13 +204,18 @@ class Matchmaker(Tolerant):
         return self.finished_step
 
     @rc.service(concurrent=True, allow="members")
+    async def tell_status(self, step: int) -> MemberStatus:
+        """Return why this member has not asked to join the group of a step."""
+        return MemberStatus(self.finished_step, self._is_exchanging or self._joining_step < step)
+
+    @rc.service(concurrent=True, allow="members")
     async def join_group(self, request: JoinRequest) -> Verdict:
         """Return the caller's group, or a verdict that it is too late or must ask again."""
         tickets, caller = self._desk.tickets, rc.caller()
-        if caller not in tickets or tickets[caller].request != request:
+        if caller not in tickets or not tickets[caller].is_repeated_by(request):
             tickets[caller] = _Ticket(request, anyio.current_time())
-        self._desk.contacted.add(caller)
         ticket = tickets[caller]
+        ticket.request = request
         due_s = self._form_group(caller)
         if ticket.verdict == "wait":
             with anyio.move_on_after(min(POLL_S, due_s - anyio.current_time())):
@@ -142,23 +225,29 @@ class Matchmaker(Tolerant):
             if ticket.verdict != "wait":
                 del tickets[caller]
                 return ticket.verdict
-            await self._contact_strangers(request, is_own=caller == self.id)
+            await self._ask_absent(request, is_own=caller == self.id)
         return "wait"
 
-    async def _contact_strangers(self, request: JoinRequest, *, is_own: bool) -> None:
-        """Call the members that were never heard from: only a node with a link can be found lost.
+    async def _ask_absent(self, request: JoinRequest, *, is_own: bool) -> None:
+        """Ask the members that a group waits for how far they are; only a node with a link can be found lost.
 
-        A leader that has restarted also learns how far they are. It waits for that only on its own request.
+        The answers are collected with the next question. But a leader that has restarted, or that stands in for one
+        that it cannot reach, may be waiting for a step that is over. It waits for the answers on its own request.
         """
-        desk, is_new = self._desk, is_own and self.finished_step is None
-        known = {self.id, *desk.finished} if is_new else desk.contacted
-        strangers = [who for who in self._expect(request.among) if who not in known]
-        desk.contacted.update(strangers)
-        if strangers:
-            deadline_s = min(POLL_S, (self.deadline_s or math.inf) / 2) if is_new else 0.001
-            group = self.members.only(strangers).within(quorum=0, deadline_s=deadline_s, late="ignore")
-            steps = await group.call(Matchmaker.tell_finished_step)
-            desk.finished.update({who: steps.get(who) for who in strangers if is_new})
+        desk, now_s = self._desk, anyio.current_time()
+        may_be_behind = self.finished_step is None or (self._silent is not None and bool(self._silent[1]))
+        waits = is_own and may_be_behind
+        absent = [who for who in self._expect(request.among) if not desk.is_waiting(who, request)]
+        absent = [who for who in absent if waits or desk.asked_s.get(who, -math.inf) <= now_s - POLL_S]
+        asked_s = dict(desk.asked_s)
+        desk.asked_s.update(dict.fromkeys(absent, now_s))
+        deadline_s = min(POLL_S, (self.deadline_s or math.inf) / 2) if waits else 0.001
+        group = self.members.only(absent).within(quorum=0, deadline_s=deadline_s, late="keep")
+        replies = await group.call(Matchmaker.tell_status, request.step)
+        for who, status in {**replies.late, **replies}.items():
+            desk.finished[who] = status.finished_step
+            if status.is_held_up:
+                desk.held_up_s[who] = now_s if who in replies else asked_s.get(who, -math.inf)
 
     def group_deadline_s(self) -> float | None:
         """Return how long a group waits for late members; the leader decides. By default it is `deadline_s`."""
@@ -171,8 +260,10 @@ class Matchmaker(Tolerant):
     @members.on_leave
     async def stop_waiting_for(self, who: rc.RoleId) -> None:
         """Form the groups that were waiting only for this member."""
-        self._desk.tickets.pop(who, None)
-        self._desk.progress.pop(who, None)
+        self._suspects[who] = anyio.current_time()
+        desk = self._desk
+        for known in (desk.tickets, desk.progress, desk.round_trips_s, desk.finished):
+            known.pop(who, None)
         for caller in self._desk.tickets:
             self._form_group(caller)
 
@@ -205,11 +296,18 @@ class Matchmaker(Tolerant):
         if not ready:
             return math.inf
         due_s = self._find_due_time([ticket.since_s for ticket in ready.values()], len(ready) + len(absent))
+        deadline_s = self.group_deadline_s() or 0
+        # A member is not late while an earlier all-reduce holds it up, as it does on a slow line.
+        due_s = max([due_s, *(desk.held_up_s[who] + deadline_s for who in absent if who in desk.held_up_s)])
         if absent and anyio.current_time() < due_s:
             return due_s
-        desk.missed.update(dict.fromkeys(absent, request.step))
-        deadline_s = self.group_deadline_s() or 0
-        self.leave_out({who: rc.errors.DeadlineExceeded(who, deadline_s) for who in absent}, request.round)
+        cut_off = choose_cut_off({who: ticket.request.unreachable for who, ticket in ready.items()})
+        desk.missed.update(dict.fromkeys([*absent, *cut_off], request.step))
+        if len(ready) == 1 and len(self.members) > 2 and self._silent is not None:
+            absent = [who for who in absent if who not in self._silent[1]]  # this member may be the one cut off
+        self.leave_out({who: rc.errors.DeadlineExceeded(who, deadline_s) for who in absent} | cut_off, request.round)
+        for who in cut_off:
+            ready.pop(who).decide("late")
         self._admit(ready, request.round)
         return math.inf
 
@@ -237,6 +335,23 @@ class Matchmaker(Tolerant):
         self.leave_out({who: rc.errors.WrongType(f"the tensors of {who}", expected, "others") for who in odd}, round)
 
 
+def choose_cut_off(unreachable: Mapping[rc.RoleId, Collection[rc.RoleId]]) -> dict[rc.RoleId, rc.errors.RoleLost]:
+    """Return the members to exclude so that the rest reach each other, given those that each cannot reach.
+
+    The member with the most broken links goes first, and of equal ones the last. Each error names a link.
+    """
+    ranks = {who: rank for rank, who in enumerate(unreachable)}
+    links = {frozenset((who, other)) for who in ranks for other in unreachable[who] if other in ranks and other != who}
+    excluded: dict[rc.RoleId, rc.errors.RoleLost] = {}
+    while links:
+        counts = Counter(who for link in links for who in link)
+        worst = max(counts, key=lambda who: (counts[who], ranks[who]))
+        other = next(who for who in ranks if frozenset((who, worst)) in links)
+        excluded[worst] = rc.errors.RoleLost(worst, f"the link between {other.home} and {worst.home} is broken", "none")
+        links = {link for link in links if worst not in link}
+    return excluded
+
+
 @dataclass
 class _Desk:
     """What a leader remembers: for each member at most one request, its last steps, and its progress."""
@@ -245,7 +360,9 @@ class _Desk:
     missed: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
     progress: dict[rc.RoleId, tuple[int, float]] = field(default_factory=dict[rc.RoleId, tuple[int, float]])
     finished: dict[rc.RoleId, int | None] = field(default_factory=dict[rc.RoleId, int | None])
-    contacted: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
+    round_trips_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
+    held_up_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
+    asked_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
 
     def is_waiting(self, who: rc.RoleId, like: JoinRequest) -> bool:
         ticket = self.tickets.get(who)

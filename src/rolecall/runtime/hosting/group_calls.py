@@ -143,7 +143,7 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         deadline = effective_deadline(self._host.node.loop)
         if self._within.deadline_s is not None:
             self._end = self._began + self._within.deadline_s
-        if self._within.late == "cancel":
+        if self._within.late == "cancel" and not self._within.wait_for_transfers:
             deadline = min(deadline, self._end)
         payloads: dict[int, Any] = {}  # one serialisation for all members that get the same arguments
         for role, bound in self._calls.items():
@@ -168,7 +168,7 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
             raise errors[0]
 
     def _note(self, invocation: Invocation) -> None:
-        if self._within.late != "cancel" and anyio.current_time() > self._end:
+        if self._within.late != "cancel" and anyio.current_time() > self._end and not self._extend_deadline():
             return  # the caller was busy with an earlier answer at the deadline, and this one is late all the same
         self._arrived.append(invocation)
         if self._news is not None and not self._news.done():
@@ -212,7 +212,15 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
             return True
         with anyio.move_on_after(self._end - anyio.current_time()):
             await self._news
-        return bool(self._arrived)
+        return bool(self._arrived) or self._extend_deadline()
+
+    def _extend_deadline(self) -> bool:
+        """Count the deadline from the last progress of a transfer, if wanted; return whether there is time left."""
+        network = getattr(self._host.node, "network", None)
+        if network is None or not self._within.wait_for_transfers or self._within.deadline_s is None:
+            return False
+        self._end = max(self._end, network.transfer_s(self._pending.values()) + self._within.deadline_s)
+        return anyio.current_time() < self._end
 
     def _settle(self, invocation: Invocation) -> RoleId:
         role = self._pending.pop(invocation)
