@@ -25,6 +25,9 @@ FAULT_AT = 0.25
 """When a fault begins, as a fraction of the time of the undisturbed run."""
 FAULT_FOR = 0.2
 """How long a node is away or cut off, likewise."""
+IN_A_GRAPH = (
+    "gossip", "edgegossip", "adpsgd", "dpsgd", "cosgd", "gossip-pga", "epidemic", "epidemic-local", "epidemic-timeout",
+)  # fmt: skip
 MODEL = rc.ElementSpec(LogisticRegression)
 
 
@@ -135,6 +138,17 @@ def run_disturbed(name, case, fault, seed):
     outcome.fault_s = fault_s
     outcome.healed_s = fault_s + (away_s if fault in ("worker returns", "partition heals", "coordinator dies") else 0)
     return outcome
+
+
+def find_excluded(name, history, link):
+    """Return the nodes that a run with a broken link has lost or reported as excluded.
+
+    Neighbours in a graph have no common group. Each end of the link mixes without the other, which excludes neither.
+    """
+    reports = {(m.role.home, rc.RoleId(m.values["left_out"]).home) for m in history.metrics if "left_out" in m.values}
+    if name in IN_A_GRAPH:
+        reports -= {link, link[::-1]}
+    return {node for _, node in reports} | set(history.lost_nodes)
 
 
 def check_server_results(outcome):

@@ -34,6 +34,8 @@ POLL_S: Final = 2.0
 """The longest time for which the leader holds one request."""
 PATIENCE: Final = 10
 """For how many deadlines a group waits while fewer than half of its members are ready."""
+NEAR_S: Final = 0.01
+"""A shorter round trip gives the leader no advantage that is worth a timer."""
 WITNESSES: Final = 2
 """How many other members are asked whether they still reach one that seems lost."""
 
@@ -192,8 +194,8 @@ class Matchmaker(Tolerant):
         desk.progress[rc.caller()] = (step, amount)
         if rc.caller() != self.id:
             desk.round_trips_s[rc.caller()] = round_trip_s
-        elif desk.round_trips_s:
-            await anyio.sleep(min(POLL_S, statistics.median_low(desk.round_trips_s.values())))
+        elif (usual_s := statistics.median_low(list(desk.round_trips_s.values()) or [0.0])) > NEAR_S:
+            await anyio.sleep(min(POLL_S, usual_s))
         if self._is_late(rc.caller(), step) or any(ticket.request.step >= step for ticket in desk.tickets.values()):
             return math.inf
         return sum(done for its_step, done in desk.progress.values() if its_step == step)
