@@ -22,7 +22,7 @@ import rolecall as rc
 from rolecall.app.hardware import with_hardware
 from rolecall.architectures.base.collectives_gradients import SharedStepPeer, refuse_local_steps
 from rolecall.architectures.base.collectives_parts import PartReducer, refer_to_codec
-from rolecall.architectures.base.matchmaking import JoinRequest
+from rolecall.architectures.base.matchmaking import NEAR_S, JoinRequest
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, peers_app
 from rolecall.architectures.base.ranges import check_at_least
@@ -97,7 +97,8 @@ class DeDLOCWorker(SharedStepPeer):
             await merging(self, params, mean.add, gradient, batch_size)
             progress.samples += batch_size
             self.wake_waiters()
-            with anyio.move_on_after(REPLY_WAIT * (anyio.current_time() - began_s)):
+            least_s = NEAR_S if self._round_trip_s <= NEAR_S else 0.0
+            with anyio.move_on_after(max(least_s, REPLY_WAIT * (anyio.current_time() - began_s))):
                 await self.wait_until(lambda: progress.reported == progress.samples or progress.total >= target)
             await self.wait_until(has_share_left)
 

@@ -140,6 +140,19 @@ def run_disturbed(name, case, fault, seed):
     return outcome
 
 
+def check_broken_link(name, case, link, heartbeat_timeout_s, seed):
+    """Assert that a run recovers from a link that breaks for good, and excludes at most one of its ends."""
+    accuracy, usual_s = run_undisturbed(name, case, seed)
+    app = with_fields(rc.with_policy(build(name, case, seed), "continue"), heartbeat_timeout_s=heartbeat_timeout_s)
+
+    async def disturb(sim):
+        sim.at(usual_s * (FAULT_AT + 0.005 * (seed % 20))).cut(*link, how=("silence", "reset")[seed % 2])
+
+    outcome = simulate(app, seed, disturb, limit_s=100 * usual_s + 600)
+    assert find_excluded(name, outcome.history, link) in (set(), {link[0]}, {link[1]})
+    assert abs(outcome.accuracy - accuracy) <= TOLERANCE, f"{outcome.accuracy:.3f}, undisturbed {accuracy:.3f}"
+
+
 def find_excluded(name, history, link):
     """Return the nodes that a run with a broken link has lost or reported as excluded.
 

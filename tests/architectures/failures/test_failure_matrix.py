@@ -5,6 +5,7 @@ By default a sample runs. `ROLECALL_SOAK=1` runs all cells with 20 seeds, and `R
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 from pathlib import Path
@@ -15,7 +16,7 @@ from rolecall.architectures import CATALOGUE
 from tests.conftest import SOAK
 
 from . import failure_cases_peers, failure_cases_servers
-from .failure_cells import FAULTS, check_cell
+from .failure_cells import FAULTS, check_broken_link, check_cell
 
 CASES = failure_cases_servers.CASES | failure_cases_peers.CASES
 SEEDS = int(os.environ.get("ROLECALL_MATRIX_SEEDS") or (20 if SOAK else 0))
@@ -41,6 +42,22 @@ def list_cells():
 @pytest.mark.parametrize(("name", "fault", "seed"), list(list_cells()))
 def test_a_run_recovers(name, fault, seed):
     check_cell(name, CASES[name], fault, seed)
+
+
+def list_broken_links():
+    """Yield links with and without the leader, which are found lost during the run or stay silent to its end."""
+    for seed in range(SEEDS or 1):
+        for name in failure_cases_peers.CASES:
+            for link, timeout_s in itertools.product([("node1", "node2"), ("node2", "node3")], [2.0, 90.0]):
+                if SEEDS or (name, link[0], timeout_s) == ("ring-allreduce", "node2", 90.0):
+                    yield pytest.param(
+                        name, link, timeout_s, seed, id=f"peers-{name}-{'_'.join(link)}-{timeout_s:g}s-{seed}"
+                    )
+
+
+@pytest.mark.parametrize(("name", "link", "heartbeat_timeout_s", "seed"), list(list_broken_links()))
+def test_a_run_recovers_from_a_broken_link(name, link, heartbeat_timeout_s, seed):
+    check_broken_link(name, CASES[name], link, heartbeat_timeout_s, seed)
 
 
 def test_the_matrix_and_its_page_have_every_demo():

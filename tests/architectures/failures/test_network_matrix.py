@@ -68,7 +68,9 @@ def list_cells():
     for name in CATALOGUE:
         for network in NETWORKS:
             for seed in range(2):
-                yield pytest.param(name, network, seed, marks=() if (name, network, seed) in SAMPLE else pytest.mark.soak)
+                yield pytest.param(
+                    name, network, seed, marks=() if (name, network, seed) in SAMPLE else pytest.mark.soak
+                )
 
 
 @pytest.mark.parametrize(("name", "network", "seed"), list(list_cells()))

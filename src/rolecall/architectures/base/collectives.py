@@ -70,7 +70,7 @@ class AllReduceAggregator(rc.Role):
     _formation = 0
     _formed: list[rc.RoleId] | None = None
     _summing: tuple[int, int] | None = None  # the formation and the step
-    _aborted: tuple[tuple[int, int], rc.RoleId] | None = None  # likewise, and the member that another has lost
+    _aborted: tuple[tuple[int, int], rc.RoleId, rc.RoleId] | None = None  # likewise, a lost member, and who lost it
     _partner: rc.RoleId | None = None  # of the last hop
 
     async def setup(self) -> None:
@@ -108,10 +108,9 @@ class AllReduceAggregator(rc.Role):
                     self._among = None if among is None else self.members.only(among)
                     return await self._average(mine, step, weight)
             who = rc.RoleId(str(lost or self.lost))
-            problem = f"{self.id} cannot continue step {step} without it"
-            if who not in self.members:
-                problem += f"; it has ended, or the link between {self.id.home} and {who.home} is broken"
-            raise rc.errors.RoleLost(who, problem, "unknown")
+            by = self._aborted[2] if self._aborted is not None and who in self.members else self.id
+            cause = f"it has ended, or the link between {by.home} and {who.home} is broken"
+            raise rc.errors.RoleLost(who, f"{self.id} cannot continue step {step} without it; {cause}", "unknown")
         except rc.errors.RoleLost as error:
             self._summing = None
             if error.role not in self.members:  # the others may still reach it, and would wait for this member
@@ -124,7 +123,7 @@ class AllReduceAggregator(rc.Role):
     @rc.service(concurrent=True, allow="members")
     async def abort_sum(self, formation: int, step: int, lost: rc.RoleId) -> None:
         """Fail the sum of a step, also if it has yet to begin here, because the caller has lost a member."""
-        self._aborted = ((formation, step), lost)
+        self._aborted = ((formation, step), lost, rc.caller())
         if self._summing == (formation, step):
             await self.gone(lost)
 

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
@@ -167,10 +168,20 @@ class ElasticAllReduce(PartReducer, Matchmaker):
                     failed[roles] += 1
                     if failed[roles] == ATTEMPTS:
                         raise self._explain_failure(request.step, error) from error
-            if failed and (average := await self._fetch_average(mine, request.step, set[rc.RoleId]().union(*failed))):
-                return average
+            if failed:
+                with self._exchanging():
+                    if average := await self._fetch_average(mine, request.step, set[rc.RoleId]().union(*failed)):
+                        return average
             if verdict == "late":
                 return None
+
+    @contextmanager
+    def _exchanging(self) -> Iterator[None]:
+        self._is_exchanging = True
+        try:
+            yield
+        finally:
+            self._is_exchanging = False
 
     def _explain_failure(self, step: int, error: Exception) -> CallerError:
         problem = f"{self.id}: the all-reduce of step {step} failed {ATTEMPTS} times with the same members"
@@ -211,13 +222,12 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             exchange = self._exchange = _Exchange(roster, tasks.cancel_scope)
             if self.deadline_s is not None:
                 tasks.start_soon(self._watch_progress, exchange, self.deadline_s)
-            self._is_exchanging = True
             try:
-                means = await reducers.call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
+                with self._exchanging():
+                    means = await reducers.call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
             except rc.errors.RolecallError as error:
                 exchange.fail(error)
             finally:
-                self._is_exchanging = False
                 self._exchange = None
             tasks.cancel_scope.cancel()
         if means is None:
@@ -288,6 +298,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
     async def _fetch_average(self, mine: Tensors, step: int, former: set[rc.RoleId]) -> GroupAverage | None:
         """Return the result of a failed attempt from a member that has completed it, if there is one."""
         others = self.survivors.others.within(quorum=0, deadline_s=self.deadline_s, wait_for_transfers=True)
+        former = former.difference(self._list_unreachable())
         steps = await others.only(who for who in former if who in others).call(ElasticAllReduce.tell_finished_step)
         for who in [who for who, finished in steps.items() if finished == step]:
             average = (await others.only([who]).call(ElasticAllReduce.recall_average, step)).get(who)

@@ -34,8 +34,8 @@ POLL_S: Final = 2.0
 """The longest time for which the leader holds one request."""
 PATIENCE: Final = 10
 """For how many deadlines a group waits while fewer than half of its members are ready."""
-NEAR_S: Final = 0.01
-"""A shorter round trip gives the leader no advantage that is worth a timer."""
+NEAR_S: Final = 0.003
+"""A shorter round trip is that of a local network, and gives the leader no advantage worth a timer."""
 WITNESSES: Final = 2
 """How many other members are asked whether they still reach one that seems lost."""
 
@@ -109,7 +109,7 @@ class Matchmaker(Tolerant):
     bandwidth: float = 1.0
     _silent: tuple[int, set[rc.RoleId]] | None = None  # the leaders that have not answered in a step
     _joining_step: float = math.inf
-    _is_exchanging = False
+    _is_exchanging = False  # also while it fetches the result of a failed attempt
     _round_trip_s = 0.0  # of the last report of progress
 
     async def ask_to_join(self, request: JoinRequest) -> Verdict:

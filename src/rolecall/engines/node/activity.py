@@ -38,6 +38,8 @@ class NodeActivity(msgspec.Struct, frozen=True):
 class ActivityAgent(RestartingAgent):
     """Reports the activity of its roles."""
 
+    _conductor: RoleId
+
     @cached_property
     def _probe(self) -> ActivityProbe:
         return ActivityProbe()
@@ -48,6 +50,9 @@ class ActivityAgent(RestartingAgent):
         node, roles = self._node, self._roles
         is_busy = self._probe.is_any_busy(roles, least_s) or any(instance.status in _HELD for instance in roles)
         is_busy = is_busy or node.waits.has_deadline_after(anyio.current_time() + least_s)
+        if not is_busy and (network := node.network) is not None:  # a model may take minutes on a slow line
+            peers = [role for role in network.roles if role != self._conductor]
+            is_busy = network.transfer_s(peers) > anyio.current_time() - least_s
         held = [RoleId(routine.rpartition(".")[0]) for routine in (() if node.gate is None else node.gate.waiting)]
         steps = node.computations + sum(progress.rounds for progress in self._progress.values())
         handling = {instance.id: is_occupied(instance) for instance in roles if instance.running}
