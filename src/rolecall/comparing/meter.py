@@ -109,6 +109,8 @@ def measure(
         ConfigError: the application ended earlier, has no model, or never spends its budget.
     """
     began = time.perf_counter()
+    if len(names := list(getattr(test, "test_sets", ()))) > 1:
+        logger.warning("%s: a comparison uses only the first test set, %s. Compare once for each.", app.name, names[0])
     tests = _Tests(model, test, test_samples, stop_at, on_point)
     meter = _Meter(app, tests, unit, budget, every)
     simulate(meter.run, seed=app.seed or 0, threads="inline")

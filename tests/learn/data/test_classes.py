@@ -44,11 +44,16 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 def test_sites_get_one_numbering(kind, caplog):
-    sites, test = align_data([kind(COLOURS[1:]), kind(COLOURS[:2])], kind(["red", "blue"]))
+    sites, test = align_data([kind(COLOURS[1:]), kind(COLOURS[:2])], dataset_of(kind(["red", "blue"])))
     found = [labels_by_colour(data) for data in (*sites, test)]
     assert found == [{"green": 1, "red": 2}, {"blue": 0, "green": 1}, {"blue": 0, "red": 2}]
     assert sites[0].held_out is None or labels_by_colour(sites[0].held_out) == {"red": 2}
     assert "0='blue', 1='green', 2='red'" in caplog.text
+
+
+def test_several_test_sets_get_the_same_numbering():
+    _, tests = align_data([Folder(COLOURS[:2])], [Folder(["green"]), Folder(["red", "blue"])])
+    assert [*map(labels_by_colour, tests.values())] == [{"green": 1}, {"blue": 0, "red": 2}]
 
 
 def test_a_renumbered_folder_is_a_copy_of_the_same_class():

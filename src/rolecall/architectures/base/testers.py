@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from typing import Any, cast
 
 import anyio
 import msgspec
@@ -18,8 +20,9 @@ from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Dataset, Gradient, Parametric, Scorable, Score, label_histogram
+from rolecall.learn import ArrayDataset, Dataset, Gradient, Parametric, Scorable, Score, label_histogram, test_set
 from rolecall.learn.data.dataset import class_labels
+from rolecall.learn.data.items import AnyDataset
 from rolecall.learn.metrics import metrics_fault, numbers
 from rolecall.learn.model import computation
 
@@ -58,8 +61,25 @@ def make_test_interval(test_every: int) -> int:
     return test_every
 
 
+class _TestArrays(ArrayDataset):
+    """Unlike its base, it takes the attribute `test_sets`."""
+
+
+def make_test_sets(names: Sequence[str], datasets: Sequence[str | AnyDataset]) -> Dataset:
+    """Return the element `test_data` for several datasets: the first, with all of them by name as its `test_sets`."""
+    loaded = {name: test_set(dataset) for name, dataset in zip(names, datasets, strict=True)}
+    first: Any = copy.copy(loaded[names[0]])
+    if isinstance(first, ArrayDataset):
+        first, plain = _TestArrays(first.x, first.y, first.classes, users=first.users, name=first.name), first
+        first.legend = plain.legend
+    first.test_sets = loaded
+    return cast(Dataset, first)
+
+
 class Tester(PeriodicTests):
     """Extends a role with rounds: tests the model of each round on the role's own test data.
+
+    Each of several test sets gets metrics of its own, such as `NAME_accuracy`; `accuracy` is that of the first.
 
     If nothing can depend on the result, a coordinator starts its next round while the test runs.
     """
@@ -81,7 +101,7 @@ class Tester(PeriodicTests):
         deferred = self._deferred if self._may_defer_test() else None
         if deferred is not None and deferred.defer(partial(self._test_earlier_round, round, own)):
             return
-        self._log_score(round, await self.compute(self.model.evaluate, own, self.test_data))
+        self.log(**await self._test_model(round, own))
         await super().after_round(round, params)
 
     def _may_defer_test(self) -> bool:
@@ -89,13 +109,21 @@ class Tester(PeriodicTests):
         return hooks == [Tester, RoundHooks] and not getattr(self.model, "has_own_test", True)
 
     async def _test_earlier_round(self, round: int, params: Tensors) -> None:
-        score = await self.compute(self.model.evaluate, params, self.test_data)
+        values = await self._test_model(round, params)
         self.tested_params = params  # the role's state may be that of the next round already
-        self._log_score(round, score)
+        self.log(**values)
         del self.tested_params
 
-    def _log_score(self, round: int, score: Score) -> None:
-        self.log(**{**score.metrics, "round": round, "accuracy": score.accuracy, "loss": score.loss})
+    async def _test_model(self, round: int, params: Tensors) -> dict[str, float]:
+        """Return the metrics of a round's model on all test sets."""
+        score = await self.compute(self.model.evaluate, params, self.test_data)
+        values = {**score.metrics, "round": round, "accuracy": score.accuracy, "loss": score.loss}
+        test_sets: Mapping[str, Dataset] = getattr(self.test_data, "test_sets", {})
+        for number, (prefix, data) in enumerate(test_sets.items()):
+            score = await self.compute(self.model.evaluate, params, data) if number else score
+            measured = {**score.metrics, "accuracy": score.accuracy, "loss": score.loss}
+            values |= {f"{prefix}_{name}": value for name, value in measured.items()}
+        return values
 
 
 class ClientTester(PeriodicTests):

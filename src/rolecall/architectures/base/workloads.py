@@ -29,6 +29,7 @@ from rolecall.architectures.base.testers import (
     Tester,
     limit_tests,
     make_test_interval,
+    make_test_sets,
 )
 from rolecall.architectures.base.trainers import GradientTrainer, LocalTester
 from rolecall.core.annotations import signature_of
@@ -48,7 +49,7 @@ from rolecall.learn import (
     shard,
     test_set,
 )
-from rolecall.learn.data.classes import align_data, read_site
+from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.data.views import part_of
 
@@ -60,9 +61,10 @@ if TYPE_CHECKING:
     AnyModel: TypeAlias = "rc.ElementSpec | Model | nn.Module | Callable[[], Model | nn.Module]"
     _SiteData: TypeAlias = "AnyDataset | tuple[AnyDataset, AnyDataset]"
     AnyData: TypeAlias = "str | AnyDataset | Sequence[_SiteData] | Callable[..., _SiteData]"
+    AnyTest: TypeAlias = "str | AnyDataset | Sequence[str | AnyDataset] | Mapping[str, str | AnyDataset]"
     AnyRole: TypeAlias = "type[rc.Role] | str | rc.RoleSpec"
 else:
-    AnyModel = AnyData = AnyDataset = AnyRole = Any
+    AnyModel = AnyData = AnyDataset = AnyRole = AnyTest = Any
 
 logger = logging.getLogger(__name__)
 
@@ -192,13 +194,16 @@ def refer_to_partition(
     return structs.replace(share, options={**share.options, **parameters.refer(partition=partition)})
 
 
-def test_element(data: AnyData, test: str | AnyDataset | None) -> rc.ElementSpec | None:
+def test_element(data: AnyData, test: AnyTest | None) -> rc.ElementSpec | None:
     """Return the element for test data: what is given, or else the test part or `held_out` of one dataset, if any."""
     if test is None:
         test = data if isinstance(data, str) else getattr(data, "held_out", None)
     if test is None:
         return None
-    return rc.ElementSpec(factory=test_set, options={"dataset": test if isinstance(test, str) else dataset_of(test)})
+    named = {name: each if isinstance(each, str) else dataset_of(each) for name, each in name_test_sets(test).items()}
+    if "" in named:
+        return rc.ElementSpec(factory=test_set, options={"dataset": named[""]})
+    return rc.ElementSpec(factory=make_test_sets, options={"names": list(named), "datasets": list(named.values())})
 
 
 def server_optimizer(optimizer: Any) -> ServerOptimizer | None:
@@ -232,7 +237,8 @@ class Settings(TypedDict, total=False):
 
     `lr` is the learning rate, or a function of the round (from 1). `partition` splits one dataset among the clients
     (`iid`, see `rolecall.learn.partition`). `test` is the data that models are tested on, by default the test split
-    of a named dataset. `trainer`, `aggregator` and `selector` replace the architecture's own roles of that
+    of a named dataset; a list or a dict has several, each with its own metrics.
+    `trainer`, `aggregator` and `selector` replace the architecture's own roles of that
     kind: a class, or a `RoleSpec` with its options and elements. `early_stopping` ends the run when its tests no longer
     improve: an `EarlyStopping`, or an int for its patience.
 
@@ -250,7 +256,7 @@ class Settings(TypedDict, total=False):
     test_every: int
     rounds: int
     lr: LearningRate
-    test: str | AnyDataset | None
+    test: AnyTest | None
     partition: Partition
     seed: int | None
     early_stopping: EarlyStopping | int | None

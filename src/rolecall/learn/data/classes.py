@@ -66,18 +66,42 @@ def align_data(data: Any, test: Any, *, is_personal: bool = False) -> tuple[Any,
     """
     if isinstance(data, str):
         return data, test
-    tested = None if test is None or isinstance(test, str) else dataset_of(test)
+    given = name_test_sets(test)
+    tested = {name: dataset_of(each) for name, each in given.items() if not isinstance(each, str)}
     if isinstance(data, Sequence):
         sites, tested = _align([dataset_of(site) for site in data], tested, is_personal)
-        _warn_of_other_columns([*sites, tested])
+        _warn_of_other_columns([*sites, *tested.values()])
         data = data if all(map(operator.is_, sites, data)) else sites
     elif callable(data):
         _, tested = _align([], tested, is_personal)
-        numbering = next(iter(numberings_of(tested)), None)
+        numbering = next((found for each in tested.values() for found in numberings_of(each)), None)
         data = SiteReader(data, numbering, is_personal) if numbering or is_personal else data
     else:
         [data], tested = _align([dataset_of(data)], tested, is_personal)
-    return data, test if tested is None else tested
+    aligned = {**given, **tested}
+    return data, aligned.get("", aligned or None)
+
+
+def name_test_sets(test: Any) -> dict[str, Any]:
+    """Return a builder's `test` by name: "" for a single dataset, and `test1`, `test2`, ... for those of a list.
+
+    Raises `ConfigError` for an empty collection, and for a name that cannot be the prefix of metrics.
+    """
+    if isinstance(test, Mapping) and not any(is_hugging(test, name) for name in ("DatasetDict", "IterableDatasetDict")):
+        named = dict(test)
+    elif type(test) in (list, tuple):
+        named = {f"test{number}": each for number, each in enumerate(test, 1)}
+    else:
+        return {} if test is None else {"": test}
+    if not named:
+        raise ConfigError("test", f"the {type(test).__name__} is empty", hint="Give at least one dataset, or None")
+    for name, each in named.items():
+        if not isinstance(name, str) or not name.isidentifier() or name in ("train", "client"):
+            hint = "Use letters, digits and underscores, and neither 'train' nor 'client', which other metrics have"
+            raise ConfigError("test", f"a dataset has the name {name!r}", hint=hint)
+        if type(each) in (list, tuple):
+            raise ConfigError("test", f"{name} is a {type(each).__name__}", hint="Give one dataset for each entry")
+    return named
 
 
 def read_site(read: Callable[..., Any], index: int) -> Dataset:
@@ -100,7 +124,7 @@ class SiteReader:
         """Return the data of client `index`; raise `ConfigError` for classes that do not fit the test data."""
         site = dataset_of(self._read(index=index))
         if self._tested is None:
-            [site], _ = _align([site], None, is_personal=False)
+            [site], _ = _align([site], {}, is_personal=False)
         else:
             if self._tested.is_certain and _conflict([*numberings_of(site), self._tested]):
                 site = _renumber(site, self._tested.numbers, "those of the test data")
@@ -112,16 +136,20 @@ class SiteReader:
         return site
 
 
-def _align(sites: list[Dataset], test: Dataset | None, is_personal: bool) -> tuple[list[Dataset], Dataset | None]:
+def _align(
+    sites: list[Dataset], tests: dict[str, Dataset], is_personal: bool
+) -> tuple[list[Dataset], dict[str, Dataset]]:
     trained = _distinct(numbering for site in sites for numbering in numberings_of(site))
-    every = _distinct([*trained, *numberings_of(test)])
+    every = _distinct([*trained, *(found for test in tests.values() for found in numberings_of(test))])
     numbers = _choose_numbers(trained, every, is_personal) if _conflict(every) else None
     if numbers is None:
         _warn_of_disagreement(every)
-        return sites, test
+        return sites, tests
     logger.warning("The datasets number their classes differently. They now use: %s", _format(numbers))
     _warn_of_disagreement([Numbering(numbers), *(each for each in every if not each.is_certain)])
-    return [_renumber(site, numbers) for site in sites], None if test is None else _renumber(test, numbers)
+    return [_renumber(site, numbers) for site in sites], {
+        name: _renumber(test, numbers) for name, test in tests.items()
+    }
 
 
 def _choose_numbers(trained: list[Numbering], every: list[Numbering], is_personal: bool) -> dict[str, int] | None:

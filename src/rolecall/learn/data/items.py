@@ -6,8 +6,10 @@ import copy
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
+from weakref import WeakValueDictionary
 
 import numpy as np
 import numpy.typing as npt
@@ -16,7 +18,7 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensor_buffers import Array
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, to_numpy
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.streams import WINDOW, SampleStream
 
@@ -44,6 +46,9 @@ LABELS: Final = ("labels", "label", "label_ids")
 """Names that the column of the labels may have, where items have names for their parts."""
 
 _AT_ONCE = 256
+_COMPARED_ITEMS: Final = 1_000
+_PLAIN: Final = WeakValueDictionary[int, Any]()
+"""The user's datasets, by `id`, that were found to hold nothing but their `x` and `y`."""
 _BY_SAMPLE: Final = ("targets", "labels", "data", "samples", "imgs", "x", "y", "X", "Y")
 """Usual names of the attributes of a data set that have a value for each sample."""
 _LOADING: Final = (
@@ -73,7 +78,7 @@ class ItemDataset:
         loading: Mapping[str, Any] | None = None,
     ) -> None:
         self._items, self._collate, self.loading = items, collate, dict(loading or {})
-        self._indices: Indices = np.arange(len(items)) if indices is None else np.asarray(indices, np.int64)
+        self._indices: Indices = np.arange(len(items)) if indices is None else to_numpy(indices, np.int64)
         source = items.source if isinstance(items, SampleStream) else items
         self.name, self.held_out = type(source).__name__, held_out
 
@@ -139,7 +144,7 @@ class ItemDataset:
 
     def subset(self, indices: npt.ArrayLike) -> ItemDataset:
         """Return the samples at `indices`, in that order."""
-        items, chosen = self._items, self._indices[np.asarray(indices, np.int64)]
+        items, chosen = self._items, self._indices[to_numpy(indices, np.int64)]
         if isinstance(items, SampleStream):
             numbers, chosen = np.unique(chosen, return_inverse=True)
             items = items.only(numbers)
@@ -154,8 +159,20 @@ class ItemDataset:
 
     @property
     def y(self) -> Array:
-        """All labels, from `targets` if the dataset has them, and otherwise read once."""
+        """The label of each item. Items are read once, unless their class is known to return its stored labels."""
         return cast(Array, _Column(self, 1))
+
+    def find_stored_labels(self) -> Array | None:
+        """Return the labels that are available without reading items; None also if there is a `target_transform`."""
+        if any(getattr(part, "target_transform", None) is not None for part in _list_parts(self._items)):
+            return None
+        labels = _labels(self._items)
+        return None if labels is None else labels[self._indices]
+
+    @property
+    def partition_labels(self) -> Array:
+        """The labels that a partition goes by: the stored ones where possible, since it covers all clients' items."""
+        return cast(Array, _Column(self, 2))
 
     def named(self, name: str) -> Array | None:
         """Return a column of Hugging Face, or an attribute of another dataset, with a value for each sample."""
@@ -163,7 +180,7 @@ class ItemDataset:
             found = _table_column(self._items, name) if name in self._items.column_names else None
         else:
             found = getattr(self._items, name, None)
-        return None if found is None or len(found) != len(self._items) else np.asarray(found)[self._indices]
+        return None if found is None or len(found) != len(self._items) else to_numpy(found)[self._indices]
 
     def fingerprint(self) -> str:
         """Return a hash of the indices, and of the labels if they are available without reading items."""
@@ -178,7 +195,7 @@ class ItemDataset:
         """
         items, indices = self._items, self._indices
         while is_of_torch(items, "Subset") and not hasattr(items, name):
-            items, indices = items.dataset, np.asarray(items.indices, np.int64)[indices]
+            items, indices = items.dataset, to_numpy(items.indices, np.int64)[indices]
         if name == "targets" and not hasattr(items, name):
             return self.column(1)
         found = getattr(items.source if isinstance(items, SampleStream) else items, name)
@@ -190,13 +207,25 @@ class ItemDataset:
         return getattr(found, "iloc", found)[indices] if is_array else [found[at] for at in indices]
 
     def column(self, part: int) -> Array:
-        """Return all samples (0) or all labels (1)."""
-        return self._known_labels if part == 1 else self._read(0)
+        """Return all samples (0), all labels (1), or the labels for a partition (2)."""
+        if part != 2:
+            return self._known_labels if part else self._read(0)
+        if (stored := self.find_stored_labels()) is not None:
+            return stored
+        if class_labels(self._known_labels) is None and (stored := _labels(self._items)) is not None:
+            return stored[self._indices]  # the transform makes other targets of classes, such as smoothed vectors
+        return self._known_labels
 
     @cached_property
     def _known_labels(self) -> Array:
-        known = _labels(self._items)
-        found = self._read(1) if known is None else known[self._indices]
+        stored = _labels(self._items)
+        is_exact = self._collate is None and all(map(_returns_stored_labels, _list_parts(self._items)))
+        found = None
+        if stored is not None and not is_exact:
+            with suppress(CallerError, ValueError):  # the items' labels may be text, ragged or absent
+                found = self._read(1)
+        if found is None:
+            found = self._read(1) if stored is None else stored[self._indices]
         found.flags.writeable = False
         return found
 
@@ -210,7 +239,7 @@ class ItemDataset:
             what = "labels" if part else "samples"
             problem = f"dataset {self.name!r}: its {what} are not one array"
             raise CallerError(f"{problem}, which this needs. Give rolecall.learn.ArrayDataset(x, y).")
-        return np.concatenate([values.numpy() for values in found])
+        return np.concatenate([to_numpy(values) for values in found])
 
 
 class _Column(NDArrayOperatorsMixin):
@@ -315,17 +344,34 @@ def _labels(items: Any) -> Array | None:
     if is_hugging(items, "Dataset"):
         name = next((name for name in LABELS if name in items.column_names), None)
         return None if name is None else _table_column(items, name)
-    data = sys.modules["torch"].utils.data
-    if isinstance(items, data.TensorDataset):
-        return cast(Array, items.tensors[-1].numpy())
-    if isinstance(items, data.Subset):
+    if is_of_torch(items, "TensorDataset"):
+        return to_numpy(items.tensors[-1])
+    if is_of_torch(items, "Subset"):
         of_all = _labels(items.dataset)
-        return None if of_all is None else of_all[np.asarray(items.indices, np.int64)]
-    if isinstance(items, data.ConcatDataset):
+        return None if of_all is None else of_all[to_numpy(items.indices, np.int64)]
+    if is_of_torch(items, "ConcatDataset"):
         parts = [_labels(part) for part in items.datasets]
         return None if any(part is None for part in parts) else np.concatenate(cast(list[Array], parts))
     targets = getattr(items, "targets", None)
-    return None if targets is None or len(targets) != len(items) else np.asarray(targets)
+    return None if targets is None or len(targets) != len(items) else to_numpy(targets)
+
+
+def _list_parts(items: Any) -> list[Any]:
+    """Return a dataset and all those inside it, if it is a `Subset` or a `ConcatDataset`."""
+    inner = items.datasets if is_of_torch(items, "ConcatDataset") else ()
+    inner = [items.dataset] if is_of_torch(items, "Subset") else inner
+    return [items, *(part for each in inner for part in _list_parts(each))]
+
+
+def _returns_stored_labels(items: Any) -> bool:
+    """Return whether the items of a dataset are made by a library's code that leaves the stored labels as they are."""
+    if is_hugging(items, "Dataset"):
+        return bool(items.format["type"] != "custom")
+    methods = (getattr(type(items), name, None) for name in ("__getitem__", "__getitems__"))
+    is_known = all(
+        str(getattr(method, "__module__", "")).startswith(("torch.", "torchvision.")) for method in methods if method
+    )
+    return is_known and getattr(items, "target_transform", None) is None
 
 
 def loader_batch_size(data: Dataset) -> int | None:
@@ -384,12 +430,52 @@ def _convert(given: object) -> Dataset:
     if is_known and hasattr(given, "__len__"):  # before it is asked for x and y, which may lack its transforms
         return ItemDataset(given, **options)
     if isinstance(given, Dataset):
-        return given
+        return given if _is_plain(given) else ItemDataset(given)
     if is_hugging(given, "DatasetDict"):
         names = ", ".join(cast("Mapping[str, object]", given))
         raise ConfigError("dataset", f"a DatasetDict has several: {names}", hint="Give one, such as data['train']")
     hint = "Give the name of one, a Dataset or DataLoader of torch, or rolecall.learn.ArrayDataset(x, y)"
     raise ConfigError("data set", f"a {type(given).__name__} is not a dataset", hint=hint)
+
+
+def _is_plain(given: Any) -> bool:
+    """Return whether `x` and `y` are all of an object that has them; False if its items differ from them.
+
+    Raises `ConfigError` for one that only resembles a dataset, such as a graph or a table with further columns.
+    """
+    if _PLAIN.get(id(given)) is given:
+        return True
+    name, count = type(given).__name__, len(given)
+    hint = "Give rolecall.learn.ArrayDataset(x, y), or a Dataset of torch whose items have all that the model needs"
+    is_frame = hasattr(given, "iloc") and hasattr(given, "columns")
+    if is_frame and (others := [column for column in given.columns if column not in ("x", "y")]):
+        raise ConfigError("dataset", f"a {name} has columns besides x and y, such as {others[0]!r}", hint=hint)
+    with suppress(TypeError):  # an own model may read values that have no length, such as sparse matrices
+        if (rows := len(given.y)) != count:
+            raise ConfigError("dataset", f"a {name} has the length {count}, but {rows} labels in `y`", hint=hint)
+    if count and hasattr(type(given), "__getitem__") and not is_frame:
+        x, y = given.x, given.y
+        with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
+            if any(_is_other_item(given, at, x, y) for at in range(0, count, max(1, count // _COMPARED_ITEMS))):
+                return False
+    with suppress(TypeError):  # it has `__slots__`
+        _PLAIN[id(given)] = given
+    return True
+
+
+def _is_other_item(given: Any, at: int, x: Any, y: Any) -> bool:
+    """Return whether `given[at]` is a sample with a label, and not `(x[at], y[at])`."""
+    try:
+        item = given[at]
+    except (KeyError, TypeError):  # it is indexed by names
+        return False
+    if not isinstance(item, tuple | list | Mapping):
+        return False
+    parts = [*item.values()] if isinstance(item, Mapping) else item
+    if len(parts) != 2:
+        return len(parts) > 2
+    pairs = ((to_numpy(part), to_numpy(stored[at])) for part, stored in zip(parts, (x, y), strict=True))
+    return not all(np.array_equal(one, other, equal_nan=one.dtype.kind == "f") for one, other in pairs)
 
 
 def is_of_torch(given: object, name: str) -> bool:
@@ -422,9 +508,9 @@ def _chosen(sampler: Any) -> npt.ArrayLike:
     """Return the samples that a sampler chooses; raise `ConfigError` for one that does more than that."""
     data = sys.modules["torch"].utils.data
     if type(sampler) is data.SubsetRandomSampler:
-        return np.asarray(sampler.indices, np.int64)
+        return to_numpy(sampler.indices, np.int64)
     if isinstance(sampler, Sequence):
-        return np.asarray(sampler, np.int64)
+        return to_numpy(sampler, np.int64)
     if type(sampler) is data.SequentialSampler:
         return np.arange(len(sampler))
     if type(sampler) is data.RandomSampler and not sampler.replacement and len(sampler) == len(sampler.data_source):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from typing import Any, Final
 
@@ -11,7 +10,7 @@ import numpy as np
 from rolecall.core.records import sound_text
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import class_labels
-from rolecall.learn.data.items import ItemDataset, _labels
+from rolecall.learn.data.items import ItemDataset
 
 MAX_LABELS: Final = 100
 OTHER_LABELS: Final = "(other)"
@@ -57,8 +56,7 @@ def _count_values(labels: Array) -> dict[Any, int]:
 
 def _find_stored_labels(data: object) -> Array | None:
     if isinstance(data, ItemDataset):
-        labels = _labels(data.items) if "torch" in sys.modules else None
-        return None if labels is None else np.asarray(labels)[data.indices]
+        return data.find_stored_labels()
     if isinstance(getattr(type(data), "y", None), property):  # a user's code, which may read files
         return None
     labels = getattr(data, "y", None)

@@ -165,8 +165,9 @@ def _partitioned(data: ref[Any], given: Any, parts: int, seed: int) -> Sequence[
     scheme: Any = given() if isinstance(given, ref) else given
     if callable(scheme):
         return own_partition(scheme, whole, parts, seed)
-    users = whole.users if isinstance(whole, ArrayDataset) else whole.named
-    return unsorted_parts(scheme, whole.y, parts, seed, users)
+    if isinstance(whole, ArrayDataset):
+        return unsorted_parts(scheme, whole.y, parts, seed, whole.users)
+    return unsorted_parts(scheme, whole.partition_labels, parts, seed, whole.named)
 
 
 def _plain(dataset: object) -> ArrayDataset | ItemDataset:
@@ -174,7 +175,7 @@ def _plain(dataset: object) -> ArrayDataset | ItemDataset:
     if isinstance(found, ArrayDataset | ItemDataset):
         return found
     users = getattr(found, "users", None)
-    return ArrayDataset(np.asarray(found.x), np.asarray(found.y), users=users, name=type(found).__name__)
+    return ArrayDataset(found.x, found.y, users=users, name=type(found).__name__)
 
 
 for _info in (

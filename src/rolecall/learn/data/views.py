@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensor_buffers import Array
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, batches_of_epoch, class_labels
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, batches_of_epoch, class_labels, to_numpy
 from rolecall.learn.data.items import dataset_of
 
 if TYPE_CHECKING:
@@ -31,8 +31,8 @@ def mapped(
     Its `held_out` is mapped too. Raises `CallerError` if a function changes the number of samples.
     """
     data = dataset_of(data)
-    new_x = np.asarray(data.x) if x is None else x(np.asarray(data.x))
-    new_y = np.asarray(data.y) if y is None else y(np.asarray(data.y))
+    new_x = to_numpy(data.x) if x is None else x(to_numpy(data.x))
+    new_y = to_numpy(data.y) if y is None else y(to_numpy(data.y))
     if len(new_x) != len(data) or len(new_y) != len(data):
         raise CallerError(
             f"mapped: {len(data)} samples became {len(new_x)}, and {len(new_y)} labels. Keep their number."
@@ -115,7 +115,7 @@ def label_histogram(data: AnyDataset, classes: int | None = None) -> npt.NDArray
     Raises `CallerError` for labels that are not integers in that range.
     """
     data = dataset_of(data)
-    given = np.asarray(data.y)
+    given = to_numpy(data.y)
     y = class_labels(given)
     if y is None or y.dtype.kind not in "biu" or (y.size and y.min() < 0):
         found = f"{given.dtype} {list(given.shape)}"
@@ -150,7 +150,7 @@ def part_of(data: Dataset, indices: Indices) -> Any:
     """Return a data set of the samples at `indices`, in that order; one that can make it itself does."""
     if hasattr(data, "subset"):
         return data.subset(indices)
-    x, y = np.asarray(data.x)[indices], np.asarray(data.y)[indices]
+    x, y = to_numpy(data.x)[indices], to_numpy(data.y)[indices]
     return ArrayDataset(x, y, name=type(data).__name__)
 
 
