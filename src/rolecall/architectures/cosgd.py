@@ -27,6 +27,7 @@ from rolecall.app.hardware import with_hardware
 from rolecall.architectures.base.changing_graphs import AnyTopology
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Peer, refer_to_training
+from rolecall.architectures.base.ranges import warn_of_long_period
 from rolecall.architectures.base.replicas import LocalTraining
 from rolecall.architectures.base.sharing import AnySharing
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
@@ -130,6 +131,7 @@ def app(
     if auxiliary < 0 or (auxiliary and weights is None):
         hint = "Give 0, or a larger number and weights= with a row for each worker and each auxiliary variable"
         raise ConfigError("cosgd", f"auxiliary is {auxiliary}", hint=hint)
+    warn_of_long_period("cosgd", common.get("rounds", 200), "mixing of the models", tau=tau)
     training = LocalTraining(epochs, keep_optimizer)
     if weights is None:
         graph = "regular(4)" if topology is None else topology

@@ -16,7 +16,7 @@ from rolecall.architectures.base.options import check_ranges
 from rolecall.architectures.base.parameter_server import ParameterServer
 from rolecall.architectures.base.parameter_server_app import ServerSettings, choose_job_length, parameter_server_app
 from rolecall.architectures.base.parameter_server_worker import Push
-from rolecall.architectures.base.ranges import check_at_least
+from rolecall.architectures.base.ranges import check_at_least, warn_of_no_effect
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
@@ -55,6 +55,17 @@ class DiscountingServer(ParameterServer):
         self.discount_b = discount_b
         self.max_staleness = max_staleness
         self.concurrency = concurrency
+
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        if self.discount_b != 4 and self.discount != "hinge":
+            reason = f"discount is {self.discount!r}"
+            warn_of_no_effect(self, f"discount_b={self.discount_b}", reason, "Give discount='hinge'")
+        if self.discount_a != 0.5 and self.discount == "constant":
+            warn_of_no_effect(self, f"discount_a={self.discount_a}", "discount is 'constant'", "Give another discount")
+        if self.concurrency is not None and self.concurrency > len(self.trainers):
+            reason = f"there are only {len(self.trainers)} clients"
+            warn_of_no_effect(self, f"concurrency={self.concurrency}", reason, "Lower it, or add clients")
 
     def candidates(self) -> Iterator[rc.RoleId]:
         if self.concurrency is None:
@@ -118,6 +129,13 @@ class FedAsyncServer(DiscountingServer):
         check_ranges(self, mixing=mixing)
         self.mixing = mixing
         self.halve_at = halve_at
+
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        updates = self.rounds * len(self.trainers)
+        if late := [version for version in self.halve_at if version >= updates]:
+            reason = f"the run has only {updates} updates"
+            warn_of_no_effect(self, f"halve_at={late}", reason, "Give earlier versions, or raise rounds")
 
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
         halvings = sum(self.version >= version for version in self.halve_at)

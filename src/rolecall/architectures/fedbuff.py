@@ -69,6 +69,12 @@ class FedBuffServer(DiscountingServer):
         self.server_lr = server_lr
         self.distinct = distinct
 
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        if not self.distinct and 0 < (updates := self.rounds * len(self.trainers)) < self.buffer_size:
+            text = "buffer_size=%d exceeds the run's %d updates, so its only step is a short one at the end. %s."
+            self.logger.warning(text, self.buffer_size, updates, "Raise rounds, or lower buffer_size")
+
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
         return not self.distinct or worker not in self.buffer.senders
 

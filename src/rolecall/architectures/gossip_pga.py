@@ -23,7 +23,7 @@ from rolecall.architectures.base.changing_graphs import AnyTopology
 from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, refer_to_training
-from rolecall.architectures.base.ranges import check_at_least
+from rolecall.architectures.base.ranges import check_at_least, warn_of_long_period, warn_of_no_effect
 from rolecall.architectures.base.sharing import AnySharing
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
@@ -165,6 +165,13 @@ def app(
         deadline_s: how long a round waits for neighbours; a global average waits H times as long.
     """
     _check_schedule(period, adaptive, warmup)
+    rounds = common.get("rounds", 100)
+    warn_of_long_period("gossip-pga", rounds, "global average", period=period)
+    warn_of_long_period("gossip-pga", rounds, "adaptation of the period", warmup=warmup)
+    if period == 1 and not adaptive:
+        for name, value, default in ("topology", topology, "ring"), ("sharing", sharing, None):
+            if value != default:
+                warn_of_no_effect("gossip-pga", f"{name}=", "every round is a global average", "Raise period")
     parameters = BuilderParameters("gossip-pga", rounds=100, lr=0.3)
     return mixing_app(
         PGAWorker,

@@ -215,6 +215,9 @@ class ShardCoordinator(rc.Extension, GradientServer):
         if not self._all_shards:
             raise RelationshipError(self.id, "shards", "has no member left", hint='Give them on_failure="rerun"')
         names = assign_keys(self.params.spec, self._all_shards.ids)
+        if len(names) > len(self.params):
+            text = "only %d of the %d shards get a tensor, since tensors are not split. Lower shards."
+            self.logger.warning(text, len(self.params), len(names))
         parts = await merging(self, self.params, split_tensors, self.params, names)
         await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
 

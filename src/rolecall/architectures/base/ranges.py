@@ -6,12 +6,15 @@ role. Values that are not numbers, such as None or a schedule, pass unless state
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Mapping
 from numbers import Integral, Real
 from typing import Any
 
 from rolecall.core.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 _Range = tuple[Callable[[Any], bool], str]
 _POSITIVE: _Range = (lambda value: value >= 1, "Give 1 or more")
@@ -72,6 +75,19 @@ def check_count(who: object, least: int, **options: Any) -> None:
             raise _make_error(who, f"{name} is {value!r}", f"Give an integer, {least} or more")
 
 
+def warn_of_no_effect(who: object, option: str, reason: str, hint: str) -> None:
+    """Warn of an option, given as `name=value`, that has no effect in its combination with others."""
+    logger.warning("%s: %s has no effect, since %s. %s.", _name(who), option, reason, hint)
+
+
+def warn_of_long_period(who: object, rounds: Any, event: str, **periods: Any) -> None:
+    """Warn of a number of rounds between two `event`s that is larger than that of the run."""
+    for name, period in periods.items():
+        if isinstance(period, Real) and isinstance(rounds, Real) and 0 < float(rounds) < float(period):
+            text = "%s: rounds=%s is less than %s=%s, so there is no %s. Raise rounds, or lower %s."
+            logger.warning(text, _name(who), rounds, name, period, event, name)
+
+
 def _check(who: object, options: Mapping[str, Any], is_valid: Callable[[Any], bool], hint: str) -> None:
     for name, value in options.items():
         if isinstance(value, Real) and not is_valid(value):
@@ -79,4 +95,8 @@ def _check(who: object, options: Mapping[str, Any], is_valid: Callable[[Any], bo
 
 
 def _make_error(who: object, problem: str, hint: str) -> ConfigError:
-    return ConfigError(who if isinstance(who, str) else type(who).__name__, problem, hint=hint)
+    return ConfigError(_name(who), problem, hint=hint)
+
+
+def _name(who: object) -> str:
+    return who if isinstance(who, str) else type(who).__name__

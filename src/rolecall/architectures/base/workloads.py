@@ -20,6 +20,7 @@ from rolecall.app.hardware import with_hardware
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.min_clients import with_min_clients
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
+from rolecall.architectures.base.ranges import warn_of_no_effect
 from rolecall.architectures.base.stoppers import EarlyStopper
 from rolecall.architectures.base.testers import (
     ClientTester,
@@ -383,6 +384,13 @@ def with_early_stopping(
         return role
     rule = given if isinstance(given, EarlyStopping) else EarlyStopping(given)
     if type(rule) is EarlyStopping:
+        rounds, every = (
+            parameters.values.get("rounds"),
+            common.get("test_every", parameters.values.get("test_every", 1)),
+        )
+        if isinstance(rounds, int) and isinstance(every, int) and 0 < rounds <= rule.patience * every:
+            reason = f"rounds={rounds} with test_every={every} gives too few tests"
+            warn_of_no_effect("early_stopping", f"patience={rule.patience}", reason, "Test more often, or lower it")
         parameters.values["early_stopping"] = values = dataclasses.asdict(rule)
         element = rc.ElementSpec(EarlyStopping, options={name: f"${{early_stopping.{name}}}" for name in values})
     else:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
+from functools import lru_cache
 from itertools import accumulate as running_sums
 from typing import Any
 
@@ -24,13 +26,20 @@ from rolecall.learn.sharing.transforms import make_transform
 
 _EPSILON = 1e-8  # keeps the relative change of a zero finite
 
+logger = logging.getLogger(__name__)
+
+
+@lru_cache(maxsize=32)  # each node makes its own method
+def _warn_of_level(level: int, transform: str) -> None:
+    logger.warning("TopK: level=%d has no effect, since the transform %r is no wavelet. Remove it.", level, transform)
+
 
 class TopK(PartialSharing):
     """Sends the current values of the coefficients with the highest scores, and their indices in Elias gamma code.
 
     Args:
         fraction: a number, or a function `(round, rng) -> fraction` with rounds from 1.
-        transform: `identity`, `fft`, or a discrete wavelet of PyWavelets, such as `haar` or `sym2`.
+        transform: `identity`, `fft`, or a discrete wavelet of PyWavelets except `dmey`, such as `haar` or `sym2`.
         level: the number of levels of a wavelet transform.
         accumulate: what adds to a coefficient's score until it is sent. `none`: only the last training counts.
             `training`: all changes by training. `all`: the changes by averaging too.
@@ -67,6 +76,8 @@ class TopK(PartialSharing):
         self.per_layer = check_flag(self, "per_layer", per_layer)
         self.random_part = check_fraction(self, "random_part", random_part, zero=True)
         self.lower_bound = check_fraction(self, "lower_bound", lower_bound, zero=True)
+        if level != 4 and transform in ("identity", "fft"):
+            _warn_of_level(level, transform)
         if per_layer and transform != "identity":
             problem = f"the coefficients of the transform {transform} belong to no single layer"
             raise ConfigError(type(self).__name__, problem, hint="Omit per_layer or transform")

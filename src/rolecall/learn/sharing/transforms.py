@@ -96,6 +96,9 @@ def make_transform(who: object, name: str, level: int) -> IdentityTransform:
         return IdentityTransform()
     if name == "fft":
         return FourierTransform()
+    if name == "dmey":
+        problem = "the wavelet 'dmey' only approximates Meyer's, so its inverse would distort the model in every round"
+        raise ConfigError(type(who).__name__, problem, hint="Give an invertible wavelet, such as sym8 or coif5")
     wavelets = _pywt().wavelist(kind="discrete")
     if name not in wavelets:
         hint = f"Give identity, fft, or a wavelet such as haar or sym2.{nearest(name, ['identity', 'fft', *wavelets])}"

@@ -1,0 +1,64 @@
+"""Options that another option makes useless get a warning; one that gives a wrong result is refused."""
+
+from __future__ import annotations
+
+import importlib
+from typing import Any
+
+import numpy as np
+import pytest
+
+import rolecall as rc
+from rolecall.learn import ArrayDataset
+from rolecall.learn.sharing import JWINS, TopK
+from rolecall.learn.sharing.transforms import make_transform
+from tests.architectures.conftest import small_net, small_shards
+
+DATA = [ArrayDataset(x, y) for x, y in small_shards((4, 4, 4))]
+
+
+def run(name: str, overrides: Any = (), **options: Any) -> None:
+    builder = importlib.import_module(f"rolecall.architectures.{name}").app
+    app = builder(small_net(), DATA, **{"test": DATA[0], "rounds": 2, "seed": 1, **options})
+    rc.run_sync(app, engine="sim", overrides=overrides)
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "repair", "says"),
+    [
+        ("fedasync", {"discount_b": 1}, {"discount": "hinge"}, "discount_b=1 has no effect"),
+        ("fedasync", {"overrides": ["discount_b=1"]}, {"discount": "hinge"}, "discount_b=1 has no effect"),
+        ("fedasync", {"discount": "constant", "discount_a": 2}, {"discount": "hinge"}, "discount_a=2"),
+        ("fedasync", {"halve_at": [2, 6]}, {"rounds": 3}, "halve_at=[6] has no effect"),
+        ("fedasync", {"concurrency": 4}, {"concurrency": 2}, "concurrency=4 has no effect"),
+        ("fedbuff", {"buffer_size": 7}, {"buffer_size": 6}, "buffer_size=7 exceeds the run's 6 updates"),
+        ("cosgd", {"tau": 3, "topology": "ring"}, {"tau": 2}, "rounds=2 is less than tau=3"),
+        ("gossip_pga", {"period": 3}, {"period": 2}, "rounds=2 is less than period=3"),
+        ("gossip_pga", {"period": 1, "adaptive": True, "warmup": 3}, {"warmup": 1}, "less than warmup=3"),
+        ("gossip_pga", {"period": 1, "sharing": "half"}, {"period": 2}, "sharing= has no effect"),
+        ("ps", {"shards": 5}, {"shards": 4}, "only 4 of the 5 shards"),
+        ("gossip", {"early_stopping": 1, "topology": "ring"}, {"test_every": 1}, "patience=1 has no effect"),
+    ],
+)
+def test_a_useless_option_gets_one_warning(
+    name: str, options: dict[str, Any], repair: dict[str, Any], says: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    run(name, **{**options, **repair})
+    assert not caplog.records
+    run(name, **options)
+    assert len({id(record) for record in caplog.records}) == 1 and says in caplog.text
+
+
+def test_a_level_without_a_wavelet_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    TopK(transform="fft", level=7)
+    assert "level=7 has no effect" in caplog.text
+
+
+def test_every_accepted_wavelet_is_invertible() -> None:
+    pywt = pytest.importorskip("pywt")
+    vector = np.random.default_rng(0).normal(size=301)
+    with pytest.raises(rc.errors.ConfigError, match="'dmey' only approximates"):
+        JWINS(transform="dmey")
+    for name in sorted({*pywt.wavelist(kind="discrete")} - {"dmey"}):
+        transform = make_transform(None, name, 4)
+        assert np.allclose(transform.inverse(transform.forward(vector), len(vector)), vector, atol=1e-8), name
