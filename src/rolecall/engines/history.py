@@ -35,7 +35,8 @@ class History(msgspec.Struct, kw_only=True):
             the role logs neither with a `round`.
         best_round: the number of that round.
         resumed_round: the number of rounds in the checkpoint that the run resumed from, if any.
-        digest: a hash of all parameters in the states of all roles; equal digests mean equal bits.
+        digest: a hash of the weights in the states of all roles, and in the elements whose weights have changed; equal
+            digests mean equal bits. It is empty if no role has weights.
         sent_bytes: for each metric, the bytes that all roles had sent to other nodes by then. Only the engine `sim`
             counts them, and only in a run that was not resumed.
         lost_nodes: each node that was lost during the run, and why; also if it came back.
@@ -193,7 +194,7 @@ class History(msgspec.Struct, kw_only=True):
         return render_history(f"{self.app.name}: {self.status} after {self.wall_s:.1f} s", self.metrics)
 
     def __repr__(self) -> str:
-        return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest})"
+        return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest or 'none'})"
 
 
 def _some(names: Sequence[str]) -> str:
@@ -215,7 +216,7 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
         final=result.final,
         best=result.best,
         best_round=result.best_round,
-        digest=hashed.hexdigest(),
+        digest=hashed.hexdigest() if any(result.digests.values()) else "",
         wall_s=wall_s,
         lost_nodes=dict(result.lost_nodes),
         failures=list(result.failures),

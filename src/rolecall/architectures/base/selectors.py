@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Literal
@@ -75,29 +75,41 @@ class LossSelector(_ShareSelector):
 
     trainers: rc.Group[Worker] = rc.many()
 
+    _losses: Mapping[rc.RoleId, float | None] = {}
+    _events: rc.types.Subscription[TrainingReport] | None = None
+
     async def setup(self) -> None:
-        self._losses: dict[rc.RoleId, float] = {}
         self._stack = AsyncExitStack()
-        self._events: rc.types.Subscription[TrainingReport] | None = None
 
     async def teardown(self) -> None:
         await self._stack.aclose()
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
-        await self._read()
-        order = sorted(range(len(clients)), key=lambda at: (-self._losses.get(clients[at], float("inf")), at))
-        return [clients[at] for at in sorted(order[: self.count(clients)])]
-
-    async def _read(self) -> None:
         if self._events is None:  # not in `setup`, which does not wait for the trainers'
             self._events = self.trainers.subscribe(Worker.trained, overflow="latest")
             await self._stack.enter_async_context(self._events)
-        for source, report in self._events.drain():
-            if report.loss is None:
+        losses = {}
+        for source, loss in self._read_losses().items():
+            if loss is None:
                 hint = "Make the trainer report a loss, or use another selector"
                 raise rc.errors.ConfigError(f"{self.id}: LossSelector", f"{source} reports no loss", hint=hint)
-            self._losses[source] = report.loss
+            losses[source] = loss
+        order = sorted(range(len(clients)), key=lambda at: (-losses.get(clients[at], float("inf")), at))
+        return [clients[at] for at in sorted(order[: self.count(clients)])]
+
+    def snapshot(self) -> dict[rc.RoleId, float | None] | None:
+        return dict(self._read_losses())
+
+    def restore(self, snapshot: dict[rc.RoleId, float | None]) -> None:
+        self._read_losses()  # discards the reports of a round that is rolled back
+        self._losses = snapshot
+
+    def _read_losses(self) -> Mapping[rc.RoleId, float | None]:
+        """Return the latest loss of each client, with the reports that have arrived since the last call."""
+        if self._events is not None:
+            self._losses = {**self._losses, **{source: report.loss for source, report in self._events.drain()}}
+        return self._losses
 
 
 class TrainingTimeProber(rc.Extension):
@@ -128,9 +140,13 @@ class FastestSelector(_ShareSelector):
         super().__init__(fraction)
         check_ranges(self, deadline_s=deadline_s)
         self.deadline_s = deadline_s
-
-    async def setup(self) -> None:
         self.seconds: dict[rc.RoleId, float] = {}
+
+    def snapshot(self) -> dict[rc.RoleId, float] | None:
+        return self.seconds
+
+    def restore(self, snapshot: dict[rc.RoleId, float]) -> None:
+        self.seconds = snapshot
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:

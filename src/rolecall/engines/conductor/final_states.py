@@ -44,6 +44,8 @@ class FinalStates:
         for node, states in summaries.items():
             for role, state in states.items():
                 result.digests[role] = state.digests
+                if not state.has_state:
+                    continue
                 if state.has_main or role in started or any(matches(pattern, role) for pattern in self._run.states):
                     wanted.setdefault(node, []).append(role)
                 models[role] = state.model

@@ -29,6 +29,7 @@ from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
+from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.extensions import keeping_torch
 
 
@@ -257,7 +258,8 @@ class MovingAgent(NodeRole):
         """Give a role that has been made here its state; messages for it are taken from now on."""
         arrival = self._arrival(role)
         instance, segments = self._made(arrival, role), arrival.parts.take()
-        snapshot = state.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state")
+        with restoring_devices():
+            snapshot = state.snapshot.opened(segments, snapshot_type(type(instance.role)), f"{role}: state")
         admitted: dict[str, Any] = {}
         if snapshot.elements is not None:
             names, app = snapshot.elements.names, self._require_app()

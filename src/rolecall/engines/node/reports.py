@@ -19,6 +19,7 @@ from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, StatusCh
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.trace import TraceBatch, TraceLevel
 from rolecall.engines.node.models import StateSummary, tensors_in
+from rolecall.runtime.hosting.weights import hash_weights
 from rolecall.wire import decode, encode
 from rolecall.wire.link.frames import WireError
 from rolecall.wire.serialization.codec import encodable
@@ -246,6 +247,8 @@ class RoleState(msgspec.Struct, frozen=True):
     has_main: bool
     model: StateSummary
     digests: list[str]
+    has_state: bool = True
+    """False for a role that has weights only in its elements."""
 
 
 class DeclaredState(msgspec.Struct, frozen=True):
@@ -262,6 +265,8 @@ class DeclaredState(msgspec.Struct, frozen=True):
         return cls(value, declared.type, instance.has_main) if value is not None and declared is not None else None
 
     def summary(self) -> RoleState:
-        """Return the digests of the tensors in the state."""
+        """Return the digests of the `Tensors` in the state or, without any, of its other arrays."""
         digests = [tensors.digest() for tensors in tensors_in(self.value)]
+        if not digests and (others := hash_weights(self.value)) is not None:
+            digests = [others]
         return RoleState(self.has_main, StateSummary.of(self.value), digests)

@@ -18,7 +18,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, BestModels, BestRound
-from rolecall.engines.node.models import HeldModel, whole_model
+from rolecall.engines.node.models import HeldModel, StateSummary, whole_model
 from rolecall.engines.node.moving import MovingAgent
 from rolecall.engines.node.reports import (
     DeclaredState,
@@ -31,6 +31,7 @@ from rolecall.engines.node.reports import (
 )
 from rolecall.runtime.hosting.role_host import RoleInstance, snapshot_type
 from rolecall.runtime.hosting.rounds import RoundGate
+from rolecall.wire.serialization.devices import restoring_devices
 
 
 class SavingAgent(MovingAgent):
@@ -69,8 +70,13 @@ class SavingAgent(MovingAgent):
 
     @service(allow="manager")
     async def summarize_states(self, with_failed: bool) -> dict[RoleId, RoleState]:
-        """Summarize the declared state of each role; `with_failed`, also of those whose main routine has failed."""
-        return {role: state.summary() for role, state in self._states(with_failed).items()}
+        """Summarize the state and the weights of each role; `with_failed`, also of those whose routine has failed."""
+        found = {role: state.summary() for role, state in self._states(with_failed).items()}
+        for instance in self._roles:
+            if instance.declared.elements and (hashes := instance.elements.hash_changed_weights()):
+                state = found.get(instance.id) or RoleState(False, StateSummary.of(None), [], has_state=False)
+                found[instance.id] = msgspec.structs.replace(state, digests=[*state.digests, *hashes])
+        return found
 
     @service(allow="manager")
     async def states(self, roles: list[RoleId]) -> dict[RoleId, TypedValue]:
@@ -177,7 +183,8 @@ class SavingAgent(MovingAgent):
         """Give roles their snapshots: for their start, or at once if they have been started and are idle."""
         for role, value in saved.items():
             instance = self._instance(role)
-            snapshot = value.of_type(snapshot_type(type(instance.role)), f"{role}: state")
+            with restoring_devices():
+                snapshot = value.of_type(snapshot_type(type(instance.role)), f"{role}: state")
             if self._policy.strict and snapshot.elements is not None:
                 await self._admit_names(role, snapshot.elements.names)
             instance.hosting = msgspec.structs.replace(instance.hosting, snapshot=snapshot)

@@ -16,6 +16,7 @@ from rolecall.runtime.hosting.contents import (
     is_optimizer,
     is_plain_object,
     kind_of,
+    list_devices,
     list_optimized,
     read_content,
 )
@@ -35,6 +36,7 @@ class Baseline:
     __slots__ = (
         "_anchors",
         "_checksums",
+        "_devices",
         "_digests",
         "_is_tracked",
         "_layouts",
@@ -45,6 +47,7 @@ class Baseline:
         "is_reported",
         "needs_setup",
         "settings",
+        "weights",
     )
 
     def __init__(self, name: str, value: Any) -> None:
@@ -63,7 +66,10 @@ class Baseline:
         """Whether `setup()` has replaced the element or changed its layout, so that it loads contents only after it."""
         self.settings: dict[str, Any] = {}
         """What `read_settings` has returned for the element and its parts, by path."""
+        self.weights: str | None = None
+        """What `hash_weights` has returned for the element when it was built."""
         self._anchors: dict[str, Callable[[], Any]] = {}
+        self._devices: dict[str, dict[str, str]] = {}
 
     def after_setup(self, value: Any) -> Baseline:
         """Return this baseline, or a new one if the element has become another module, optimizer or the like."""
@@ -96,6 +102,7 @@ class Baseline:
             return
         parts = self.list_parts(value)
         paths = name_objects(parts) if with_checksums else {}
+        self._devices = {path: list_devices(part) for path, part in parts.items() if is_module(part)}
         for path, part in parts.items():
             if hasattr(type(part), "track_changes"):
                 part.track_changes()
@@ -116,6 +123,10 @@ class Baseline:
         built = self.settings
         self.track(value, with_checksums=with_checksums)
         self.settings.update((path + BUILT, settings) for path, settings in built.items())
+
+    def is_on_same_devices(self, path: str, module: Any) -> bool:
+        """Return whether a module is where the configuration and `setup()` have put it."""
+        return self._devices.get(path, {}) == list_devices(module)
 
     def has_plain_changes(self, value: Any) -> bool:
         """Return whether the element is an object without content, and is known to have changed."""

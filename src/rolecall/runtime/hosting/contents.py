@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import partial
+from itertools import chain
 from types import ModuleType, NoneType
 from typing import Any, Final, Literal, TypeAlias
 
@@ -20,6 +21,7 @@ from rolecall.core.errors import DataError
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
+from rolecall.wire.serialization.devices import restore_device
 from rolecall.wire.serialization.extensions import is_torch
 from rolecall.wire.serialization.inspection import fingerprint
 
@@ -195,8 +197,12 @@ def _state_accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], obj
 def _module_state(module: Any) -> dict[str, Any]:
     """Return the `state_dict()` of a torch module, and what training changes beside it."""
     state, parts = module.state_dict(), dict(module.named_modules())
+    for name, value in state.items():  # these are loaded in place, wherever the module is then
+        if is_torch(value) and not value.is_cpu and not value.is_meta:
+            state[name] = value.cpu()
     return {
         "state": state,
+        "devices": list_devices(module),
         "constant": {},  # the checksums of entries that were taken out of "state"
         "modes": {name: part.training for name, part in parts.items()},
         "parameters": {name: (value.requires_grad, _dense(value.grad)) for name, value in module.named_parameters()},
@@ -210,13 +216,22 @@ def _module_state(module: Any) -> dict[str, Any]:
     }
 
 
+def list_devices(module: Any) -> dict[str, str]:
+    """Return the device of each layer that has parameters or buffers of its own, outer layers first."""
+    own = {name: [*part.parameters(False), *part.buffers(False)] for name, part in module.named_modules()}
+    return {name: str(tensors[0].device) for name, tensors in own.items() if tensors}
+
+
 def _dense(gradient: Any) -> Any:
-    return None if gradient is None else gradient.to_dense()  # nn.Embedding(sparse=True)
+    return None if gradient is None else gradient.to_dense().cpu()  # nn.Embedding(sparse=True)
 
 
 def _load_module_state(module: Any, kept: dict[str, Any]) -> None:
     for own in kept["own"]:  # first: it may make the layers that the state has
         module.restore(own)
+    for name, saved in kept.get("devices", {}).items():
+        with suppress(AttributeError):  # `load_state_dict` reports a missing layer
+            restore_device(module.get_submodule(name), saved)
     built = module.state_dict() if kept["constant"] else {}
     for name, checksum in kept["constant"].items():
         if name not in built or fingerprint(built[name]) != checksum:
@@ -225,10 +240,10 @@ def _load_module_state(module: Any, kept: dict[str, Any]) -> None:
     for name, value in (*module.named_parameters(), *module.named_buffers()):
         if name in kept["state"] and kept["state"][name].dtype != value.dtype:
             value.data = value.data.to(kept["state"][name].dtype)
-    device = next((value.device for value in module.parameters()), "cpu")
+    device = next((value.device for value in chain(module.parameters(), module.buffers())), None)
     for name, value in kept["buffers"].items():
         owner, _, key = name.rpartition(".")
-        module.get_submodule(owner).register_buffer(key, value.to(device), persistent=False)
+        module.get_submodule(owner).register_buffer(key, value.to(device or value.device), persistent=False)
     module.load_state_dict(kept["state"])
     for name, value in module.named_parameters():
         value.requires_grad, gradient = kept["parameters"].get(name, (value.requires_grad, None))

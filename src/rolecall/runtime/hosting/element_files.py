@@ -26,6 +26,7 @@ from rolecall.runtime.hosting.contents import (
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 from rolecall.runtime.hosting.snapshot_packing import is_plain
 from rolecall.wire import encode
+from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.extensions import is_torch, keeping_torch
 from rolecall.wire.serialization.inspection import load_attachment, load_value, save_value
 
@@ -77,6 +78,7 @@ def _plain_value(value: Any) -> Any:
     return read_content(value) if kind_of(value) == "methods" else value
 
 
+@restoring_devices()
 def restore_element(path: str, elements: RoleElements, name: str, directory: str | None, declared: Any) -> Any:
     """Return a newly built element with the content of a file, or the value that replaces it.
 

@@ -24,6 +24,7 @@ from rolecall.runtime.hosting.contents import is_plain_object, is_private, kind_
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
+from rolecall.runtime.hosting.weights import hash_weights
 from rolecall.runtime.messaging.failures import contained
 
 # ------------------------------------------------------------------------------------------------------------ elements
@@ -346,6 +347,7 @@ class _Builder:
     def _track(self, value: Any) -> Baseline:
         """Record what the element is now, so that snapshots can leave out what does not change."""
         baseline = self._baseline or Baseline(self._declared.name, value)
+        baseline.weights = None if is_private(self._declared.name, value) else hash_weights(value)
         if not (self._skips_file and self._source.restore):  # else a restart would build another element than this one
             baseline.track(value, with_checksums=self._instance.node.cache.takes_snapshots or is_packaged(type(value)))
         return baseline

@@ -37,6 +37,7 @@ from rolecall.runtime.hosting.contents import (
     SCALARS,
     annotated_type,
     is_dataset,
+    is_module,
     is_optimizer,
     is_plain_object,
     is_private,
@@ -46,7 +47,9 @@ from rolecall.runtime.hosting.contents import (
 )
 from rolecall.runtime.hosting.settings import BUILT, apply_settings, mark_rebuilt, read_settings
 from rolecall.runtime.hosting.snapshot_packing import LOCAL, PART, SnapshotPacker, find_trusted, is_trusted
+from rolecall.runtime.hosting.weights import hash_weights
 from rolecall.wire import Segment, decode, encode
+from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.extensions import is_torch, keeping_torch
 from rolecall.wire.serialization.inspection import load_value, save_value
 from rolecall.wire.serialization.limits import ANY_SIZE
@@ -145,7 +148,8 @@ def load_snapshot(path: str | os.PathLike[str], role_class: type[Role]) -> RoleS
         DataError: the file is missing or damaged.
         WrongType: it was taken from a role with another state.
     """
-    loaded: RoleSnapshot[Any, Any] = load_value(path, snapshot_type(role_class))
+    with restoring_devices():
+        loaded: RoleSnapshot[Any, Any] = load_value(path, snapshot_type(role_class))
     return loaded
 
 
@@ -207,6 +211,15 @@ class RoleElements:
             digests[name] = SnapshotPacker([self.values[name], contents], paths).compute_digest()
         return digests
 
+    def hash_changed_weights(self) -> list[str]:
+        """Return a hash for each element whose weights have changed since it was built.
+
+        The others are left out, because it depends on the engine which roles build their elements at all.
+        """
+        hashes = {name: hash_weights(self.values[name]) for name in self.own if not is_private(name, self.values[name])}
+        built = {name: baseline.weights for name, baseline in self.baselines.items()}
+        return [f"{name}:{found}" for name, found in hashes.items() if found not in (None, built.get(name))]
+
     def require_same_data(self, contents: ElementContents) -> None:
         """Raise `DataError` if the data sets among the elements are not those of a role that moves here."""
         parts = self.all_parts
@@ -255,6 +268,7 @@ class RoleElements:
         """The parts of all elements, by path."""
         return {path: part for own in self.parts.values() for path, part in own.items()}
 
+    @restoring_devices()
     def restore(self, contents: ElementContents, admitted: Mapping[str, Any]) -> dict[str, Any]:
         """Load contents into newly built elements, and return the values that replace elements, by name.
 
@@ -468,6 +482,10 @@ class _Capture:
                 content = self._elements.baselines[name].read_changes(path, part, self._paths)
             else:
                 content = read_part(path, part, self._paths)
+            if content is not UNCHANGED and is_module(part) and self._purpose != "copy":
+                baseline = self._elements.baselines.get(name)
+                if self._purpose == "file" or (baseline is not None and baseline.is_on_same_devices(path, part)):
+                    del content["devices"]  # the restored role decides that, as this one has
             if content is not UNCHANGED:
                 found[path] = self._pack_part(name, part, content)
         return found

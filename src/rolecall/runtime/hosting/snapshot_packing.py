@@ -72,6 +72,8 @@ class SnapshotPacker(ObjectPacker):
             entry = super().entry_of(value)
         except NotPortable as problem:
             return ["name", self._keep_local(value, problem)]
+        if is_torch(value) and not value.is_cpu:
+            entry = [*entry[:5], entry[5] if len(entry) > 5 else {}, str(value.device)]
         if is_torch(value) and value.is_leaf and value.grad is not None:
             return ["gradient", entry, self.reference(value.grad.to_dense())]
         return entry

@@ -26,6 +26,7 @@ from rolecall.core.errors import RolecallError
 from rolecall.core.python_internals import is_protocol, is_runtime_protocol
 from rolecall.core.tensor_buffers import DTYPES, TensorSpec
 from rolecall.core.tensors import Tensors
+from rolecall.wire.serialization.devices import restore_device
 from rolecall.wire.serialization.limits import DEFAULT_LIMITS, DecodingContext, Malformed
 
 STORAGE: Mapping[str, np.dtype[Any]] = {**DTYPES, "complex64": np.dtype("c8"), "complex128": np.dtype("c16")}
@@ -132,7 +133,7 @@ def widened(bits: npt.NDArray[Any]) -> npt.NDArray[np.float32]:
 
 Segment: typing.TypeAlias = bytes | memoryview
 
-_TENSORS, _ARRAY, _TORCH = 1, 2, 3  # codes of extensions; MessagePack itself has those below zero
+_TENSORS, _ARRAY, _TORCH, _ON_DEVICE = 1, 2, 3, 4  # codes of extensions; MessagePack itself has those below zero
 _COPIED_BYTES = 256 << 10  # as large as a payload can be that shares its chunk with others
 _SPARED_BYTES = 256  # not worth an object of its own
 _NUMPY = (np.ndarray, np.generic)
@@ -155,9 +156,14 @@ class _ArrayHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     shape: tuple[int, ...]
 
 
+class _DeviceHeader(_ArrayHeader, frozen=True):
+    device: str
+
+
 _pack_header = msgspec.msgpack.Encoder().encode
 _tensors_header = msgspec.msgpack.Decoder(_TensorsHeader)
 _array_header = msgspec.msgpack.Decoder(_ArrayHeader)
+_device_header = msgspec.msgpack.Decoder(_DeviceHeader)
 
 
 # ---------------------------------------------------------------------------------- on the way out
@@ -215,7 +221,10 @@ def _packed_tensors(value: Tensors) -> Ext:
 def _packed_array(value: Any) -> Ext:
     dtype, array = raw_parts(value)
     code = _TORCH if outgoing.keeps_torch and is_torch(value) else _ARRAY
-    return Ext(code, _pack_header(_ArrayHeader(_leave(dtype, raw_bytes(array)), dtype, array.shape)))
+    fields = _leave(dtype, raw_bytes(array)), dtype, array.shape
+    if code == _TORCH and not value.is_cpu:
+        return Ext(_ON_DEVICE, _pack_header(_DeviceHeader(*fields, str(value.device))))
+    return Ext(code, _pack_header(_ArrayHeader(*fields)))
 
 
 def _leave(dtype: str, raw: memoryview) -> int:
@@ -250,6 +259,10 @@ def ext_hook(code: int, data: memoryview) -> Any:
         if code in (_ARRAY, _TORCH):
             array = _unpacked_array(_array_header.decode(data))
             return _as_torch(array) if code == _TORCH and "torch" in sys.modules else array
+        if code == _ON_DEVICE:
+            placed = _device_header.decode(data)
+            array = _unpacked_array(placed)
+            return restore_device(_as_torch(array), placed.device) if "torch" in sys.modules else array
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Malformed(f"The header of an array is damaged: {error}.") from None
     raise Malformed(f"MessagePack extension {code} is not known here.")
@@ -327,7 +340,7 @@ def dec_hook(hint: Any, found: Any) -> Any:
     if is_protocol(target) and not is_runtime_protocol(target):
         raise TypeError(f"{type_name(target)} is a Protocol without @runtime_checkable, and cannot be checked")
     if issubclass(target, np.ndarray):
-        return _as_array(hint, target, found.numpy() if is_torch(found) else found)
+        return _as_array(hint, target, found.cpu().numpy() if is_torch(found) else found)
     if issubclass(target, np.generic) and not issubclass(target, TEXT):
         return _as_scalar(target, found)
     if isinstance(found, target):

@@ -28,6 +28,7 @@ import msgspec
 import numpy as np
 
 from rolecall.core.tensors import Tensors
+from rolecall.wire.serialization.devices import restore_device
 from rolecall.wire.serialization.extensions import TEXT, Unencodable, is_torch, raw_parts
 
 HARMLESS: Final = {
@@ -225,6 +226,9 @@ class ObjectUnpacker:
             case "tensor", (array, dtype, requires_grad, is_parameter, flags):
                 made[index] = self._tensor(array, dtype, requires_grad, is_parameter)
                 vars(made[index]).update(flags)
+            case "tensor", (array, dtype, requires_grad, is_parameter, flags, device):
+                made[index] = self._tensor(array, dtype, requires_grad, is_parameter, device)
+                vars(made[index]).update(flags)
             case "gradient", (entry, gradient):
                 self._make(index, *entry)
                 made[index].grad = self.value(gradient)
@@ -263,13 +267,15 @@ class ObjectUnpacker:
             found[key] = value
 
     @staticmethod
-    def _tensor(array: Any, dtype: str, requires_grad: bool, is_parameter: bool) -> Any:
+    def _tensor(array: Any, dtype: str, requires_grad: bool, is_parameter: bool, device: str | None = None) -> Any:
         import torch
 
         kind = getattr(torch, dtype, None)  # never imported by its name: no import policy has seen it
         if not isinstance(kind, torch.dtype):
             raise TypeError(f"{dtype!r} is not a torch dtype")
         tensor = torch.as_tensor(np.array(array) if isinstance(array, np.ndarray) else array.clone()).to(kind)
+        if device is not None:
+            tensor = restore_device(tensor, device)
         if is_parameter:
             return torch.nn.Parameter(tensor, requires_grad=requires_grad)
         return tensor.requires_grad_(requires_grad)
