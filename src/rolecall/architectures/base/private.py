@@ -36,6 +36,7 @@ from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
 
 UNCLIPPED: Final = "unclipped"
 """The metric in which a client with `LocalDP` says, with noise, whether its change was within the bound."""
+_NOTABLE_EXPOSURE: Final = 2.0**-20
 _PLANNED_ROUNDS: Final = 100
 """The most rounds among which the risk of a small sample is divided; `rounds` may only stand for "until stopped"."""
 
@@ -124,11 +125,11 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     private_trainers: rc.Group[PrivateTraining] = rc.many("trainers")
     clipping = rc.State(ClippingState)
     keeps_privacy_account: ClassVar[bool] = True
-    _mean_vote = 0.0
+    _mean_vote: float | None = None
     _population: list[rc.RoleId] = []
     _has_named_buffers = False
     _has_recorded_no_privacy = False
-    _has_warned_of_scores = False
+    _given_warnings: frozenset[str] = frozenset()
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         if self.privacy and not self._has_named_buffers:
@@ -141,10 +142,21 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     async def select_testers(self) -> rc.Group[LocalTester]:
         """Extend a `ClientTester`: warn when clients are first asked for their scores."""
         testers: rc.Group[LocalTester] = await cast(Any, super()).select_testers()
-        if testers and not self._has_warned_of_scores and (self.secure or isinstance(self.privacy, LocalDP)):
-            self._has_warned_of_scores = True
-            self.logger.warning("clients report scores on held-out data without masks or noise (manual: Privacy)")
+        if testers and (self.secure or isinstance(self.privacy, LocalDP)):
+            self._warn_first("clients report scores on held-out data without masks or noise (manual: Privacy)")
         return testers
+
+    def _warn_first(self, text: str, *values: object) -> None:
+        """Log a warning, unless one with this text was logged before."""
+        if text not in self._given_warnings:
+            self._given_warnings |= {text}
+            self.logger.warning(text, *values)
+
+    def _check_vote_noise(self, privacy: CentralDP | LocalDP, vote_noise: float) -> None:
+        if not privacy.is_bound_stable(vote_noise):
+            text = "the noise of %.2g on the fraction of unclipped changes makes the clipping bound wander far from"
+            hint = "Lower clip_lr, choose a quantile nearer to 0.5, or select more clients"
+            self._warn_first(f"{text} quantile=%g. {hint}", vote_noise, privacy.quantile)
 
     def _name_fixed_buffers(self, params: Tensors) -> None:
         if fixed := list_fixed_buffers(params.spec):
@@ -159,6 +171,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
                 self._has_recorded_no_privacy = True
             return await self._average_round(chosen, round, params)
         noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
+        self._mean_vote = None
         if isinstance(privacy, CentralDP):
             sampling = await self._describe_sampling(privacy, chosen)
             await self._spend(privacy, Release(str(self.id), round, "central", noise, bound, sampling))
@@ -167,7 +180,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             clients = list(map(str, chosen))  # one that seems to have failed may have sent its update
             await self._spend(privacy, Release(str(self.id), round, "local", noise, bound, clients=clients))
             params = await self._local_round(privacy, bound, chosen, round, params)
-        self.clipping.bound = privacy.adapt_bound(bound, self._mean_vote)
+        self.clipping.bound = bound if self._mean_vote is None else privacy.adapt_bound(bound, self._mean_vote)
         return params
 
     async def _spend(self, privacy: CentralDP | LocalDP, release: Release) -> None:
@@ -182,7 +195,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             return await super()._train_round(chosen, round, params)
         weighting = await self._get_weighting("secure")
         total = await self._sum_masked(self.secure, weighting, None, chosen, round, params)
-        self._mean_vote = total.metrics.get(UNCLIPPED, 0.5) - 0.5
+        self._mean_vote = _read_vote(total.metrics)
         mean = await merging(self, params, total.compute_mean, params)
         return await self.merged({self.id: Update(mean, total.samples, total.metrics.get("loss"))}, params)
 
@@ -191,6 +204,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     ) -> Tensors:
         self._require_own_methods("privacy", "ask")  # another call than `train` would return updates without noise
         if privacy.quantile is not None:
+            self._check_vote_noise(privacy, privacy.split_noise(1)[1] / math.sqrt(max(1, len(chosen))))
             clients = self.private_trainers.only(self._drop_departed(chosen))
             patient = clients.within(quorum=0, deadline_s=self.deadline_s)
             await answered(self, patient.call(PrivateTraining.set_clipping_bound, bound))
@@ -198,7 +212,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
 
     def _close_round(self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int) -> None:
         super()._close_round(good, failures, round)
-        self._mean_vote = mean_metrics(good.values()).get(UNCLIPPED, 0.5) - 0.5
+        self._mean_vote = _read_vote(mean_metrics(good.values()))
 
     async def _central_round(
         self, privacy: CentralDP, bound: float, expected: float, chosen: list[rc.RoleId], round: int, params: Tensors
@@ -206,12 +220,14 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         """Run a round of DP-FedAvg. The divisor is fixed, so a client that fails counts as one without a change."""
         if await self._get_weighting("privacy") == "loss":
             raise ConfigError("privacy", "weights by loss depend on private data", hint="Remove rule=")
-        chosen = self._drop_departed(chosen)
+        self._check_vote_noise(privacy, privacy.split_noise(expected)[1] / expected)
+        selected, chosen = len(chosen), self._drop_departed(chosen)
         if self.secure is not None and chosen:
             total = await self._sum_masked(self.secure, "equal", bound, chosen, round, params)
-            change, votes = total.change, total.votes
+            change, votes, voters = total.change, total.votes, total.clients
         else:
-            change, votes = await self._sum_clipped(bound, chosen, round, params)
+            change, votes, voters = await self._sum_clipped(bound, chosen, round, params)
+        votes += (selected - voters) * privacy.neutral_vote
 
         def add_noise() -> tuple[Tensors, float]:
             noisy_votes = privacy.add_noise(change, votes, bound, expected, str(self.id), round)
@@ -222,8 +238,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
 
     async def _sum_clipped(
         self, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
-    ) -> tuple[np.ndarray[Any, Any], float]:
-        """Return the sums of the clipped changes and of their votes; the server clips, so no client can skip it."""
+    ) -> tuple[np.ndarray[Any, Any], float, int]:
+        """Return the sums of the clipped changes and of their votes, and their number; no client can skip clipping."""
         origin = freeze_buffers(params)
         total = np.zeros(sum(entry.size for entry in origin.spec if entry.part in AVERAGED))
         votes: list[float] = []
@@ -246,7 +262,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             if self.quorum:
                 raise
         self.log_means(round, "train", sent.values(), clients=len(sent))
-        return total, sum(votes)
+        return total, sum(votes), len(votes)
 
     async def _sum_masked(
         self,
@@ -262,6 +278,12 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         count = max(1, len(chosen))
         format = SummandFormat(secure.fit_fixed_point(bound, count), count, weighting, bound)
         total = await self.sum_securely(chosen, round, params, secure, format)
+        if secure.neighbours is not None and (risk := secure.compute_exposure(count)) > _NOTABLE_EXPOSURE:
+            text = "with neighbours=%d, the corrupt clients can unmask another with a probability of up to %.2g a round"
+            self._warn_first(f"{text}. Raise `neighbours` or `threshold`, or omit both", secure.neighbours, risk)
+        if not format.is_resolved(total):
+            text = "in round %d, the changes are zero or lost in rounding to the secure sum's step of %.2g"
+            self._warn_first(f"{text}. Lower `step`, or raise `bits`", round, format.fixed_point.step)
         means = {f"train_{name}": mean for name, mean in total.metrics.items()}
         self.log(**means, clients=total.clients, trained=total.trained, round=round)
         return total
@@ -287,6 +309,11 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             if overrides(self, Coordinator, (name,)):
                 problem = f"{type(self).__name__} overrides `{name}`, which handles the clients' individual updates"
                 raise ConfigError(option, problem, hint=f"Use the packaged coordinator, or remove {option}=")
+
+
+def _read_vote(metrics: Mapping[str, float]) -> float | None:
+    """Return the mean vote in the mean metrics of clients with `LocalDP`; None if no client has voted."""
+    return metrics[UNCLIPPED] - 0.5 if UNCLIPPED in metrics else None
 
 
 def check_selector(selector: type[rc.Role], secure: SecureSum | None, privacy: CentralDP | LocalDP | None) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -20,13 +21,14 @@ from rolecall.architectures.base.tolerance import Tolerant, merging
 from rolecall.architectures.base.trainers import Learner
 from rolecall.core.endpoints import ItemStream
 from rolecall.core.groups import Within
+from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update
 from rolecall.learn.merging import InvalidUpdate, validate_updates
 from rolecall.learn.metrics import MOST_METRICS, metrics_fault
 from rolecall.learn.privacy import MaskingClient, Neighbourhood, PublicKeys, SecureSum, SecureSumFailed, UnmaskingServer
 from rolecall.learn.privacy.fixed_point import FixedPointOverflow
-from rolecall.learn.privacy.summands import Summand, SummandFormat, UpdateSum
+from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
 
 _TOKEN_BYTES: Final = 16
 
@@ -39,6 +41,7 @@ class SecureOrder(msgspec.Struct, frozen=True, omit_defaults=True):
     shares: dict[str, bytes] = {}
     metrics: list[str] = []
     uploaded: list[str] = []
+    weight_scale: float = 1.0
 
 
 class SecureReply(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -64,38 +67,45 @@ class SecureTraining(rc.Extension, Learner):
     ) -> AsyncIterator[SecureReply]:
         """Train, then take part in the stages of a secure sum. Training comes first, as most failures happen there."""
         self.secure_orders.drain()  # of sums that this client dropped out of
+        self._unreported = 0
+        update = await self.train(params, round)
+        update = (await merging(self, params, validate_updates, {self.id: update}, params))[self.id]
+        if format.needs_scale:
+            magnitude = format.encode_magnitude(update)
+            async for reply in self._take_part(token, [], lambda metrics: magnitude):
+                yield reply
+            format = msgspec.structs.replace(format, weight_scale=(await self.secure_orders.take(token)).weight_scale)
         try:
-            summand = await self._train_summand(params, round, format)
+            summand = await merging(self, params, format.encode, update, params, self._unreported)
         except FixedPointOverflow as error:
             yield SecureReply(overflow=str(error))
             return
+        for name in summand.omitted:
+            self.logger.warning("its metric %r is not finite, or too large for a secure sum; not averaged", name)
+        replies = self._take_part(token, list(summand.metrics), partial(format.to_vectors, summand))
+        del update, summand
+        async for reply in replies:
+            yield reply
+
+    async def _take_part(
+        self, token: bytes, metrics: list[str], get_vectors: Callable[[list[str]], list[Array]]
+    ) -> AsyncIterator[SecureReply]:
+        """Yield the replies of one sum; `get_vectors` is called with the names of the metrics of all clients."""
         client = MaskingClient(str(self.id))
-        yield SecureReply(keys=client.public_keys, metrics=list(summand.metrics))
+        yield SecureReply(keys=client.public_keys, metrics=metrics)
 
         order = await self.secure_orders.take(token)
         neighbourhood = order.neighbourhood or Neighbourhood({}, 0)
         yield SecureReply(shares=await self.compute(client.share_secrets, neighbourhood, cost=0))
 
         order = await self.secure_orders.take(token)
-        vectors = format.to_vectors(summand, order.metrics)
-        del summand
+        vectors = get_vectors(order.metrics)
+        del get_vectors
         yield SecureReply(vectors=await self.compute(client.mask, vectors, order.shares, cost=0))
         del vectors
 
         order = await self.secure_orders.take(token)
         yield SecureReply(shares=client.reveal(set(order.uploaded)))
-
-    async def _train_summand(self, params: Tensors, round: int, format: SummandFormat) -> Summand:
-        self._unreported = 0
-        update = await self.train(params, round)
-
-        def encode() -> Summand:
-            return format.encode(validate_updates({self.id: update}, params)[self.id], params, self._unreported)
-
-        summand = await merging(self, params, encode)
-        for name in summand.omitted:
-            self.logger.warning("its metric %r is not finite, or too large for a secure sum; not averaged", name)
-        return summand
 
     async def report(
         self, round: int, samples: int, loss: float | None, began_s: float, metrics: Mapping[str, float] | None = None
@@ -129,20 +139,36 @@ class SecureSummation(Tolerant):
                 stream = client.train_securely(params, round, token, format)
                 stages.streams[who] = await stack.enter_async_context(stream)
             try:
-                server, metrics = await self._collect_masked(stages, round, token, settings, format)
+                orders = await self._find_scale(stages, round, token, settings, format) if format.needs_scale else {}
+                layout = partial(format.describe_vectors, params)
+                server, metrics = await self._collect_masked(stages, round, token, settings, layout, orders)
             except SecureSumFailed:
                 self.leave_out(stages.failures, round)
                 raise
             self._close_round(dict.fromkeys(stages.clients, Update(params, 1)), stages.failures, round)
             stages.failures = {}
-            orders = {name: SecureOrder(token, uploaded=names) for name, names in server.list_uploaded().items()}
-            await stages.run(orders, lambda who, reply: server.add_revealed(who, reply.shares))
+            await stages.reveal(server, token)
         for who, error in stages.failures.items():
             self.logger.info("%s dropped out of round %d after its upload, which counts: %s", who, round, error)
         return await self.compute(lambda: format.decode(server.unmask(), metrics), cost=0)
 
-    async def _collect_masked(
+    async def _find_scale(
         self, stages: _Stages, round: int, token: bytes, settings: SecureSum, format: SummandFormat
+    ) -> dict[str, SecureOrder]:
+        """Sum the magnitudes of the weights; return the orders that start the sum of the updates at that scale."""
+        server, _ = await self._collect_masked(stages, round, token, settings, lambda _: format.encode_magnitude(), {})
+        await stages.reveal(server, token)
+        scale = format.decode_scale(await self.compute(server.unmask, cost=0))
+        return dict.fromkeys(stages.clients, SecureOrder(token, weight_scale=scale))
+
+    async def _collect_masked(
+        self,
+        stages: _Stages,
+        round: int,
+        token: bytes,
+        settings: SecureSum,
+        layout: Callable[[list[str]], list[Array]],
+        orders: Mapping[str, SecureOrder],
     ) -> tuple[UnmaskingServer, list[str]]:
         """Run the stages up to the upload; return the server's side of the sum, and the names of the metrics in it."""
         keys, names = dict[str, PublicKeys](), set[str]()
@@ -159,7 +185,7 @@ class SecureSummation(Tolerant):
             keys[str(who)] = reply.keys
             names.update(reply.metrics)
 
-        await stages.run({}, add_keys)
+        await stages.run(orders, add_keys)
         if overflows:  # excluding them would bias the model against the clients with the most data
             who = min(overflows)
             cause = "Each change is multiplied by its client's weight, by default the number of samples."
@@ -167,8 +193,7 @@ class SecureSummation(Tolerant):
         if len(keys) < max(1, Within(quorum=self.quorum).least(len(keys) + len(stages.failures))):
             self._close_round(dict.fromkeys(stages.clients, Update(stages.params, 1)), stages.failures, round)
         metrics = sorted(names)[:MOST_METRICS]
-        like = format.describe_vectors(stages.params, metrics)
-        server = await self.compute(UnmaskingServer, settings, keys, like, cost=0)
+        server = await self.compute(UnmaskingServer, settings, keys, layout(metrics), cost=0)
 
         orders = {name: SecureOrder(token, neighbourhood=own) for name, own in server.get_neighbourhoods().items()}
         await stages.run(orders, lambda who, reply: server.add_shares(str(who), reply.shares))
@@ -210,6 +235,11 @@ class _Stages:
                     tasks.start_soon(ask, who)
         self.failures |= {who: errors[who] for who in self.clients if who in errors}
         self.clients = {who: client for who, client in self.clients.items() if who not in errors}
+
+    async def reveal(self, server: UnmaskingServer, token: bytes) -> None:
+        """Run the last stage of a sum, after which the server can remove the masks."""
+        orders = {name: SecureOrder(token, uploaded=names) for name, names in server.list_uploaded().items()}
+        await self.run(orders, lambda who, reply: server.add_revealed(who, reply.shares))
 
     async def _receive(self, who: rc.RoleId, order: SecureOrder | None) -> SecureReply:
         with anyio.move_on_after(self._role.deadline_s):

@@ -89,8 +89,25 @@ class GaussianPrivacy:
         """Return the bound of the next round, given the noisy mean of the votes that `clip_change` returned."""
         if self.quantile is None:
             return bound
-        unclipped = min(1.0, max(0.0, 0.5 + mean_vote))
-        return bound * math.exp(-self.clip_lr * (unclipped - self.quantile))
+        # The limit is symmetric about the quantile. Otherwise the noise would push the bound in one direction.
+        limit = max(self.quantile, 1 - self.quantile)
+        return bound * math.exp(-self.clip_lr * min(limit, max(-limit, 0.5 + mean_vote - self.quantile)))
+
+    @property
+    def neutral_vote(self) -> float:
+        """The vote that leaves the bound as it is, which a client that fails is taken to cast."""
+        return 0.0 if self.quantile is None else self.quantile - 0.5
+
+    def is_bound_stable(self, vote_noise: float) -> bool:
+        """Return whether the bound mostly stays within a factor of e of its target, with this noise on the mean vote.
+
+        Far from the target, its logarithm is a random walk with a drift. Its mean distance is the variance of a step
+        divided by twice the drift.
+        """
+        if self.quantile is None:
+            return True
+        pull = min(self.quantile, 1 - self.quantile)
+        return self.clip_lr * vote_noise * min(vote_noise, 1.25 * (1 - pull)) <= 2 * pull
 
 
 @dataclass(frozen=True, kw_only=True)

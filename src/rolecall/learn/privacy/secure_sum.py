@@ -80,23 +80,39 @@ class SecureSum:
         """Return the number of neighbours and the threshold for a round with this many clients.
 
         Raises:
-            ConfigError: the corrupt clients alone would reach `threshold`.
+            ConfigError: the corrupt clients alone would probably reach the threshold of another.
         """
+        degree, threshold = self._choose_graph(clients)
+        if self.compute_exposure(clients) >= 0.5:
+            corrupt = _count(self.corrupt, clients)
+            problem = f"with corrupt={self.corrupt}, {corrupt} of {clients} clients may collude, and would reach"
+            problem += f" threshold={threshold} among the {degree} neighbours of another, which unmasks it"
+            hint = f"Give a threshold above {corrupt}, omit `threshold` and `neighbours`, or lower `corrupt`"
+            raise ConfigError("SecureSum", problem, hint=hint)
+        return degree, threshold
+
+    def compute_exposure(self, clients: int) -> float:
+        """Return a bound on the probability that the corrupt clients of a round reach the threshold of another."""
+        return _compute_exposure(clients, _count(self.corrupt, clients), *self._choose_graph(clients))
+
+    def _choose_graph(self, clients: int) -> tuple[int, int]:
         if self.neighbours is not None and self.neighbours < clients - 1:
             return self.neighbours, self.threshold or self.neighbours // 2 + 1
         if self.neighbours is None and (sparse := _search_graph(self, clients)):
             return sparse
-        corrupt = _count(self.corrupt, clients)
-        if self.threshold is not None and self.threshold <= corrupt:
-            problem = f"with corrupt={self.corrupt}, {corrupt} of {clients} clients may collude"
-            hint = f"Give a threshold above {corrupt}, omit it, or lower `corrupt`"
-            raise ConfigError("SecureSum", f"{problem}, and threshold={self.threshold} can unmask any other", hint=hint)
         majority = min(clients // 2 + 1, clients - _count(self.dropouts, clients))
-        return clients - 1, self.threshold or max(2, corrupt + 1, majority)
+        return clients - 1, self.threshold or max(2, _count(self.corrupt, clients) + 1, majority)
 
 
 def _count(fraction: float, clients: int) -> int:
     return math.floor(fraction * clients + 1e-9)  # 0.29 * 100 is 28.999...
+
+
+@functools.lru_cache(maxsize=256)
+def _compute_exposure(clients: int, corrupt: int, degree: int, threshold: int) -> float:
+    if threshold > min(corrupt, degree) or corrupt >= clients:
+        return 0.0
+    return min(1.0, (clients - corrupt) * _tail(clients - 1, corrupt, degree)[threshold])
 
 
 @functools.lru_cache(maxsize=256)
@@ -108,7 +124,8 @@ def _search_graph(settings: SecureSum, clients: int) -> tuple[int, int] | None:
             continue
         too_many_corrupt = _tail(clients - 1, _count(settings.corrupt, clients), degree)
         too_many_gone = _tail(clients - 1, _count(settings.dropouts, clients), degree)
-        for needed in range(2, degree + 1):
+        # Nearest to a majority first, as in the complete graph: the lowest has no margin for one more corrupt client.
+        for needed in sorted(range(2, degree + 1), key=lambda count: abs(count - degree // 2 - 1)):
             is_safe = clients * too_many_corrupt[needed] < _EXPOSURE
             is_robust = clients * too_many_gone[degree - needed + 1] < _ABORT
             if is_safe and is_robust and settings.threshold in (None, needed):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -52,12 +53,36 @@ class UpdateSum(NamedTuple):
 
 
 class SummandFormat(msgspec.Struct, frozen=True):
-    """How up to `clients` clients encode their updates. With a `bound`, each clips its change and has weight 1."""
+    """How up to `clients` clients encode their updates. With a `bound`, each clips its change and has weight 1.
+
+    Otherwise each weight is multiplied by `weight_scale`, which cancels in the mean.
+    """
 
     fixed_point: FixedPoint
     clients: int
     weighting: Weighting = "samples"
     bound: float | None = None
+    weight_scale: float = 1.0
+
+    @property
+    def needs_scale(self) -> bool:
+        """Whether weights may have any magnitude, so that a sum of `encode_magnitude` has to come first."""
+        return self.weighting == "loss"
+
+    def encode_magnitude(self, update: Update | None = None) -> list[Array]:
+        """Return the vectors from whose sum `decode_scale` finds the scale; without an update, their layout."""
+        weight = 1.0 if update is None else WeightedMean(self.weighting).weight(update)
+        return [_WIDE.encode([1, math.log2(max(weight, 2.0**-512))], self.clients)]
+
+    def decode_scale(self, vectors: Sequence[Array]) -> float:
+        """Return the power of two that brings the geometric mean of the weights near 1."""
+        count, total = _WIDE.decode(vectors[0]).tolist()
+        return 2.0 ** -min(512, max(-512, round(total / max(1.0, count))))
+
+    def is_resolved(self, total: UpdateSum) -> bool:
+        """Return whether any value of the summed change stands out from the errors of rounding."""
+        largest = max(total.change.max(initial=0), -total.change.min(initial=0))
+        return bool(largest > 4 * self.fixed_point.step * math.sqrt(total.clients))
 
     def encode(self, update: Update, params: Tensors, trained: int) -> Summand:
         """Encode a valid update of `params`, for which `trained` samples were read; raise `FixedPointOverflow`."""
@@ -65,7 +90,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
         change = compute_change(update.params, params)
         counters = compute_change(update.params, params, ("counter",))
         if self.bound is None:
-            weight, vote = WeightedMean(self.weighting).weight(update), 0.0
+            weight, vote = WeightedMean(self.weighting).weight(update) * self.weight_scale, 0.0
             change *= weight
             counters *= weight
         else:
