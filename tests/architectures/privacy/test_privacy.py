@@ -215,7 +215,7 @@ def test_without_noise_central_rounds_equal_the_serial_algorithm(secure):
     shifts = [shift_of(number, model.size) for number in (1, 3, 4, 5)]
     for _ in range(4):
         model += sum(shift * min(1, bounds[-1] / np.linalg.norm(shift)) for shift in shifts) / 5
-        unclipped = 0.5 + sum((np.linalg.norm(shift) <= bounds[-1]) - 0.5 for shift in shifts) / 5
+        unclipped = (sum(np.linalg.norm(shift) <= bounds[-1] for shift in shifts) + 0.3) / 5  # client2 is neutral
         bounds.append(bounds[-1] * math.exp(-0.2 * (unclipped - 0.3)))
     np.testing.assert_allclose(history.final.flat, model, atol=4 * STEP if secure else 1e-12, rtol=0)
     assert values(history, "clip") == pytest.approx(bounds[:4])
