@@ -67,7 +67,7 @@ class TargetRule:
     def _is_trusted(self, role: RoleId) -> bool:
         """Return whether a role of its home has `privacy` or `secure`: an aggregator gets updates without either."""
         specs = self._app.roles.get(role.home, {}).values()
-        return any(_is_enabled(spec.elements.get(name)) for spec in specs for name in _PROTECTIONS)
+        return any(is_enabled(spec.elements.get(name)) for spec in specs for name in _PROTECTIONS)
 
     def _has_data(self, role: RoleId) -> bool:
         hosting = self._deployed.find(role)
@@ -78,7 +78,7 @@ def _matches_any(patterns: Iterable[str], name: str) -> bool:
     return any(matches(pattern, name) for pattern in patterns)
 
 
-def _is_enabled(element: ElementSpec | None) -> bool:
+def is_enabled(element: ElementSpec | None) -> bool:
     """Return whether an element is set; builders write both, and give "none" to the one that is off."""
     return (
         element is not None and element.value is not None and element.options.get("given", True) not in (None, "none")

@@ -16,13 +16,13 @@ from rolecall.architectures.base.secure import SecureSummation
 from rolecall.architectures.base.selectors import ClientSelector, LossSelector, RandomSelector
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, merging, overrides
 from rolecall.architectures.base.trainers import Learner, LocalTester
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.privacy_account import Release
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update, mean_metrics
 from rolecall.learn.merging import Weighting, validate_updates
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, clip_change
+from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, SecureSumFailed, clip_change
 from rolecall.learn.privacy.accounting import compute_spent_epsilon
 from rolecall.learn.privacy.changes import (
     AVERAGED,
@@ -194,7 +194,13 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         if self.secure is None:
             return await super()._train_round(chosen, round, params)
         weighting = await self._get_weighting("secure")
-        total = await self._sum_masked(self.secure, weighting, None, chosen, round, params)
+        try:
+            total = await self._sum_masked(self.secure, weighting, None, chosen, round, params)
+        except (rc.errors.QuorumMissed, SecureSumFailed) as error:
+            if self.quorum:
+                raise
+            self._report_empty_round(round, summary_of(error))
+            return params
         self._mean_vote = _read_vote(total.metrics)
         mean = await merging(self, params, total.compute_mean, params)
         return await self.merged({self.id: Update(mean, total.samples, total.metrics.get("loss"))}, params)
