@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from rolecall.app.spec import ElementSpec
+from rolecall.app.population import sample_roles
+from rolecall.app.spec import App, ElementSpec
 from rolecall.core.ids import RoleId, matches
 from rolecall.runtime.hosting.pinning import is_pinned
 
@@ -67,18 +68,24 @@ class TargetRule:
     def _is_trusted(self, role: RoleId) -> bool:
         """Return whether a role of its home has `privacy` or `secure`: an aggregator gets updates without either."""
         specs = self._app.roles.get(role.home, {}).values()
-        return any(is_enabled(spec.elements.get(name)) for spec in specs for name in _PROTECTIONS)
+        return any(_is_enabled(spec.elements.get(name)) for spec in specs for name in _PROTECTIONS)
 
     def _has_data(self, role: RoleId) -> bool:
         hosting = self._deployed.find(role)
         return hosting is not None and is_pinned(hosting.role_class)
 
 
+def has_secure_sum(app: App) -> bool:
+    """Return whether a role of an application has `secure`."""
+    specs = (spec for roles in sample_roles(app).values() for spec in roles.values())
+    return any(_is_enabled(spec.elements.get("secure")) for spec in specs)
+
+
 def _matches_any(patterns: Iterable[str], name: str) -> bool:
     return any(matches(pattern, name) for pattern in patterns)
 
 
-def is_enabled(element: ElementSpec | None) -> bool:
+def _is_enabled(element: ElementSpec | None) -> bool:
     """Return whether an element is set; builders write both, and give "none" to the one that is off."""
     return (
         element is not None and element.value is not None and element.options.get("given", True) not in (None, "none")

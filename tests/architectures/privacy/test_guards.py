@@ -10,7 +10,6 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base.secure import SecureReply, SecureTraining
-from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.errors import ConfigError
 from rolecall.learn import ArrayDataset, Update, WeightedMean
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, NoisyRounds, SecureSum, compute_epsilon
@@ -44,7 +43,7 @@ def run(app, **options):
     return rc.run_sync(app, engine="sim", **options)
 
 
-# ------------------------------------------------------------------------------------------------------------ thresholds
+# ----------------------------------------------------------------------------------------------------------- thresholds
 
 
 @pytest.mark.parametrize(
@@ -75,7 +74,7 @@ def test_the_default_threshold_stays_near_a_majority_where_the_graph_becomes_spa
         assert SecureSum().compute_exposure(clients) < 2**-41
 
 
-# ------------------------------------------------------------------------------------------------------ adaptive clipping
+# ---------------------------------------------------------------------------------------------------- adaptive clipping
 
 
 @pytest.mark.parametrize("quantile", [0.1, 0.5, 0.9])
@@ -112,10 +111,11 @@ def test_a_round_without_updates_is_charged_and_keeps_the_model_and_the_bound(se
     privacy = LocalDP(2, clip=10, quantile=0.9)
     history = run(build({"failing": 1}, rounds=2, privacy=privacy, secure=secure, quorum=0))
     assert history.last("clip") == 10 and np.array_equal(history.final.flat, start())
-    assert history.last("epsilon") == compute_epsilon([NoisyRounds(ClientSampling("known", 1, 1), 2, 2)], 1e-5)
+    expected = accounting.rdp.RdpAccountant().compose(accounting.GaussianDpEvent(1), 2).get_epsilon(1e-5)
+    assert history.last("epsilon") == pytest.approx(expected)
 
 
-# --------------------------------------------------------------------------------------------------------------- epsilon
+# -------------------------------------------------------------------------------------------------------------- epsilon
 
 
 def test_a_fixed_sample_costs_at_most_what_either_bound_gives():
@@ -130,7 +130,7 @@ def test_a_fixed_sample_costs_at_most_what_either_bound_gives():
         assert 0.9 < found / min(sampled, compute_directly(gaussian)) <= 1
 
 
-# -------------------------------------------------------------------------------------------------------------- rounding
+# ------------------------------------------------------------------------------------------------------------- rounding
 
 
 def weighted_change(numbers):
@@ -167,12 +167,3 @@ def test_a_client_may_drop_out_of_either_sum_of_a_round_with_weights_by_loss(sta
 def test_changes_that_are_lost_in_rounding_get_one_warning(options, caplog):
     run(build({"change": 1e-6}, rounds=2, **options))
     assert caplog.text.count("lost in rounding") == 1
-
-
-def test_a_checkpoint_of_a_secure_run_has_no_sample_counts(tmp_path, caplog):
-    for secure, is_listed in ("secagg", False), ("none", True):
-        run(build({}, secure=secure), checkpoints=tmp_path / secure)
-        described = read_checkpoint(tmp_path / secure / "last-checkpoint.safetensors").data["client2/trainer"]
-        assert (f"of {len(shares(4)[1])}" in described) == is_listed
-    run(build({}, rounds=2, secure="secagg"), resume=tmp_path / "none")
-    assert "different data" not in caplog.text

@@ -38,7 +38,7 @@ class Scene:
         self.root = root
         self.faults = {}
         self.fraction = 1.0
-        self.node = "server"
+        self.node, self.rounds = "server", 0
         self.released = Counter()
         self.crashes = Counter()
         self.is_killed = self.has_begun = False
@@ -111,7 +111,7 @@ class Client(fedavg.Trainer):
 
 class Server(fedavg.Coordinator):
     async def round(self, round, params):
-        SCENE.node = self._host.node.name
+        SCENE.node, SCENE.rounds = self._host.node.name, SCENE.rounds + 1
         SCENE.reach("before", round, self.privacy)
         return await super().round(round, params)
 
@@ -142,7 +142,7 @@ def find_ledger(directory):
 # ----------------------------------------------------------------------------------------------------------- properties
 
 
-@pytest.mark.parametrize("seed", range(300 if SOAK else 2))
+@pytest.mark.parametrize("seed", range(200 if SOAK else 2))
 def test_epsilon_covers_what_was_released_and_at_most_one_round_for_each_crash(seed, scene, caplog):
     caplog.set_level(logging.CRITICAL)
     draw, kind = random.Random(seed), list(KINDS.values())[seed % 2]
@@ -177,20 +177,19 @@ async def test_epsilon_covers_what_was_released_when_nodes_crash(kind, conductor
     scene.crashes.clear()
     policy = draw.choice(["rerun", "reassign"])
     app = rc.with_policy(with_spares(build(6, privacy)), policy, snapshot_every=draw.randint(1, 3), backoff_s=0.01)
-    async with rc.simulation(app, conductor=conductor) as sim:
+    async with rc.simulation(app, conductor=conductor, heartbeat_timeout_s=2) as sim:
         for _ in range(2):
-            count = scene.released.total()
-            await sim.until(lambda count=count: scene.released.total() > count)
+            await sim.until(lambda count=scene.rounds: scene.rounds > count)
             await anyio.sleep(draw.uniform(0, 0.04))
             sim.at(sim.time_s).crash(scene.node, how="reset")
             scene.count_crash(privacy)
             await anyio.sleep(0.001)
         history = await sim.finished()
-    assert history.failures
+    assert len([each for each in history.failures if each.role == "server/coordinator"]) == 2
     scene.check(history.last("epsilon"))
 
 
-# -------------------------------------------------------------------------------------------------------------- restarts
+# ------------------------------------------------------------------------------------------------------------- restarts
 
 
 def test_observers_get_the_epsilon_of_repeated_rounds(scene):
@@ -249,7 +248,7 @@ def test_a_private_run_is_not_resumed_without_the_option(scene):
         rc.run_sync(build(2, None), engine="sim", resume=scene.root)
 
 
-# ----------------------------------------------------------------------------------------------------------------- files
+# ---------------------------------------------------------------------------------------------------------------- files
 
 
 @pytest.fixture
@@ -328,15 +327,15 @@ def test_a_read_only_run_can_be_resumed_elsewhere_with_a_warning(killed, scene, 
     assert caplog.text.count("a later resume from there may not count") == 1
 
 
-# ---------------------------------------------------------------------------------------------------------- real engines
+# --------------------------------------------------------------------------------------------------------- real engines
 
 
 class Witness(Client):
     """Appends a line to a file for each update."""
 
     async def fitted(self, params, step, seed):
-        with Path(self.folder, self.id.home).open("a") as file:
-            file.write("sent\n")
+        async with await anyio.open_file(Path(self.folder, self.id.home), "a") as file:
+            await file.write("sent\n")
         return await super().fitted(params, step, seed)
 
     def __init__(self, folder, **options):

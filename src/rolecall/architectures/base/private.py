@@ -203,7 +203,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             return params
         self._mean_vote = _read_vote(total.metrics)
         mean = await merging(self, params, total.compute_mean, params)
-        return await self.merged({self.id: Update(mean, total.samples, total.metrics.get("loss"))}, params)
+        loss = total.metrics.get("loss", 1.0 if weighting == "loss" else None)  # one too large for the sum is omitted
+        return await self.merged({self.id: Update(mean, total.samples, loss)}, params)
 
     async def _local_round(
         self, privacy: LocalDP, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
