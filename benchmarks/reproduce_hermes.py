@@ -48,8 +48,8 @@ class CountingDataServer(hermes.DataServer):
 
 
 def build_hermes(model: Any, data: Any, alpha: float = -1.3, **options: Any) -> rc.App:
-    options = {"gate": hermes.PushGate(alpha), **options}
-    app = hermes.app(model, data, shard_size=SHARD_SIZE, validation=0.01, **options)
+    options = {"gate": hermes.PushGate(alpha), "validation": 0.01, **options}
+    app = hermes.app(model, data, shard_size=SHARD_SIZE, **options)
     return rc.replace(app, "server/data", CountingDataServer) if "data" in app.roles["server"] else app
 
 
@@ -68,7 +68,7 @@ SETTINGS: dict[str, tuple[str, tuple[float, ...]]] = {  # the option that decide
 }
 ABLATIONS: dict[str, dict[str, Any]] = {
     "without the gate": {"gate": False},
-    "without loss weights": {"loss_weights": False},
+    "without loss weights": {"loss_weights": False, "validation": 0.0},
     "without allocation": {"allocation": False},
     "without prefetch": {"prefetch": False},
     "without the data server": {"data_server": False},

@@ -55,9 +55,9 @@ from rolecall.architectures.base.options import BuilderParameters, require_kept_
 from rolecall.architectures.base.private_apps import AnyPrivacy, AnySecure, with_privacy
 from rolecall.architectures.base.workloads import (
     AnyData,
-    AnyDataset,
     AnyModel,
     AnyRole,
+    AnyTest,
     Devices,
     Federated,
     Networks,
@@ -129,7 +129,7 @@ def app(
     batch_size: int = DEFAULT_BATCH_SIZE,
     lr: LearningRate = 0.1,
     keep_optimizer: bool = False,
-    test: str | AnyDataset | None = None,
+    test: AnyTest | None = None,
     test_every: int = 1,
     clients: int | None = None,
     devices: Devices | None = None,
@@ -162,7 +162,8 @@ def app(
             by default).
         test: the data on which the global model is tested after each round; by default the test split of a named
             dataset. Without either, every client holds out a fifth of its data, on which `client_accuracy` and
-            `client_loss` are measured. Data that clients hold out themselves is always used for testing too.
+            `client_loss` are measured. Data that clients hold out themselves is always used for testing too. A list
+            or a dict has several datasets, each with its own metrics.
         test_every: the number of rounds from one test to the next; the last round is always tested.
         devices, network: the clients' hardware on the engine `sim`: a profile, a mix, or a list with an entry for each
             client. A device can also be a relative speed: `devices=[1, 1, 0.2]`.
@@ -194,9 +195,7 @@ def app(
         require_kept_optimizer(model)
     common: Federated = {"partition": partition, "test": test, "seed": seed, "early_stopping": early_stopping}
     common |= {"trainer": trainer, "aggregator": aggregator, "selector": selector}
-    common |= {"devices": devices, "network": network, "test_every": test_every}
-    if server_network is not None:
-        common["server_network"] = server_network
+    common |= {"devices": devices, "network": network, "server_network": server_network, "test_every": test_every}
     common |= {"min_clients": min_clients, "min_clients_wait_s": min_clients_wait_s}
     parameters = BuilderParameters("fedavg")
     share, count, tested = federated_data(model, data, clients, common, parameters)

@@ -27,7 +27,7 @@ from rolecall.architectures.base.collectives_parts import refer_to_codec
 from rolecall.architectures.base.host import derive_data_seed
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, PeerState, peers_app
-from rolecall.architectures.base.ranges import check_at_least, check_positive
+from rolecall.architectures.base.ranges import check_at_least, check_positive, warn_of_no_effect
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.architectures.cosgd import CooperativeWorker
@@ -233,6 +233,8 @@ def app(
         common: see `rolecall.architectures.base.peers.Common`. Workers vote every `local_steps` steps (default 1).
     """
     _check_threshold(delta, window, smoothing)
+    if window == 1 and smoothing is not None:
+        warn_of_no_effect("selsync", f"smoothing={smoothing}", "window is 1", "Raise window, or remove smoothing")
     parameters = BuilderParameters("selsync", rounds=200, lr=0.3)
     built = peers_app(
         "selsync",

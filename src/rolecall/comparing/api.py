@@ -34,7 +34,7 @@ from rolecall.learn.data.items import dataset_of
 
 if TYPE_CHECKING:
     from rolecall.app.hardware import Devices, Networks
-    from rolecall.architectures.base.workloads import AnyData, AnyDataset, AnyModel
+    from rolecall.architectures.base.workloads import AnyData, AnyModel, AnyTest
     from rolecall.learn import Partition
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ def compare(
     stop_at_target: bool = False,
     clients: int | None = None,
     partition: Partition = "iid",
-    test: str | AnyDataset | None = None,
+    test: AnyTest | None = None,
     devices: Devices = "edge",
     network: Networks = "wifi",
     server_network: str | None = None,

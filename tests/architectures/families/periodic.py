@@ -24,6 +24,7 @@ NEEDS = {
     ("diloco", "loader"): {"local_steps": 4},
     ("prsgd", "budget_s"): {"devices": 1, "local_steps": 8},
     ("prsgd", "epochs"): {"local_steps": 1},
+    ("selsync", "all"): {"window": 2},  # until the window is full, every step is averaged
     ("selsync", "codec"): {"delta": 0.0},
     ("selsync", "rotate"): {"delta": 9.0},
     ("selsync", "window"): {"batch_size": 2, "rounds": 8, "delta": 0.9},

@@ -100,6 +100,7 @@ CHANGED = {
     "rule": Median(),
     "secure": "secagg",
     "seed": 2,
+    "server_network": "dsl",
     "size": 2,
     "steps": 3,
     "tau": 2,
@@ -116,7 +117,7 @@ FIXED = {"adapt_first", "bipartite", "cells", "clients", "clusters", "devices", 
 """Options that decide which nodes and roles there are."""
 ONCE_GIVEN = {"download": "none", "privacy": "none", "secure": "none", "test_every": 3, "upload": "none"}
 """Options that are parameters only if the builder was given them."""
-NO_PARAMETERS = {*FIXED, "early_stopping", "optimizer", "rule", "seed", "test"}
+NO_PARAMETERS = {*FIXED, "early_stopping", "optimizer", "rule", "seed", "server_network", "test"}
 
 
 def build(name, option=None, **options):
@@ -208,6 +209,8 @@ def test_every_option_takes_effect(name):
     options = [option for option in options_of(name) if option not in ROLE_OPTIONS]
     if not SOAK and name not in ("fedavg", "dpsgd"):  # a sample of its options, and another for each builder
         options = options[[*BUILDERS].index(name) % 7 :: 7]
+    if "server_network" in options and len(rc.expand(build(name)).nodes) == 4:  # peers have no server
+        options.remove("server_network")
     seen = {}
     refused = {option for option in options if check_option(name, option, seen)}
     assert refused == set(options) & set(families.REFUSED.get(name, ["local_steps"] if name == "allreduce" else []))

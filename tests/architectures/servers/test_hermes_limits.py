@@ -50,3 +50,12 @@ def test_options_of_the_wrong_kind_are_refused():
         build(validation=PARTS[:2])
     with pytest.raises(ConfigError, match="batch_sizes is 8"):
         hermes.Allocator(batch_sizes=8)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [({"loss_weights": False}, "validation"), ({"prefetch": False, "data_server": False}, "prefetch=False")],
+)
+def test_option_without_effect_is_reported(options, text, caplog):
+    build(**options)
+    assert f"{text} has no effect" in caplog.text

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, SupportsFloat, Unpack
+from typing import Any, Final, SupportsFloat, Unpack
 
 from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
+from rolecall.architectures.base.ranges import warn_of_no_effect
 from rolecall.architectures.base.workloads import AnyData, AnyDataset, AnyModel, clients_test, validated_shard
 from rolecall.architectures.hermes.allocation import Allocator
 from rolecall.architectures.hermes.data import (
@@ -28,6 +29,8 @@ from rolecall.core.ids import expand_range
 from rolecall.learn import DEFAULT_BATCH_SIZE, ArrayDataset, dataset_of, hold_out
 from rolecall.learn.data.classes import align_data
 
+DEFAULT_VALIDATION: Final = 0.05
+
 
 def app(
     model: AnyModel,
@@ -42,7 +45,7 @@ def app(
     allocation: Allocator | bool = True,
     data_server: bool | None = None,
     prefetch: bool = True,
-    validation: float | AnyDataset = 0.05,
+    validation: float | AnyDataset = DEFAULT_VALIDATION,
     **common: Unpack[ServerSettings],
 ) -> rc.App:
     """Build a Hermes application; options that are not listed are those of `fedavg.app`.
@@ -81,6 +84,8 @@ def app(
     is_fraction = isinstance(validation, SupportsFloat)
     fraction = float(validation) if isinstance(validation, SupportsFloat) else 0.0
     check_validation(fraction)
+    if not loss_weights and not (is_fraction and fraction in (0, DEFAULT_VALIDATION)):
+        warn_of_no_effect("hermes", "validation", "loss_weights is off", "Remove one of the two")
     test = common.get("test")
     if not is_fraction and validation is (getattr(data, "held_out", None) if test is None else test):
         hint = "Give other samples, or a fraction of the training data"
@@ -127,6 +132,8 @@ def app(
         # A worker needs the dataset only to test on what it holds out, or for a DataLoader's settings.
         if isinstance(source["dataset"], str | ArrayDataset) and not clients_test(server):
             del elements["data"]
+    elif not prefetch:
+        warn_of_no_effect("hermes", "prefetch=False", "there is no data server", "Remove it, or give data_server=True")
     options = {**worker.options, **held_out, **weighted, "client": "$ordinal"}
     worker = structs.replace(worker, options=options, elements=elements)
     sources = {clients: {"data_servers": ["server/data"] if "data" in of_server else []}}
