@@ -23,6 +23,7 @@ from hypothesis import HealthCheck, settings
 from rolecall.core.records import sound_text
 
 from .docker_engines import DockerEngine, start_engine
+from .suites import SOAK
 
 # A loaded machine must not fail tests by its slowness, and a failure must come back when they run again.
 settings.register_profile(
@@ -30,8 +31,6 @@ settings.register_profile(
 )
 settings.load_profile("rolecall")
 
-SOAK = os.environ.get("ROLECALL_SOAK", "") not in ("", "0")
-"""Whether to take counts that need many minutes."""
 EVERY_LOOP = os.environ.get("ROLECALL_EVERY_LOOP", "") not in ("", "0")
 """Whether all coroutine tests run on both loops, and not only those marked `every_loop`."""
 
@@ -52,22 +51,12 @@ for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHU
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "every_loop: the test runs on asyncio's loop and on uvloop's")
-    config.addinivalue_line("markers", "integration: the test needs processes, containers, a browser or a download")
-    config.addinivalue_line("markers", "soak: the test takes long, and runs only with ROLECALL_SOAK=1")
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     if EVERY_LOOP or item.get_closest_marker("every_loop"):
         return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
     return {"asyncio": asyncio.new_event_loop}
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if SOAK:
-            item.add_marker(pytest.mark.timeout(3_600), append=False)  # before its own
-        elif item.get_closest_marker("soak"):
-            item.add_marker(pytest.mark.skip(reason="runs in soak"))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,0 +1,71 @@
+"""A pytest plugin that divides the tests into the suites of `nox -s tests`, `integration` and `soak`.
+
+A test belongs to `integration` if it has that mark, an engine outside this process as a parameter, or a Docker Engine.
+Any other test fails if it starts Python or forks, which keeps the quick suite quick.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import zlib
+from pathlib import Path
+
+import pytest
+
+SOAK = os.environ.get("ROLECALL_SOAK", "") not in ("", "0")
+"""Whether to take counts that need many minutes."""
+ENGINES_OF_PROCESSES = ("processes", "containers", "swarm")
+PROGRAMS = Path(sys.executable).parent
+
+started = []
+
+
+def record_process(event, arguments):
+    # Other programs do not count, since libraries run some, such as `ldconfig`, in whichever test first imports them.
+    if event == "os.fork" or (event == "subprocess.Popen" and Path(os.fsdecode(arguments[0])).parent == PROGRAMS):
+        started.append(event)
+
+
+sys.addaudithook(record_process)
+
+
+def pytest_addoption(parser):
+    parser.addoption("--shard", default="1/1", metavar="K/N", help="Run the K-th of N equal parts of the tests.")
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "integration: the test needs processes, containers, a browser or a download")
+    config.addinivalue_line("markers", "soak: the test takes long, and runs only with ROLECALL_SOAK=1")
+
+
+def needs_processes(item):
+    parameters = getattr(getattr(item, "callspec", None), "params", {})
+    has_engine = any(isinstance(value, str) and value in ENGINES_OF_PROCESSES for value in parameters.values())
+    return has_engine or "docker_engine" in getattr(item, "fixturenames", ())
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects by the marks
+def pytest_collection_modifyitems(config, items):
+    shard, shards = map(int, config.getoption("--shard").split("/"))
+    items[:] = [item for item in items if zlib.crc32(item.nodeid.encode()) % shards == shard - 1]
+    for item in items:
+        if needs_processes(item):
+            item.add_marker(pytest.mark.integration)
+        if SOAK:
+            item.add_marker(pytest.mark.timeout(3_600), append=False)  # before its own
+        elif item.get_closest_marker("soak"):
+            item.add_marker(pytest.mark.skip(reason="runs in soak"))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup():
+    started.clear()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    result = yield
+    if started and not SOAK and item.get_closest_marker("integration") is None:
+        pytest.fail("This test starts a process: mark it with `@pytest.mark.integration`.", pytrace=False)
+    return result
