@@ -385,6 +385,12 @@ class Attacker(rc.Role):
         self.keep = keep
         self.found: list[tuple[rc.RoleId, Inverted]] = []
 
+    def snapshot(self) -> list[tuple[rc.RoleId, Inverted]] | None:
+        return self.found
+
+    def restore(self, snapshot: list[tuple[rc.RoleId, Inverted]]) -> None:
+        self.found = snapshot
+
     @victims.on(GradientTrainer.computed, where={"samples": 1}, overflow="drop_oldest")
     async def seen(self, source: rc.RoleId, gradient: Gradient) -> None:
         """Invert the gradient of a single sample."""
