@@ -202,7 +202,8 @@ class Group(Generic[Role_co]):
             late: what happens to late members: `cancel` their calls, `ignore` their replies, or `keep` these for
                 `replies.late` of a later call of the same channel.
             wait_for_transfers: restart the deadline whenever a transfer to or from a member that has not replied makes
-                progress, so that a slow line does not make it late. The members are not told the deadline.
+                progress, so that a slow line does not make it late. The members are not told the deadline, and a
+                caller that is cancelled does not wait for them.
         """
         within = Within(
             quorum=quorum, enough=enough, deadline_s=deadline_s, late=late, wait_for_transfers=wait_for_transfers

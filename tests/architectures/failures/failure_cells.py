@@ -149,16 +149,21 @@ def check_broken_link(name, case, link, heartbeat_timeout_s, seed):
         sim.at(usual_s * (FAULT_AT + 0.005 * (seed % 20))).cut(*link, how=("silence", "reset")[seed % 2])
 
     outcome = simulate(app, seed, disturb, limit_s=100 * usual_s + 600)
-    assert find_excluded(name, outcome.history, link) in (set(), {link[0]}, {link[1]})
+    excluded = find_excluded(name, outcome.history, link, has_tight_deadline=True)
+    assert excluded in (set(), {link[0]}, {link[1]}), excluded
     assert abs(outcome.accuracy - accuracy) <= TOLERANCE, f"{outcome.accuracy:.3f}, undisturbed {accuracy:.3f}"
 
 
-def find_excluded(name, history, link):
+def find_excluded(name, history, link, *, has_tight_deadline=False):
     """Return the nodes that a run with a broken link has lost or reported as excluded.
 
     Neighbours in a graph have no common group. Each end of the link mixes without the other, which excludes neither.
+    While it waits for the other, it can also miss a tight deadline of its remaining neighbours.
     """
-    reports = {(m.role.home, rc.RoleId(m.values["left_out"]).home) for m in history.metrics if "left_out" in m.values}
+    found = [metric for metric in history.metrics if "left_out" in metric.values]
+    if name in IN_A_GRAPH and has_tight_deadline:
+        found = [metric for metric in found if not metric.values["why"].startswith("DeadlineExceeded")]
+    reports = {(metric.role.home, rc.RoleId(metric.values["left_out"]).home) for metric in found}
     if name in IN_A_GRAPH:
         reports -= {link, link[::-1]}
     return {node for _, node in reports} | set(history.lost_nodes)

@@ -217,7 +217,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             raise _describe_loss(lost[0])
         if roster.name in self._abandoned:
             raise _describe_abandonment(self._abandoned[roster.name])
-        reducers, means = self.reducers.only(parts), None
+        reducers, means = self.reducers.only(parts).within(wait_for_transfers=True), None
         async with anyio.create_task_group() as tasks:
             exchange = self._exchange = _Exchange(roster, tasks.cancel_scope)
             if self.deadline_s is not None:

@@ -62,7 +62,7 @@ class JoinRequest(msgspec.Struct, frozen=True):
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """The last step that a member has completed, and whether it is exchanging tensors or waits for an earlier group."""
+    """The last step that a member has completed, and whether it is exchanging tensors or waits for another group."""
 
     finished_step: int | None
     is_held_up: bool
@@ -109,6 +109,7 @@ class Matchmaker(Tolerant):
     bandwidth: float = 1.0
     _silent: tuple[int, set[rc.RoleId]] | None = None  # the leaders that have not answered in a step
     _joining_step: float = math.inf
+    _leader: rc.RoleId | None = None  # the last that it has called
     _is_exchanging = False  # also while it fetches the result of a failed attempt
     _round_trip_s = 0.0  # of the last report of progress
 
@@ -139,7 +140,7 @@ class Matchmaker(Tolerant):
             self._silent = (step, set())
         silent = self._silent[1]
         while True:
-            leader = next(who for who in self._expect(among) if who not in silent)
+            leader = self._leader = next(who for who in self._expect(among) if who not in silent)
             deadline_s = None if leader == self.id or self.deadline_s is None else POLL_S + self.deadline_s
             asked = self.members.only([leader]).within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
             replies = await asked.call(channel, *args)
@@ -208,7 +209,9 @@ class Matchmaker(Tolerant):
     @rc.service(concurrent=True, allow="members")
     async def tell_status(self, step: int) -> MemberStatus:
         """Return why this member has not asked to join the group of a step."""
-        return MemberStatus(self.finished_step, self._is_exchanging or self._joining_step < step)
+        # Only an earlier step or an earlier leader counts, so that two groups never wait for each other.
+        is_elsewhere = self._joining_step == step and natural_key(self._leader or self.id) < natural_key(rc.caller())
+        return MemberStatus(self.finished_step, self._is_exchanging or self._joining_step < step or is_elsewhere)
 
     @rc.service(concurrent=True, allow="members")
     async def join_group(self, request: JoinRequest) -> Verdict:
@@ -220,7 +223,7 @@ class Matchmaker(Tolerant):
         ticket.request = request
         due_s = self._form_group(caller)
         if ticket.verdict == "wait":
-            with anyio.move_on_after(min(POLL_S, due_s - anyio.current_time())):
+            with anyio.move_on_after(min(self._poll_s, due_s - anyio.current_time())):
                 await ticket.decided.wait()
         if tickets.get(caller) is ticket:
             self._form_group(caller)
@@ -229,6 +232,11 @@ class Matchmaker(Tolerant):
                 return ticket.verdict
             await self._ask_absent(request, is_own=caller == self.id)
         return "wait"
+
+    @property
+    def _poll_s(self) -> float:
+        """How long the leader holds a request, so that it hears from the absent members before the deadline."""
+        return min(POLL_S, (self.deadline_s or math.inf) / 3)
 
     async def _ask_absent(self, request: JoinRequest, *, is_own: bool) -> None:
         """Ask the members that a group waits for how far they are; only a node with a link can be found lost.
@@ -240,10 +248,10 @@ class Matchmaker(Tolerant):
         may_be_behind = self.finished_step is None or (self._silent is not None and bool(self._silent[1]))
         waits = is_own and may_be_behind
         absent = [who for who in self._expect(request.among) if not desk.is_waiting(who, request)]
-        absent = [who for who in absent if waits or desk.asked_s.get(who, -math.inf) <= now_s - POLL_S]
+        absent = [who for who in absent if waits or desk.asked_s.get(who, -math.inf) <= now_s - self._poll_s / 2]
         asked_s = dict(desk.asked_s)
         desk.asked_s.update(dict.fromkeys(absent, now_s))
-        deadline_s = min(POLL_S, (self.deadline_s or math.inf) / 2) if waits else 0.001
+        deadline_s = self._poll_s if waits else 0.001
         group = self.members.only(absent).within(quorum=0, deadline_s=deadline_s, late="keep")
         replies = await group.call(Matchmaker.tell_status, request.step)
         for who, status in {**replies.late, **replies}.items():

@@ -255,7 +255,10 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         """Cancel all calls, since the caller itself was cancelled, and wait for them as for a single call."""
         for invocation in self._pending:
             invocation.on_ended = None
-        await cancel_and_wait(*self._pending)
+            if self._within.wait_for_transfers:  # its answer may wait behind one, or the link may be broken
+                invocation.cancel()
+        if not self._within.wait_for_transfers:
+            await cancel_and_wait(*self._pending)
         self._pending.clear()
 
     def _leave(self) -> None:

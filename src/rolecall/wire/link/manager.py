@@ -149,7 +149,7 @@ class LinkManager:
             self.check_request,
             tls=tls,
             connections=limits.connections,
-            handshake_s=limits.handshake_s,
+            handshake_s=self._patience,
         )
         try:
             address = await listener.start(host, port)

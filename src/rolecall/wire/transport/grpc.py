@@ -32,6 +32,7 @@ from rolecall.wire.transport.h2_tuning import (
     get_stream,
 )
 from rolecall.wire.transport.identity import LinkRefused, telling
+from rolecall.wire.transport.patience import Patience
 from rolecall.wire.transport.sockets import format_address, keep_from_children
 
 CONNECT: Final = "/rolecall.v1.Link/Connect"
@@ -124,14 +125,15 @@ class Listener:
         *,
         tls: ssl.SSLContext | None,
         connections: int,
-        handshake_s: float,
+        handshake_s: float | Patience,
     ) -> None:
         self.on_refused: Callable[[str, str], None] = lambda remote, why: None
         """Called with where somebody was who was refused a connection by TLS, and why."""
         self._server = TunedServer([_LinkService(accept), *services], config=configuration())
         if check_request is not None:
             listen(self._server, RecvRequest, check_request)
-        self._tls, self._limit, self._handshake_s = tls, connections, handshake_s
+        self._tls, self._limit = tls, connections
+        self._patience = handshake_s if isinstance(handshake_s, Patience) else Patience(handshake_s)
         self._plain: asyncio.Server | None = None
         self._socket: socket.socket | None = None
         self._protocols: dict[TunedProtocol, asyncio.TimerHandle | None] = {}
@@ -199,16 +201,20 @@ class Listener:
                 self._spawn(self._secure(connection, remote, tls))
 
     async def _secure(self, connection: socket.socket, remote: str, tls: ssl.SSLContext) -> None:
+        clock = asyncio.get_running_loop().time
+        began_s, timeout_s = clock(), self._patience.timeout_s(remote)
         handshake = partial(
             asyncio.get_running_loop().connect_accepted_socket,
             self._protocol,
             connection,
             ssl=tls,
-            ssl_handshake_timeout=self._handshake_s,
+            ssl_handshake_timeout=timeout_s,
         )
         try:
             await telling(connection, handshake)
         except OSError as error:  # SSLError and TimeoutError are of this kind
+            if clock() - began_s > timeout_s / 2:  # either side has timed out
+                self._patience.double(remote, timeout_s)
             logger.warning("%s: refused: TLS: %s", remote, _tls_reason(error))
             self.on_refused(remote, f"TLS: {_tls_reason(error)}")
 
