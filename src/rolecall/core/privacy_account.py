@@ -30,7 +30,7 @@ class NoisyRounds(msgspec.Struct, frozen=True):
     count: int = 1
 
 
-class Release(msgspec.Struct, frozen=True, omit_defaults=True):
+class PrivacyRelease(msgspec.Struct, frozen=True, omit_defaults=True):
     """A round whose results a role is about to reveal, or `count` rounds with the same settings.
 
     Attributes:
@@ -47,6 +47,9 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     sampling: ClientSampling | None = None
     clients: list[str] | None = None
     count: Annotated[int, msgspec.Meta(ge=1)] = 1
+
+
+Release = PrivacyRelease
 
 
 class Spending(msgspec.Struct, frozen=True):
@@ -68,13 +71,13 @@ class PrivacyAccount:
 
     def __init__(self) -> None:
         self.round = 0
-        self._last: dict[str, Release] = {}
+        self._last: dict[str, PrivacyRelease] = {}
         self._central = Counter[tuple[ClientSampling, float]]()
         self._client_costs: dict[str, float] = {}
         self._highest_cost = 0.0
         self._common_cost = 0.0
 
-    def add(self, release: Release) -> None:
+    def add(self, release: PrivacyRelease) -> None:
         """Count a release."""
         self.round = max(self.round, release.round)
         self._last[release.mechanism] = release
@@ -88,18 +91,18 @@ class PrivacyAccount:
                 total = self._client_costs[client] = self._client_costs.get(client, 0.0) + cost
                 self._highest_cost = max(self._highest_cost, total)
 
-    def require_composable(self, release: Release) -> None:
+    def require_composable(self, release: PrivacyRelease) -> None:
         """Raise `ConfigError` if no epsilon could be computed for the account with this release."""
         if release.sampling is not None and self._last.keys() == {"central"}:
             require_one_relation([release.sampling, *(sampling for sampling, _ in self._central)])
 
-    def estimate_lost(self, count: int, present: Release) -> Release:
+    def estimate_lost(self, count: int, present: PrivacyRelease) -> PrivacyRelease:
         """Return lost rounds with the costlier of their possible settings: the last recorded, or the present ones."""
         last = self._last.get(present.mechanism, present)
         samplings = filter(None, (last.sampling, present.sampling))
         densest = max(samplings, key=lambda each: each.expected / max(1, each.population), default=None)
         noise_multiplier = min(last.noise_multiplier, present.noise_multiplier)
-        return Release(present.role, 0, present.mechanism, noise_multiplier, sampling=densest, count=count)
+        return PrivacyRelease(present.role, 0, present.mechanism, noise_multiplier, sampling=densest, count=count)
 
     def summarize(self) -> Spending:
         """Return the totals so far."""

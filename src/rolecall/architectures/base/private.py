@@ -17,13 +17,13 @@ from rolecall.architectures.base.selectors import ClientSelector, LossSelector, 
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, merging, overrides
 from rolecall.architectures.base.trainers import Learner, LocalTester
 from rolecall.core.errors import ConfigError, summary_of
-from rolecall.core.privacy_account import Release
+from rolecall.core.privacy_account import PrivacyRelease
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update, mean_metrics
 from rolecall.learn.merging import Weighting, validate_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, SecureSumFailed, clip_change
-from rolecall.learn.privacy.accounting import compute_spent_epsilon
+from rolecall.learn.privacy.accounting import PrivacyLedger
 from rolecall.learn.privacy.changes import (
     AVERAGED,
     apply_noisy_change,
@@ -125,6 +125,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     private_trainers: rc.Group[PrivateTraining] = rc.many("trainers")
     clipping = rc.State(ClippingState)
     keeps_privacy_account: ClassVar[bool] = True
+    ledger = PrivacyLedger()
     _mean_vote: float | None = None
     _population: list[rc.RoleId] = []
     _has_named_buffers = False
@@ -167,26 +168,26 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         privacy = self.privacy
         if privacy is None:
             if not self._has_recorded_no_privacy:  # one such round makes epsilon infinite
-                await record_release(self, Release(str(self.id), round, "none"), 0)
+                await record_release(self, PrivacyRelease(str(self.id), round, "none"), 0)
                 self._has_recorded_no_privacy = True
             return await self._average_round(chosen, round, params)
         noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
         self._mean_vote = None
         if isinstance(privacy, CentralDP):
             sampling = await self._describe_sampling(privacy, chosen)
-            await self._spend(privacy, Release(str(self.id), round, "central", noise, bound, sampling))
+            await self._spend(privacy, PrivacyRelease(str(self.id), round, "central", noise, bound, sampling))
             params = await self._central_round(privacy, bound, sampling.expected or 1, chosen, round, params)
         else:
             clients = list(map(str, chosen))  # one that seems to have failed may have sent its update
-            await self._spend(privacy, Release(str(self.id), round, "local", noise, bound, clients=clients))
+            await self._spend(privacy, PrivacyRelease(str(self.id), round, "local", noise, bound, clients=clients))
             params = await self._local_round(privacy, bound, chosen, round, params)
         self.clipping.bound = bound if self._mean_vote is None else privacy.adapt_bound(bound, self._mean_vote)
         return params
 
-    async def _spend(self, privacy: CentralDP | LocalDP, release: Release) -> None:
+    async def _spend(self, privacy: CentralDP | LocalDP, release: PrivacyRelease) -> None:
         """Record a round and log its epsilon before any client is called, so that no crash can hide it."""
-        spending = await record_release(self, release, int(privacy.lost_rounds))
-        epsilon = await self.compute(compute_spent_epsilon, spending, privacy.delta, cost=0)
+        self.ledger = PrivacyLedger(await record_release(self, release, int(privacy.lost_rounds)))
+        epsilon = await self.compute(self.ledger.compute_epsilon, privacy, release.round, cost=0)
         self.log(round=release.round, epsilon=epsilon, clip=release.clip or 0.0)
 
     async def _average_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:

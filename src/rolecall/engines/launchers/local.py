@@ -18,7 +18,7 @@ from rolecall.core.channels import Unbound
 from rolecall.core.context import CURRENT, set_library
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
-from rolecall.core.privacy_account import Release, Spending
+from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.connections import AgentFailed
 from rolecall.engines.conductor.dormant import dormant_nodes
@@ -73,7 +73,7 @@ class LocalAgent(Agent):
     async def _request_snapshots(self, routine: str, rounds: int) -> None:
         await self._receiver.snapshots.save(self._node.name, routine, rounds)
 
-    async def record_release(self, release: Release, lost_rounds: int) -> Spending:
+    async def record_release(self, release: PrivacyRelease, lost_rounds: int) -> Spending:
         return await self._receiver.ledger.record(release, lost_rounds)
 
     def handed_over(self, value: Any, hint: Any, where: str) -> TypedValue:

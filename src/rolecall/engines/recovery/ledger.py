@@ -25,7 +25,7 @@ import msgspec
 import numpy as np
 
 from rolecall.core.errors import DataError
-from rolecall.core.privacy_account import PrivacyAccount, Release, Spending
+from rolecall.core.privacy_account import PrivacyAccount, PrivacyRelease, Spending
 from rolecall.core.tensor_buffers import Array
 
 LEDGER_FILE: Final = "privacy-ledger-{}.jsonl"
@@ -42,7 +42,7 @@ class LedgerCopy(msgspec.Struct, frozen=True):
 
     account: Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,64}\Z")]
     origin: str
-    releases: dict[str, Release] = {}
+    releases: dict[str, PrivacyRelease] = {}
 
     @classmethod
     def unpack(cls, packed: Array, source: Path) -> LedgerCopy:
@@ -65,8 +65,8 @@ class Ledger:
     def __init__(self, account: str | None = None, origin: Path | None = None) -> None:
         self._account, self._origin = account, origin
         self._run = secrets.token_hex(8)
-        self._releases: dict[str, Release] = {}
-        self._lost: dict[str, Release] = {}
+        self._releases: dict[str, PrivacyRelease] = {}
+        self._lost: dict[str, PrivacyRelease] = {}
         """Rounds with unknown settings; the next release of their role decides what they cost."""
         self._accounts = defaultdict[str, PrivacyAccount](PrivacyAccount)
         self._started: set[str] = set()
@@ -76,7 +76,7 @@ class Ledger:
 
     # ------------------------------------------------------------------------------------------ before the run
 
-    def merge(self, releases: Iterable[tuple[str, Release]]) -> None:
+    def merge(self, releases: Iterable[tuple[str, PrivacyRelease]]) -> None:
         """Add the releases, by id, that the ledger does not have yet."""
         for id, release in releases:
             if id in self._releases:
@@ -108,7 +108,7 @@ class Ledger:
 
     # ------------------------------------------------------------------------------------------ during the run
 
-    async def record(self, release: Release, lost_rounds: int) -> Spending:
+    async def record(self, release: PrivacyRelease, lost_rounds: int) -> Spending:
         """Record a release, and return what its role has spent with it once that is on the disk.
 
         `lost_rounds` are charged with a role's first release in this run.
@@ -119,7 +119,7 @@ class Ledger:
         """
         return await anyio.to_thread.run_sync(self._record, release, lost_rounds)
 
-    def _record(self, release: Release, lost_rounds: int) -> Spending:
+    def _record(self, release: PrivacyRelease, lost_rounds: int) -> Spending:
         with self._lock:
             role, account = release.role, self._accounts[release.role]
             account.require_composable(release)
@@ -129,12 +129,12 @@ class Ledger:
             self._started.add(role)
             self.merge([(id, account.estimate_lost(count, release)) for id, count in lost])
             if release.round > account.round + 1:  # rounds that did not pass through a mechanism
-                self._add(Release(role, release.round - 1, "none"))
+                self._add(PrivacyRelease(role, release.round - 1, "none"))
             self._add(release)
             self._flush()
             return account.summarize()
 
-    def _add(self, release: Release) -> None:
+    def _add(self, release: PrivacyRelease) -> None:
         self.merge([(f"{self._run}-{len(self._releases) + 1}", release)])
 
     def _flush(self) -> None:
@@ -159,19 +159,19 @@ class Ledger:
         return np.frombuffer(msgspec.msgpack.encode(copy), np.uint8)
 
 
-def _encode_line(id: str, release: Release) -> bytes:
+def _encode_line(id: str, release: PrivacyRelease) -> bytes:
     encoded = msgspec.json.encode(release)
     return msgspec.json.encode(_Line(id, msgspec.Raw(encoded), zlib.crc32(id.encode() + encoded))) + b"\n"
 
 
-def _decode_line(text: bytes) -> tuple[str, Release]:
+def _decode_line(text: bytes) -> tuple[str, PrivacyRelease]:
     line = msgspec.json.decode(text, type=_Line)
     if zlib.crc32(line.id.encode() + bytes(line.release)) != line.crc32:
         raise ValueError("its checksum does not match its content")
-    return line.id, msgspec.json.decode(line.release, type=Release)
+    return line.id, msgspec.json.decode(line.release, type=PrivacyRelease)
 
 
-def _read_file(file: Path) -> list[tuple[str, Release]]:
+def _read_file(file: Path) -> list[tuple[str, PrivacyRelease]]:
     releases = []
     try:
         with file.open("rb") as lines:
@@ -186,12 +186,12 @@ def _read_file(file: Path) -> list[tuple[str, Release]]:
     return releases
 
 
-def _decode_torn_line(text: bytes, number: int) -> tuple[str, Release]:
+def _decode_torn_line(text: bytes, number: int) -> tuple[str, PrivacyRelease]:
     """Return a lost round for the start of a line: the file may have been cut after the release had happened."""
     if not _START.startswith(text[: len(_START)]) or text.count(_START) > 1 or b"\0" in text:
         raise ValueError("it does not end with a release")
     named = re.match(rb'([\w-]+)"', text[len(_START) :])
-    return named[1].decode() if named else f"torn-{number}-{len(text)}", Release(_ANY_ROLE, 0, "unknown")
+    return named[1].decode() if named else f"torn-{number}-{len(text)}", PrivacyRelease(_ANY_ROLE, 0, "unknown")
 
 
 def _append(file: Path, lines: bytes) -> None:

@@ -12,7 +12,7 @@ import msgspec
 
 from rolecall.core.errors import DataError
 from rolecall.core.ids import RoleId
-from rolecall.core.privacy_account import NoisyRounds, Release
+from rolecall.core.privacy_account import NoisyRounds, PrivacyRelease
 from rolecall.core.records import Metric
 from rolecall.core.role import RESTARTING
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, is_after, read_checkpoint
@@ -56,7 +56,7 @@ def find_newest(resumed: Checkpoint, source: Path, roles: Collection[RoleId]) ->
 
 def convert_accounts(
     newest: Checkpoint, directory: Path, roles: Collection[RoleId], snapshot_every: int
-) -> Iterator[tuple[str, Release]]:
+) -> Iterator[tuple[str, PrivacyRelease]]:
     """Yield the releases in a checkpoint's accounts, and those that its directory shows after it, by id."""
     try:
         logged = read_metrics(directory)
@@ -73,23 +73,23 @@ def convert_accounts(
             yield f"old-{number}-{zlib.crc32(msgspec.json.encode(release)):08x}", release
 
 
-def _list_releases(old: _OldAccount, role: str, round: int, lost: int) -> Iterator[Release]:
+def _list_releases(old: _OldAccount, role: str, round: int, lost: int) -> Iterator[PrivacyRelease]:
     """Yield the releases of an account. The last of a mechanism has its last settings, which decide lost rounds."""
     for item in (*old.lost, *old.central):
-        yield Release(role, round, "central", item.noise_multiplier, sampling=item.sampling, count=item.count)
+        yield PrivacyRelease(role, round, "central", item.noise_multiplier, sampling=item.sampling, count=item.count)
     clients_by_cost = defaultdict[float, list[str]](list)
     for client, cost in old.local_costs.items():
         clients_by_cost[cost].append(client)
     for cost, clients in clients_by_cost.items():
-        yield Release(role, round, "local", cost**-0.5, clients=clients)
+        yield PrivacyRelease(role, round, "local", cost**-0.5, clients=clients)
     if old.local_lost_cost:
-        yield Release(role, round, "local", old.local_lost_cost**-0.5)
+        yield PrivacyRelease(role, round, "local", old.local_lost_cost**-0.5)
     if old.local_last_cost:
-        yield Release(role, round, "local", old.local_last_cost**-0.5, clients=[])
+        yield PrivacyRelease(role, round, "local", old.local_last_cost**-0.5, clients=[])
     if max(old.local_rounds, sum(item.count for item in old.central)) < round + old.rewound_rounds:
-        yield Release(role, round, "none")
+        yield PrivacyRelease(role, round, "none")
     if lost:
-        yield Release(role, 0, "unknown", count=lost)
+        yield PrivacyRelease(role, 0, "unknown", count=lost)
 
 
 def _count_later_rounds(logged: Sequence[Metric], round: int, snapshot_every: int) -> int:

@@ -7,22 +7,30 @@ import logging
 import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.imports import require_package
 from rolecall.core.privacy_account import ClientSampling, NoisyRounds, Spending, require_one_relation
+from rolecall.learn.privacy.mechanisms import CentralDP, LocalDP
 
 
-def compute_spent_epsilon(spending: Spending, delta: float) -> float:
-    """Return the epsilon of the most exposed client in an account."""
-    if not spending.is_bounded:
-        return math.inf
-    if spending.local_cost:
-        return compute_epsilon([NoisyRounds(ClientSampling("known", 1, 1), spending.local_cost**-0.5)], delta)
-    return compute_epsilon(spending.central, delta)
+class PrivacyLedger(NamedTuple):
+    """A coordinator's view of its account: the totals that the conductor returned for its latest round."""
+
+    spending: Spending | None = None
+
+    def compute_epsilon(self, privacy: CentralDP | LocalDP, rounds: int) -> float:
+        """Return the epsilon of the most exposed client; infinity if there were `rounds`, and no totals are known."""
+        if self.spending is None:
+            return math.inf if rounds else 0.0
+        if not self.spending.is_bounded:
+            return math.inf
+        if cost := self.spending.local_cost:
+            return compute_epsilon([NoisyRounds(ClientSampling("known", 1, 1), cost**-0.5)], privacy.delta)
+        return compute_epsilon(self.spending.central, privacy.delta)
 
 
 def compute_epsilon(rounds: Iterable[NoisyRounds], delta: float) -> float:
