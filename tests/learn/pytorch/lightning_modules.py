@@ -57,7 +57,9 @@ class Adversarial(LightningModule):
     def training_step(self, batch, index):
         for optimizer, sign in zip(self.optimizers(), (-1, 1), strict=True):
             optimizer.zero_grad()
-            loss = self.critic(self.generator(torch.randn(8, 2))).mean() - self.critic(batch[0]).mean()
+            loss = (
+                self.critic(self.generator(torch.randn(8, 2, device=self.device))).mean() - self.critic(batch[0]).mean()
+            )
             self.manual_backward(sign * loss)
             optimizer.step()
         self.log("gap", loss)

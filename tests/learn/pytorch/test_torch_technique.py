@@ -136,7 +136,7 @@ def test_a_function_may_move_the_module_and_leave_it_anywhere() -> None:
         optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
         for x, y in loader:
             optimizer.zero_grad()
-            nn.functional.cross_entropy(module(x.double()), y).backward()
+            nn.functional.cross_entropy(module(x.to(context.device).double()), y.to(context.device)).backward()
             optimizer.step()
         module.float()
 

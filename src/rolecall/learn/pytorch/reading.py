@@ -145,7 +145,7 @@ class BatchReader:
     def read(self, batch: Indices) -> tuple[Inputs, Any]:
         """Return inputs and targets; the targets are None where the data have none."""
         inputs, targets = self._read_here(batch)
-        if self._device == CPU:
+        if self._device == CPU and not isinstance(self._data, ItemDataset):  # items may be on a GPU
             return inputs, targets
         return _each(self._moved, inputs), _each(self._moved, targets)
 
