@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+import anyio.to_thread
 import msgspec
 import numpy as np
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 WAITING_RECORDS = 100_000
 BATCH_RECORDS = 1_000
 _INLINE_BYTES = 64 << 10
+_HASHED_IN_THREAD_BYTES = 64 << 20
 ACTIVATION = "activation"
 """The phase in which a dormant role loads its elements."""
 
@@ -266,7 +268,16 @@ class DeclaredState(msgspec.Struct, frozen=True):
 
     def summary(self) -> RoleState:
         """Return the digests of the `Tensors` in the state or, without any, of its other arrays."""
-        digests = [tensors.digest() for tensors in tensors_in(self.value)]
+        return self._with_digests([tensors.digest() for tensors in tensors_in(self.value)])
+
+    async def summarize(self) -> RoleState:
+        """Return `summary()`; a large state is hashed in a thread, so that its node keeps answering."""
+        found = list(tensors_in(self.value))
+        if sum(tensors.nbytes for tensors in found) < _HASHED_IN_THREAD_BYTES:
+            return self.summary()
+        return self._with_digests(await anyio.to_thread.run_sync(lambda: [tensors.digest() for tensors in found]))
+
+    def _with_digests(self, digests: list[str]) -> RoleState:
         if not digests and (others := hash_weights(self.value)) is not None:
             digests = [others]
         return RoleState(self.has_main, StateSummary.of(self.value), digests)

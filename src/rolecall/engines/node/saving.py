@@ -71,7 +71,7 @@ class SavingAgent(MovingAgent):
     @service(allow="manager")
     async def summarize_states(self, with_failed: bool) -> dict[RoleId, RoleState]:
         """Summarize the state and the weights of each role; `with_failed`, also of those whose routine has failed."""
-        found = {role: state.summary() for role, state in self._states(with_failed).items()}
+        found = {role: await state.summarize() for role, state in self._states(with_failed).items()}
         for instance in self._roles:
             if instance.declared.elements and (hashes := instance.elements.hash_changed_weights()):
                 state = found.get(instance.id) or RoleState(False, StateSummary.of(None), [], has_state=False)
