@@ -10,6 +10,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base.secure import SecureReply, SecureTraining
+from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.errors import ConfigError
 from rolecall.learn import ArrayDataset, Update, WeightedMean
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, NoisyRounds, SecureSum, compute_epsilon
@@ -167,3 +168,12 @@ def test_a_client_may_drop_out_of_either_sum_of_a_round_with_weights_by_loss(sta
 def test_changes_that_are_lost_in_rounding_get_one_warning(options, caplog):
     run(build({"change": 1e-6}, rounds=2, **options))
     assert caplog.text.count("lost in rounding") == 1
+
+
+def test_a_checkpoint_of_a_secure_run_has_no_sample_counts(tmp_path, caplog):
+    for secure, is_listed in ("secagg", False), ("none", True):
+        run(build({}, secure=secure), checkpoints=tmp_path / secure)
+        described = read_checkpoint(tmp_path / secure / "last-checkpoint.safetensors").data["client2/trainer"]
+        assert (f"of {len(shares(4)[1])}" in described) == is_listed
+    run(build({}, rounds=2, secure="secagg"), resume=tmp_path / "none")
+    assert "different data" not in caplog.text

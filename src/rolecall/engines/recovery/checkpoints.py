@@ -44,6 +44,7 @@ from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.ledger_places import open_ledger
+from rolecall.engines.targets import has_secure_sum
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
 
@@ -436,7 +437,13 @@ def _data_of(deployed: Deployment) -> dict[RoleId, str]:
         if "data" in hosting.elements:
             options = {**hosting.elements["data"].options, "seed": deployed.app.seed}
             found[hosting.id] = ", ".join(f"{name} {_in_short(value)}" for name, value in options.items())
+    if has_secure_sum(deployed.app):  # which hides the sample counts
+        return {role: _drop_sizes(data) for role, data in found.items()}
     return found
+
+
+def _drop_sizes(data: str) -> str:
+    return re.sub(r"\b of \d+", "", data)
 
 
 def _in_short(value: Any) -> str:
@@ -468,7 +475,8 @@ def _warn_of_other_parameters(before: dict[str, str], now: dict[str, str]) -> No
 
 
 def _warn_of_other_data(before: dict[RoleId, str], now: dict[RoleId, str]) -> None:
-    changed = [role for role, data in now.items() if before.get(role, data) != data]
+    pairs = ((role, before.get(role, data), data) for role, data in now.items())
+    changed = [role for role, old, new in pairs if new not in (old, _drop_sizes(old)) and old != _drop_sizes(new)]
     if changed:
         role, more = changed[0], f" (and {len(changed) - 1} more)" if len(changed) > 1 else ""
         logger.warning(
