@@ -178,8 +178,6 @@ def test_profile_delivers_the_rates_of_the_manual(name: str) -> None:
         model = make_model(a=network_for(source, "a"), b=network_for(sink, "b"))
         size = int(mbps * 1e6 / 8 * 1_000)
         assert measure_arrivals(model, [(0, "a", "b", size)]) == [pytest.approx(1_000, rel=0.01)]
-    if name == "satellite":
-        pytest.xfail("a link redials while a piece takes longer than 5 s")
     size = 4_000_000 if rates[2] < 50 else 24_000_000
     assert size * 8e-6 / measure_sending(name, name, size) == pytest.approx(rates[2], rel=0.1)
 

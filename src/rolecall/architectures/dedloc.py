@@ -25,9 +25,10 @@ from rolecall.architectures.base.collectives_parts import PartReducer, refer_to_
 from rolecall.architectures.base.matchmaking import NEAR_S, JoinRequest
 from rolecall.architectures.base.options import BuilderParameters
 from rolecall.architectures.base.peers import Common, peers_app
-from rolecall.architectures.base.ranges import check_at_least
+from rolecall.architectures.base.ranges import check_at_least, warn_of_no_effect
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.core.ids import expand_range
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
@@ -212,6 +213,10 @@ def app(
         parameters=parameters,
         unused=["local_steps"],
     )
+    if len(bandwidths) > (count := len(expand_range(next(iter(built.nodes))))):
+        warn_of_no_effect(
+            "dedloc", f"bandwidths[{count}:]", f"there are only {count} workers", "Give at most one for each"
+        )
     if not helpers:
         return built
     nodes = f"helper[1-{len(helpers)}]"

@@ -29,6 +29,7 @@ from rolecall.architectures.base.host import is_lost, tolerates_losses
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.options import BuilderParameters, check_ranges
 from rolecall.architectures.base.peers import Common, Peer, peers_app
+from rolecall.architectures.base.ranges import warn_of_long_period
 from rolecall.architectures.base.tolerance import Tolerant, merging
 from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
@@ -252,6 +253,8 @@ def app(
             long for late workers. With a deadline, the run also continues without workers that are lost.
         common: see `rolecall.architectures.base.peers.Common`.
     """
+    if tau != 10:
+        warn_of_long_period("wagma", common.get("rounds", 150), "global average", tau=tau)
     parameters = BuilderParameters("wagma", rounds=150, lr=0.3)
     deadline = {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)
     group = rc.RoleSpec(GroupAggregator, parameters.refer(size=size) | deadline)
