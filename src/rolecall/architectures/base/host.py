@@ -8,7 +8,7 @@ from math import inf
 from typing import Any
 
 import rolecall as rc
-from rolecall.core.privacy_account import Release, Spending
+from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.learn import seed_for
 from rolecall.runtime.hosting.waits import OpenWait, explain_condition
 
@@ -72,7 +72,7 @@ def get_work_ahead_check(role: rc.Role) -> Callable[[], bool]:
     return check
 
 
-async def record_release(role: rc.Role, release: Release, lost_rounds: int) -> Spending:
+async def record_release(role: rc.Role, release: PrivacyRelease, lost_rounds: int) -> Spending:
     """Return what a role has spent with a release, once the conductor has it in the privacy ledger."""
     spending: Spending = await _get_host(role).node.native.role.record_release(release, lost_rounds)
     return spending
