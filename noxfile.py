@@ -48,6 +48,12 @@ SMOKE_TESTS = (
 """The tests that depend most on the version and the build of Python."""
 PORTABILITY_OPTIONS = ("--numprocesses=logical", "--dist=loadfile", "--timeout=120")
 """The timeout is long because, in a new environment, the first test that imports a library also compiles it."""
+GPU_TESTS = (
+    "tests/gpu",
+    "tests/learn/pytorch",
+    "tests/learn/privacy/test_differential_privacy.py",
+    "tests/learn/data/test_batches_of_parts.py",
+)
 PARALLEL = ("--numprocesses=logical", "--dist=loadfile", "--durations=20")
 
 
@@ -136,6 +142,13 @@ def tests(session: nox.Session) -> None:
 def integration(session: nox.Session) -> None:
     """Run the tests that need processes, containers, a browser or pretrained models."""
     developers(session).run("python", "-m", "pytest", *PARALLEL, "-m", "integration", *session.posargs)
+
+
+@nox.session
+def gpu(session: nox.Session) -> None:
+    """Run the tests of PyTorch on an emulated GPU, which needs processes of its own."""
+    options = ("-p", "tests.on_emulated_gpu", "-m", "not integration", *PARALLEL)
+    developers(session).run("python", "-m", "pytest", *options, *(session.posargs or GPU_TESTS))
 
 
 @nox.session

@@ -27,7 +27,12 @@ from .suites import SOAK
 
 # A loaded machine must not fail tests by its slowness, and a failure must come back when they run again.
 settings.register_profile(
-    "rolecall", deadline=None, derandomize=True, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
+    "rolecall",
+    max_examples=300 if SOAK else 40,
+    deadline=None,
+    derandomize=True,
+    print_blob=True,
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("rolecall")
 

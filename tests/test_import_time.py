@@ -14,6 +14,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 HEAVY = {"torch", "matplotlib", "sklearn", "networkx", "scipy", "pandas"}
 RUNS = 5
 

@@ -120,6 +120,7 @@ def logged(events):
     return metric["total"], metric["shared"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("engine", ["local", "sim"])
 def test_local_and_sim_need_no_unix(rolecall_on, engine):
     code, events = rolecall_on(WINDOWS, "run", "hello.py", "--engine", engine)
@@ -127,6 +128,7 @@ def test_local_and_sim_need_no_unix(rolecall_on, engine):
     assert logged(events) == (2**20, False)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("option", "problem"), [("--engine=processes", "cannot fork processes"), ("--detach", "cannot detach")]
 )
@@ -135,6 +137,7 @@ def test_what_needs_unix_is_refused(rolecall_on, option, problem):
     assert code == 2 and problem in events[-1]["error"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("system", "shared"), [(CONDA, True), (MACOS, False)], ids=["conda", "macos"])
 def test_processes_run_and_survive_a_worker(rolecall_on, monkeypatch, system, shared):
     monkeypatch.setenv("KILL_WORKER", "1")
@@ -143,6 +146,7 @@ def test_processes_run_and_survive_a_worker(rolecall_on, monkeypatch, system, sh
     assert logged(events) == (2**20, shared)
 
 
+@pytest.mark.integration
 def test_doctor_says_what_a_system_lacks_and_what_does_not_load(rolecall_on, tmp_path):
     for package in ("torch", "sklearn", "pandas", "pyarrow", "matplotlib", "mlflow", "wandb"):
         (tmp_path / f"{package}.py").write_text("raise OSError('built for another processor')")
@@ -153,6 +157,7 @@ def test_doctor_says_what_a_system_lacks_and_what_does_not_load(rolecall_on, tmp
     assert "built for another processor" in found["matplotlib"]["detail"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("system", "engine", "problem"),
     [
@@ -166,12 +171,14 @@ def test_a_missing_extra_is_told_from_a_broken_one(rolecall_on, system, engine, 
     assert code == 4 and problem in events[-1]["error"]
 
 
+@pytest.mark.integration
 def test_the_demo_says_why_torch_does_not_load(rolecall_on, tmp_path):
     (tmp_path / "torch.py").write_text("raise OSError('built for another processor')")
     code, events = rolecall_on("", "demo")
     assert code == 4 and "does not load (OSError: built for another processor)" in events[-1]["error"]
 
 
+@pytest.mark.integration
 def test_a_process_has_ended_before_its_parent_waits_for_it():
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         assert not has_ended(child.pid)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 VERIFY = ("-m", "pyright", "--verifytypes", "rolecall", "--ignoreexternal", "--outputjson")
 
 

@@ -22,12 +22,14 @@ def output_of(*command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.integration
 def test_as_a_program_it_prints_what_its_page_shows() -> None:
     shown = re.search(rf"^\$ python {APP}\n(.*?)```", PAGE, re.MULTILINE | re.DOTALL)
     assert shown is not None
     assert output_of(APP) == shown[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("check", [[], ["--check"]])
 def test_as_an_application_it_logs_the_same(tmp_path: Path, check: list[str]) -> None:
     output = output_of("-c", COMMAND, "run", APP, "--format", "jsonl", "--runs-dir", str(tmp_path), *check)

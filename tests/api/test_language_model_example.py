@@ -10,7 +10,11 @@ import pytest
 
 import rolecall as rc
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timeout(600),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
 
 
 def test_both_engines_give_one_model_with_the_loss_that_plain_torch_measures(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,12 +86,14 @@ def run_script(directory: Path, text: str, *arguments: str) -> subprocess.Comple
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.integration
 def test_a_script_runs_as_it_stands_with_its_own_objects(tmp_path: Path) -> None:
     text = f"{SCRIPT}STEPS = 3\n{RUN.format(engine='local')}{RUN.format(engine='sim')}"
     ran = run_script(tmp_path, text, "--lr", "0.5")
     assert ran.stdout.splitlines() == ["the script begins", *["Trained(lr=0.5, steps=3) of this class"] * 2], ran.stderr
 
 
+@pytest.mark.integration
 def test_processes_import_the_script_with_its_arguments(tmp_path: Path) -> None:
     ran = run_script(tmp_path, f"{SCRIPT}\n{GUARDED.format(engine='processes')}", "--lr", "0.5")
     assert ran.stdout.splitlines()[-1] == "Trained(lr=0.5, steps=1) of this class", ran.stderr
@@ -111,6 +113,7 @@ def test_a_node_imports_a_script_again_for_a_run_with_other_arguments(
     assert found[0] is found[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("call", ["rc.run_sync(app, engine={!r})", "asyncio.run(rc.run(app, engine={!r}))"])
 @pytest.mark.parametrize("engine", ["processes", "nodes"])
 def test_a_script_without_a_main_guard_is_told_what_to_write(tmp_path: Path, call: str, engine: str) -> None:
@@ -123,6 +126,7 @@ def test_a_script_without_a_main_guard_is_told_what_to_write(tmp_path: Path, cal
     )
 
 
+@pytest.mark.integration
 def test_a_guard_that_does_not_keep_others_from_running_is_noticed_by_them(tmp_path: Path) -> None:
     ran = run_script(tmp_path, f"{SCRIPT}\nif True:\n    rc.run_sync(app, engine='processes')\n")
     assert "module my_run: it starts a run when it is imported, as nodes do. Put what a script does under" in ran.stderr
@@ -184,6 +188,7 @@ def test_directories_are_searched_first(tmp_path: Path, monkeypatch: pytest.Monk
     del sys.modules["small_search"]
 
 
+@pytest.mark.integration
 def test_a_file_in_a_package_imports_what_is_beside_it_as_python_does(tmp_path: Path) -> None:
     package = tmp_path / "beside"
     package.mkdir()

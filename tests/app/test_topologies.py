@@ -85,6 +85,7 @@ def test_seeds_give_different_graphs_and_each_seed_the_same() -> None:
     assert graphs[3] == neighbours("regular(4)", MEMBERS, 3)
 
 
+@pytest.mark.integration
 def test_another_process_with_other_hashes_draws_the_same_graph() -> None:
     specs = ["regular(4)", "small-world(4, 0.3)", "random(0.4)"]
     code = f"from rolecall.app.topologies import neighbours\nprint([neighbours(s, {MEMBERS}, 5) for s in {specs}])"

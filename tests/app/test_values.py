@@ -86,6 +86,7 @@ def test_random_values_differ_by_key_role_and_seed() -> None:
     assert len(set(found)) == len(found)
 
 
+@pytest.mark.integration
 def test_random_values_are_the_same_in_another_process() -> None:
     code = (
         "from rolecall.app.values import ValueScope, resolved\nfrom rolecall.app.spec import SourceMap\n"

@@ -21,6 +21,7 @@ sys.exit(f"loaded {sorted(heavy)}" if heavy else 0)
 """
 
 
+@pytest.mark.integration
 def test_help_loads_nothing_heavy() -> None:
     done = subprocess.run([sys.executable, "-c", LOADED], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -87,6 +88,7 @@ def test_odd_arguments_are_named(
     assert "did not expect" not in done.err
 
 
+@pytest.mark.integration
 def test_a_terminal_that_lacks_a_character_gets_its_code() -> None:
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
     words = [sys.executable, "-m", "rolecall", "run", "größe.yaml", "--format", "jsonl"]

@@ -29,6 +29,7 @@ def results(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir() if "-seed" in path.name)
 
 
+@pytest.mark.integration
 def test_a_table_the_numbers_and_a_figure_that_are_not_made_twice(rolecall: Rolecall, tmp_path: Path) -> None:
     command = ("compare", "fedavg", "gossip", *TINY, "--seeds", "1", "--jobs", "2", "--out", tmp_path)
     done = rolecall(*command)
@@ -51,6 +52,7 @@ def test_a_table_the_numbers_and_a_figure_that_are_not_made_twice(rolecall: Role
     assert [(tmp_path / name).stat().st_mtime_ns for name in kept] == before
 
 
+@pytest.mark.integration
 def test_variations_are_told_apart_and_the_rest_fits_the_data(rolecall: Rolecall, tmp_path: Path) -> None:
     small = ("--dataset", "digits", "--clients", "5", "--rounds", "3")
     command = ("compare", "fedavg", *small, "--vary", "fraction=0.2,0.4", "--seeds", "3,", "--jobs", "2")
@@ -65,6 +67,7 @@ def test_variations_are_told_apart_and_the_rest_fits_the_data(rolecall: Rolecall
     assert {event["seed"] for event in done.of("point")} == {3}
 
 
+@pytest.mark.integration
 def test_a_run_that_fails(rolecall: Rolecall, tmp_path: Path) -> None:
     done = rolecall("compare", "fedavg", *TINY, "--lr", "1e30", "--out", tmp_path, "--format", "jsonl", "--debug")
     assert done.code == 1
@@ -74,6 +77,7 @@ def test_a_run_that_fails(rolecall: Rolecall, tmp_path: Path) -> None:
     assert results(tmp_path) == []
 
 
+@pytest.mark.integration
 def test_another_data_set_where_its_files_are(
     rolecall: Rolecall, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,6 +93,7 @@ def test_another_data_set_where_its_files_are(
     assert done.of("compared")[0]["samples"] >= 3 * 0.4 * 20
 
 
+@pytest.mark.integration
 def test_ctrl_c_keeps_what_is_done(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "rolecall", "compare", "fedavg", *TINY, "--seeds", "50", "--format"]
     process = subprocess.Popen(
@@ -168,6 +173,7 @@ def app(model, data, **options):
 """
 
 
+@pytest.mark.integration
 def test_a_file_a_codec_of_ones_own_and_the_best_of_a_sweep(
     rolecall: Rolecall, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

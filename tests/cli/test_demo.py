@@ -71,6 +71,7 @@ def test_an_architecture_is_worth_more_than_its_nodes_alone(rolecall: Rolecall, 
     assert time.process_time() - began_s < CPU_S
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_two_processes_give_the_same_lines_and_every_engine_and_seam_the_same_parameters(
     rolecall: Rolecall, tmp_path: Path

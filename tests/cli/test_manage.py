@@ -94,6 +94,7 @@ def adding(state: Path) -> Iterator[dict[str, Any]]:
 # ------------------------------------------------------------------------------------------ what there is
 
 
+@pytest.mark.integration
 def test_runs_are_listed(rolecall: Rolecall, adding: dict[str, Any]) -> None:
     [row] = rolecall("ps", "--format", "jsonl").of("run")
     assert row.pop("up_s") > 0
@@ -194,6 +195,7 @@ def test_relationships_are_made_to_name_others(rolecall: Rolecall, adding: dict[
     assert rolecall("stop", "n1/relating").code == 0
 
 
+@pytest.mark.integration
 def test_the_log_is_followed_until_nobody_reads(rolecall: Rolecall, adding: dict[str, Any]) -> None:
     words = [sys.executable, "-m", "rolecall", "logs", "n2", "-f", "-n", "0"]
     rolecall("call", "n2/adder", "add", "numbers=[1]")
@@ -233,6 +235,7 @@ def test_roles_move_and_are_found_where_they_are(rolecall: Rolecall, adding: dic
     assert rolecall("stop", "n1/resident").code == 0
 
 
+@pytest.mark.integration
 def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Rolecall, state: Path) -> None:
     run = detached(state, application(state, name="offloading", spare={"join": "later", "engine": "local"}))
     try:
@@ -291,6 +294,7 @@ def test_what_cannot_be_done_is_told(
 # ------------------------------------------------------------------------------------------ beginnings and ends
 
 
+@pytest.mark.integration
 def test_a_run_is_stopped_in_good_order(rolecall: Rolecall, state: Path, adding: dict[str, Any]) -> None:
     run = detached(state, application(state, name="brief"), "--engine", "processes", "--seed", "0")
     ambiguous = rolecall("status", "n1")
@@ -307,6 +311,7 @@ def test_a_run_is_stopped_in_good_order(rolecall: Rolecall, state: Path, adding:
     assert (last["event"], last["terminal"]) == ("finished", True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("class_", "engine", "problem", "code"),
     [
@@ -327,6 +332,7 @@ def test_a_detached_run_that_cannot_begin_says_why(
     assert (last["terminal"], last["exit_code"]) == (True, code)
 
 
+@pytest.mark.integration
 def test_a_run_that_cannot_be_controlled_is_detached_too(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (state / "file").touch()
     for engine, directory in (("sim", state / "state"), ("local", state / "file")):
@@ -337,6 +343,7 @@ def test_a_run_that_cannot_be_controlled_is_detached_too(state: Path, monkeypatc
         os.kill(run["pid"], signal.SIGKILL)
 
 
+@pytest.mark.integration
 def test_ctrl_c_ends_a_run_that_is_being_detached(state: Path) -> None:
     path = state / "slow.py"
     path.write_text("import os, time\nprint(os.getpid(), flush=True)\ntime.sleep(60)\n")
@@ -399,6 +406,7 @@ def edge(state: Path, tmp_path: Path) -> Iterator[tuple[subprocess.Popen[str], s
         process.kill()
 
 
+@pytest.mark.integration
 def test_a_node_is_controlled_too(
     rolecall: Rolecall, edge: tuple[subprocess.Popen[str], str, Path], tmp_path: Path
 ) -> None:
@@ -421,6 +429,7 @@ def test_a_node_is_controlled_too(
     assert (events[0], events[-1]) == ("begin", "end")
 
 
+@pytest.mark.integration
 def test_roles_are_assigned_to_nodes_of_a_run_only(
     rolecall: Rolecall, edge: tuple[subprocess.Popen[str], str, Path], state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -436,6 +445,7 @@ def test_roles_are_assigned_to_nodes_of_a_run_only(
     assert rolecall(*words).code == 0
 
 
+@pytest.mark.integration
 def test_a_run_on_nodes_is_controlled_at_either_end(
     rolecall: Rolecall, edge: tuple[subprocess.Popen[str], str, Path], state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -459,6 +469,7 @@ def test_a_run_on_nodes_is_controlled_at_either_end(
         assert f"info     {said}\n" in log
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_a_large_run_is_found_and_its_dormant_nodes_stay_closed(
     rolecall: Rolecall, tmp_path: Path, monkeypatch

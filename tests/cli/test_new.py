@@ -16,6 +16,7 @@ SOME_PROJECTS = [("fedavg", "torch"), ("dpsgd", "numpy"), ("ssp", "numpy")]
 FILES = ["README.md", "app.py", "data.py", "model.py", "pytest.ini", "roles.py", "test_app.py"]
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(180)
 @pytest.mark.may_block("it waits for another process")
 @pytest.mark.parametrize(("like", "library"), ALL_PROJECTS if SOAK else SOME_PROJECTS)
@@ -78,6 +79,7 @@ def test_an_unknown_kind_names_the_known_ones(rolecall, tmp_path):
     assert all(kind in done.err for kind in KINDS)
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(180)
 @pytest.mark.may_block("it waits for another process")
 def test_seeds_change_the_initial_weights_and_clipping_spares_statistics(rolecall, tmp_path):

@@ -58,6 +58,7 @@ def command(*arguments: str) -> subprocess.Popen[str]:
 # ------------------------------------------------------------------------------------------ a node that runs
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_says_where_it_listens_and_ends_when_it_is_told(secret_file: Path, how: signal.Signals) -> None:
     with command("a", "--listen", "127.0.0.1:0", "--secret-file", str(secret_file)) as node:
@@ -72,6 +73,7 @@ def test_a_node_says_where_it_listens_and_ends_when_it_is_told(secret_file: Path
     assert "Stopping gracefully" in err
 
 
+@pytest.mark.integration
 def test_programs_get_json_lines_and_the_last_is_terminal(certs: Path) -> None:
     with command("a", "--listen", "127.0.0.1:0", "--certs", str(certs), "--format", "jsonl") as node:
         assert node.stdout is not None
@@ -85,6 +87,7 @@ def test_programs_get_json_lines_and_the_last_is_terminal(certs: Path) -> None:
     assert [json.loads(line) for line in out.splitlines()] == [{"event": "finished", "terminal": True, "status": "ok"}]
 
 
+@pytest.mark.integration
 def test_with_certificates_it_may_listen_for_other_machines(certs: Path) -> None:
     with command("a", "--listen", "0.0.0.0:0", "--certs", str(certs)) as node:
         assert node.stdout is not None
@@ -107,6 +110,7 @@ def free_ports() -> int:
                 return port
 
 
+@pytest.mark.integration
 def test_several_in_one_process_have_a_port_and_an_end_of_their_own(rolecall: Rolecall, secret_file: Path) -> None:
     port = free_ports()
     log = secret_file.with_name("audit.jsonl")

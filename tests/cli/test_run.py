@@ -145,6 +145,7 @@ def test_warnings_alone_are_shown_unless_more_is_asked_for(run: Run, tmp_path: P
     assert "was asked" not in done.out
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("closed", [">&-", "<&- >&- 2>&-"])
 def test_closed_standard_streams(closed: str, tmp_path: Path) -> None:
     words = ["-m", "rolecall", "run", str(application(tmp_path)), "--engine", "processes", "--runs-dir", "runs"]
@@ -307,6 +308,7 @@ def test_ctrl_c_twice_aborts(run: Run, tmp_path: Path, monkeypatch: pytest.Monke
     assert not (only_run(tmp_path) / "model.safetensors").exists()
 
 
+@pytest.mark.integration
 def test_a_reader_that_goes_away_stops_the_run(tmp_path: Path) -> None:
     path = application(tmp_path, role={"options": {"rounds": 1_000_000}})
     command = [sys.executable, "-c", "import sys; from rolecall.cli import main; sys.exit(main())"]
@@ -340,6 +342,7 @@ def test_without_matplotlib_there_is_a_hint_and_no_plot(
     assert done.err.endswith("pip install 'rolecall[plots]'\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("rounds", "state"), [(500, "Counter"), (2, "Heavy")])
 def test_a_run_that_can_be_recorded_no_longer_is_an_error_that_names_its_directory(
     tmp_path: Path, rounds: int, state: str

@@ -38,6 +38,7 @@ def until(condition):
     pytest.fail("the condition never held")
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_the_commands_reach_a_run_that_a_script_started(rolecall, script):
     def ask(*words):

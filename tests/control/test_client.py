@@ -233,6 +233,7 @@ async def test_a_service_that_goes_away_is_noticed(deployed: Deployment) -> None
             await client.call("n1/node", "status")
 
 
+@pytest.mark.integration
 def test_it_takes_no_time_until_somebody_comes() -> None:
     """What opens the port imports neither gRPC nor betterproto."""
     code = "import sys, rolecall.control.server; print(*[n for n in ('grpclib', 'betterproto') if n in sys.modules])"

@@ -57,6 +57,7 @@ def ended() -> int:
     return child.pid
 
 
+@pytest.mark.integration
 def test_the_records_of_what_has_ended_are_removed() -> None:
     recycled = structs.replace(record("recycled"), born="long ago")
     with publish(structs.replace(record("killed"), pid=ended())) as one, publish(recycled) as two:
@@ -65,6 +66,7 @@ def test_the_records_of_what_has_ended_are_removed() -> None:
         assert not two.exists()
 
 
+@pytest.mark.integration
 def test_files_of_others_stay(state: Path) -> None:
     with publish(structs.replace(record("killed"), pid=ended())) as path:
         content = path.read_bytes()
@@ -75,6 +77,7 @@ def test_files_of_others_stay(state: Path) -> None:
     assert {path.name: path.read_bytes() for path in state.iterdir()} == others
 
 
+@pytest.mark.integration
 def test_a_record_that_cannot_be_judged_here_stays() -> None:
     """Its process may live in a container, or on another machine that shares the directory."""
     elsewhere = structs.replace(record("contained"), pid=ended(), machine="another boot pid:[1]")

@@ -13,6 +13,8 @@ from rolecall.app.resolution import Deployment
 
 from .served import served
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 
 CLIENT = """

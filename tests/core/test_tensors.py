@@ -189,6 +189,7 @@ class TestTorch:
         with pytest.raises(WrongType, match="expected a dense tensor"):
             Tensors({"x": torch.eye(2).to_sparse()})
 
+    @pytest.mark.integration
     def test_is_not_imported_unasked(self) -> None:
         code = (
             "import sys; from rolecall.core.tensors import Tensors; import numpy as np; "

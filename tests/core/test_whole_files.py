@@ -99,6 +99,7 @@ def test_a_reader_sees_all_of_the_old_or_all_of_the_new(path: Path) -> None:
     assert path.read_bytes() == bytes(3 << 16)
 
 
+@pytest.mark.integration
 def test_a_process_that_dies_while_it_writes_leaves_the_old_file(path: Path) -> None:
     path.write_bytes(b"old")
     code = (

@@ -70,6 +70,7 @@ def test_without_the_token_only_the_files_of_the_page_are_served(simulated):
         assert {request(url, path)[0] for path in ("/../server.py", "/metrics.jsonl")} == {404}
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_the_command_shows_the_newest_run_and_ends_on_ctrl_c(tmp_path):
     for name in ("20250102-000000-new", "20250101-000000-old"):
@@ -107,6 +108,7 @@ def test_without_aiohttp_the_extra_is_named_before_a_run_starts(tmp_path, capsys
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_a_finished_run_is_served_without_importing_the_runtime(simulated):
     command = [sys.executable, "-X", "importtime", "-m", "rolecall", "dashboard", simulated]

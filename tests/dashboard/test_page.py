@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 
 from tests.dashboard.scenes import CHROMIUM, ROOT, LiveRun, append_metrics, launch_browser, serve, write_fedavg
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
 RELEASED = [ROOT / "tests" / "released" / release / "run" for release in ("c2b6e31", "ccf39ca")]
 # Returns the labels of a drawing that cover one another or leave it. Boxes would not do for rotated labels, so points

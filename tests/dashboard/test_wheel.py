@@ -12,6 +12,8 @@ import pytest
 from tests.conftest import SOAK
 from tests.dashboard.scenes import ROOT, request
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.timeout(120)
 def test_the_wheel_has_the_page_and_the_templates(tmp_path):

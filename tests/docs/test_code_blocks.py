@@ -38,9 +38,9 @@ ROOT = Path(__file__).parents[2]
 PAGES = [
     page
     for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-    if page.exists()
-    and page.name != "containers.md"  # test_containers.py, which has an engine, runs that one
+    if page.exists() and page.name != "containers.md"  # test_containers.py, which has an engine, runs that one
 ]
+WITH_PROCESSES = ("managing.md", "comparing.md", "deploy.md")
 DIRECTIVES = {"not run", "file", "exits", "raises"}
 FENCE = re.compile(r"^(?P<indent> *)```(?P<language>\w*)[^\n]*$")
 DIRECTIVE = re.compile(r"^ *<!-- *(?P<name>[a-z ]+?) *: *(?P<value>.*?) *-->\s*$")
@@ -187,12 +187,18 @@ def run_page(path: Path, text: str, directory: Path) -> None:
             del sys.modules[page.module.__name__]
 
 
+def mark_page(page):
+    marks = [pytest.mark.integration] if page.name in WITH_PROCESSES else []
+    return pytest.param(page, id=str(page.relative_to(ROOT)), marks=marks)
+
+
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", PAGES, ids=[str(page.relative_to(ROOT)) for page in PAGES])
+@pytest.mark.parametrize("page", [mark_page(page) for page in PAGES])
 def test_blocks_run(page: Path, surrounding: Path, reaping: None) -> None:
     run_page(page, page.read_text(), surrounding)
 
 
+@pytest.mark.integration
 def test_the_program_of_the_readme_runs_as_it_stands(tmp_path: Path) -> None:
     [program] = [block for block in read_blocks((ROOT / "README.md").read_text()) if "file" in block.directives]
     (tmp_path / program.directives["file"]).write_text(program.text)

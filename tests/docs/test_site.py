@@ -32,7 +32,7 @@ SEARCHES = {
     "out of memory": "reference/errors",
 }
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 
 @pytest.fixture(scope="module")

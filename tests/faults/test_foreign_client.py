@@ -13,6 +13,8 @@ import pytest
 
 import rolecall as rc
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 CLIENT = Path(__file__).with_name("foreign_client.py")
 

@@ -18,6 +18,8 @@ import pytest
 
 import rolecall as rc
 
+pytestmark = pytest.mark.integration
+
 VICTIM = Path(__file__).with_name("victim.py")
 _spec = importlib.util.spec_from_file_location("victim", VICTIM)
 assert _spec is not None and _spec.loader is not None

@@ -165,6 +165,7 @@ async def test_a_move_is_recorded_and_the_role_computes_on_its_new_node(tmp_path
     assert places == {"client1": 1, "client2": ROUNDS - 1}
 
 
+@pytest.mark.integration
 def test_a_killed_node_and_its_restart_are_recorded(tmp_path):
     roles = {"a": {"role": rc.RoleSpec(Crashing, {"marker": str(tmp_path / "marker")})}}
     app = rc.App(name="crash", nodes={"a": rc.NodeSpec()}, roles=roles)

@@ -95,6 +95,7 @@ def test_a_tracker_goes_on_after_an_error(tmp_path: Path, monkeypatch: pytest.Mo
     assert (run.info.status, run.data.metrics) == ("FINISHED", {KEY: 0.5})
 
 
+@pytest.mark.integration
 def test_wandb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("wandb")
     monkeypatch.chdir(tmp_path)

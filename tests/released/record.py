@@ -125,7 +125,7 @@ def record_files(commit, out):
     next(path for path in Path("runs").iterdir() if not path.is_symlink()).rename("run")
     shutil.rmtree("runs")
     Path("run", "curve.png").unlink(missing_ok=True)
-    for path in (*Path("run").glob("*.json"), Path("run", "app.yaml")):  # the paths of this machine mean nothing elsewhere
+    for path in (*Path("run").glob("*.json"), Path("run", "app.yaml")):  # local paths mean nothing elsewhere
         path.write_text(path.read_text().replace(str(out), ".."))
     if is_later:
         record_exports(out)

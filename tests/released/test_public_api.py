@@ -89,9 +89,11 @@ def read_data(index):
 
 
 @pytest.mark.parametrize("module", sorted(ARCHITECTURES))
-def test_a_saved_application_has_public_paths(module, tmp_path):
+def test_a_saved_application_loads_and_has_public_paths(module, tmp_path):
     builder = importlib.import_module(module).app
     samples = ArrayDataset(np.zeros((40, 2), np.float32), np.arange(40) % 2)
+    rc.save(builder(make_model, "digits"), tmp_path / "app.yaml")
+    assert rc.load(tmp_path / "app.yaml").roles
     for data in ("digits", read_data, samples, [samples] * 10):
         app = builder(make_model, data)
         for form in (app, rc.expand(app)):
@@ -99,13 +101,6 @@ def test_a_saved_application_has_public_paths(module, tmp_path):
             paths = set(paths_in((tmp_path / "app.yaml").read_text()))
             assert "rolecall.architectures.base:made_model" in paths
             assert sorted(path for path in paths if not is_public(path)) == []
-
-
-@pytest.mark.parametrize("module", sorted(ARCHITECTURES))
-def test_an_application_with_default_options_loads_from_its_file(module, tmp_path):
-    rc.save(importlib.import_module(module).app(make_model, "digits"), tmp_path / "app.yaml")
-    assert "$live" not in (tmp_path / "app.yaml").read_text()
-    assert rc.load(tmp_path / "app.yaml").roles
 
 
 def test_only_internal_paths_of_rolecall_are_shortened():

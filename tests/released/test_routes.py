@@ -49,6 +49,7 @@ def serve(monkeypatch):
     return serve
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("secret", [b"s" * 32, None], ids=["secret", "no secret"])
 async def test_a_client_generated_from_the_old_proto_uses_every_route(compiled, serve, secret):

@@ -77,6 +77,7 @@ def verify_messages(request: Any, tmp_path_factory: pytest.TempPathFactory) -> t
     return request.param, CHECKERS[request.param](copies + OTHERS)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("case", CASES, ids=[case.stem for case in CASES])
 def test_what_is_marked_is_reported_and_nothing_else(verify_messages: tuple[str, Reports], case: Path) -> None:
     checker, reports = verify_messages
@@ -84,6 +85,7 @@ def test_what_is_marked_is_reported_and_nothing_else(verify_messages: tuple[str,
     assert found == marks(case, checker)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("file", OTHERS, ids=[str(file.relative_to(ROOT)) for file in OTHERS])
 def test_what_users_read_has_no_errors(verify_messages: tuple[str, Reports], file: Path) -> None:
     assert {line: codes for (name, line), codes in verify_messages[1].items() if name == file.name} == {}

@@ -23,6 +23,7 @@ SECRET = new_secret()
 # --------------------------------------------------------------------------------------------- generated code
 
 
+@pytest.mark.integration
 def test_the_generated_code_is_what_the_protos_say(tmp_path: Path) -> None:
     spec = importlib.util.spec_from_file_location("generate", ROOT / "protos" / "generate.py")
     assert spec is not None and spec.loader is not None
@@ -78,6 +79,7 @@ def stock(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.integration
 async def test_a_client_in_another_language_is_linked(stock: Path) -> None:
     me = NodeIdentity("a", 7)
     async with LinkManager(me, secret=SECRET, on_link=lambda link: None, on_lost=lambda peer, why: None) as manager:

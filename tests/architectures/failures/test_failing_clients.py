@@ -272,6 +272,7 @@ def on_digits(role_class: str, *clients: str) -> rc.App:
     return with_class(app, f"failing_roles:{role_class}", *clients, role="trainer")
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("roles")
 def test_a_client_whose_process_is_killed_is_left_out() -> None:
     history = rc.run_sync(on_digits("Killed", "client2"), engine="processes", workers="each")
@@ -280,6 +281,7 @@ def test_a_client_whose_process_is_killed_is_left_out() -> None:
     assert history.curve("clients") == [(1, 3), (2, 2), (3, 2)]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("roles")
 def test_the_traceback_comes_from_the_process_of_the_first_client() -> None:
     with pytest.raises(rc.errors.ApplicationFailed, match=r"client\d/trainer and \d more: KeyError: .*label") as caught:
@@ -287,6 +289,7 @@ def test_the_traceback_comes_from_the_process_of_the_first_client() -> None:
     assert 'raise KeyError("label")' in "".join(traceback.format_exception(caught.value))
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("roles")
 def test_the_others_go_on_without_a_node_whose_process_is_killed() -> None:
     app = gossip.app(MLP, "digits", nodes=3, topology="complete", rounds=20, test_every=20, seed=7)

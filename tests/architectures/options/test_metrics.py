@@ -51,6 +51,7 @@ class Reading(fedavg.Aggregator):
         return await super().aggregate(updates, params)
 
 
+@pytest.mark.integration
 def test_an_update_with_fields_of_its_own_arrives_in_another_process() -> None:
     app = fedavg.app(regression(), shares(2), rounds=2, trainer=PlacedTrainer, aggregator=Reading, seed=1)
     history = rc.run_sync(app, engine="processes")

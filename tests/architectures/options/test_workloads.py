@@ -91,6 +91,7 @@ def test_a_function_reads_the_data_of_each_client(engine: str) -> None:
     assert own.digest == given.digest
 
 
+@pytest.mark.integration
 def test_transforms_draw_anew_each_time_and_from_the_seed() -> None:
     torch.manual_seed(1)
     before = torch.random.get_rng_state()

@@ -82,6 +82,7 @@ def pairs(round, ids, rng):
     return rng.permutation(len(ids)).reshape(-1, 2)
 
 
+@pytest.mark.integration
 def test_every_process_draws_the_same_graphs():
     app = dpsgd.app(MODEL, shares(4), topology=pairs, sharing="topk(0.5)", **QUICK)
     assert rc.run_sync(app, engine="processes").digest == rc.run_sync(app, engine="sim").digest

@@ -19,6 +19,7 @@ from rolecall.core.records import LogLine, Metric, Record
 from rolecall.learn import ArrayDataset
 from tests.architectures.kinds import butterfly_allreduce, ring_allreduce, tree_allreduce
 from tests.architectures.small import MODEL, SEED, assert_same, models, shares, wider, with_class, with_model
+from tests.conftest import SOAK
 
 QUICK: dict[str, Any] = {"rounds": 8, "batch_size": 4, "lr": 0.2, "seed": SEED}
 
@@ -160,7 +161,7 @@ def rounds(history: rc.History) -> Mapping[str, int]:
 
 
 @pytest.mark.parametrize("module", [gossip, adpsgd, dpsgd])
-@pytest.mark.simulation(seeds=2)
+@pytest.mark.simulation(seeds=5 if SOAK else 1)
 async def test_the_others_go_on_without_a_node_that_crashes(sim_seed: int, module: ModuleType) -> None:
     app = module.app(MODEL, shares(4), topology="complete", **{**QUICK, "rounds": 30})
     async with rc.simulation(replace(app, on_failure="continue"), seed=sim_seed, heartbeat_timeout_s=2.0) as sim:
@@ -172,7 +173,7 @@ async def test_the_others_go_on_without_a_node_that_crashes(sim_seed: int, modul
 
 
 @pytest.mark.parametrize("module", [gossip, adpsgd, dpsgd, wagma, ring_allreduce])
-@pytest.mark.simulation(seeds=2)
+@pytest.mark.simulation(seeds=5 if SOAK else 1)
 async def test_a_partition_that_heals_holds_nobody_up_for_good(sim_seed: int, module: ModuleType) -> None:
     app = module.app(MODEL, shares(4), **{**QUICK, "rounds": 20}, **on_a_ring(module))
     async with rc.simulation(app, seed=sim_seed) as sim:

@@ -31,6 +31,7 @@ def test_a_seed_gives_one_digest_and_another_seed_another(name: str) -> None:
     assert digests[0] == digests[1] != digests[2]
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", EXACT if SOAK else ("dpsgd",))
 def test_processes_give_the_digest_of_one_process(name: str) -> None:

@@ -421,6 +421,7 @@ async def test_roles_that_migrate_learn_the_same(options, sim_seed):
     assert len(set(moved)) >= 5
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_processes_give_the_result_of_the_simulation():
     app = build(2, **SEEDED[0])

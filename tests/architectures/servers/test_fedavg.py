@@ -173,6 +173,7 @@ def test_a_function_that_makes_a_module_is_called_twice_under_its_seed() -> None
     assert len(set(map(float, calls))) == 1
 
 
+@pytest.mark.integration
 def test_a_module_and_data_in_memory_travel_to_processes() -> None:
     from torch import nn
 

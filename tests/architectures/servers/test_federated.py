@@ -235,6 +235,7 @@ def test_fedprox_says_which_models_it_takes() -> None:
 # ---------------------------------------------------------------------------------------------- engines
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("build", [fedprox.app, fedsgd.app, hfl.app])
 def test_every_engine_gives_the_same_bits(build: Any) -> None:
     clients = {"clients": 2, "cells": 1} if build is hfl.app else {"clients": 2}

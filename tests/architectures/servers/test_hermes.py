@@ -265,6 +265,7 @@ async def test_its_roles_can_migrate():
     assert not logged(history, "left_out") and history.last("accuracy") > 0.8
 
 
+@pytest.mark.integration
 def test_it_finishes_on_processes():
     app = build(data=PARTS, data_server=True, upload="half", download="half", devices=None, network=None)
     history = rc.run_sync(app, engine="processes", workers=2)

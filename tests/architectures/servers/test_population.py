@@ -199,6 +199,7 @@ def test_a_large_population_gives_the_digest_of_a_small_application(tmp_path):
     assert run(4, checkpoints=tmp_path, resume="last").digest == whole.digest
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_dormant_clients_give_the_digest_of_eager_ones_on_every_engine():
     net = Net()

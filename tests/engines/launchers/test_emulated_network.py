@@ -8,6 +8,8 @@ import pytest
 
 import rolecall as rc
 
+pytestmark = pytest.mark.integration
+
 HERE = Path(__file__).parent
 WAN_RTT_S = 0.080
 APP = """

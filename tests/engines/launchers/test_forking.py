@@ -15,6 +15,8 @@ from rolecall.engines.launchers.fork.client import ForkServer
 from rolecall.engines.launchers.fork.server import Spawn
 from rolecall.engines.node.output import Output
 
+pytestmark = pytest.mark.integration
+
 
 class Process:
     """A forked process with its output."""

@@ -22,6 +22,8 @@ import pytest
 from rolecall.core.ids import expand_range
 from rolecall.wire.transport.certificates import create_authority, issue
 
+pytestmark = pytest.mark.integration
+
 EXAMPLE = Path(__file__).parents[3] / "examples" / "fedavg" / "app.yaml"
 NODES = ("server", "client[1-5]", "client[6-10]")
 """What runs on each machine."""

@@ -29,6 +29,8 @@ from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.transport.certificates import create_authority, issue
 from rolecall.wire.transport.identity import NodeIdentity, TlsFiles, Unreachable
 
+pytestmark = pytest.mark.integration
+
 HERE = Path(__file__).parent
 NAMES = ("n1", "n2", "n3")
 LONG_AGO = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)

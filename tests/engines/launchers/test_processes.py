@@ -31,6 +31,8 @@ from rolecall.core.errors import ApplicationFailed, ConfigError, NodeLost
 from rolecall.core.records import LogLine, Metric, Record, StatusChange
 from rolecall.engines.launchers import workers
 
+pytestmark = pytest.mark.integration
+
 HERE = Path(__file__).parent
 NAMES = ("server", "w1", "w2", "w3")
 

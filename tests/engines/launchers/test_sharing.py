@@ -25,6 +25,7 @@ def sharing() -> rc.App:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("switch", ["0", "1"])
 def test_what_processes_send_one_another_is_seen_without_a_copy(switch: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ROLECALL_SHARED_MEMORY", switch)

@@ -297,6 +297,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("transport", ["frames", "bytes"])
 def test_two_processes_have_the_same_accidents(tmp_path: Path, transport: str) -> None:
     (tmp_path / "faulty.py").write_text(FAULTY)

@@ -34,6 +34,7 @@ PartitionName=all Nodes=ALL Default=YES
 """
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.skipif(
         "ROLECALL_SOAK" not in os.environ or os.geteuid() != 0 or shutil.which("slurmctld") is None,
         reason="`nox -s soak` runs it, as root and with Debian's packages slurm-wlm and munge",

@@ -124,6 +124,7 @@ async def test_unless_its_specification_says_otherwise(engine: Runner, name: str
     assert len(lines) == 1 and lines[0].startswith("failed in main: ValueError: no luck in main")
 
 
+@pytest.mark.integration
 async def test_a_node_imports_what_its_operator_allows(engine: Runner) -> None:
     with pytest.raises(
         rc.errors.ApplicationFailed, match=r"node 'w1' does not import 'os:system', only .*managing_roles"
@@ -131,6 +132,7 @@ async def test_a_node_imports_what_its_operator_allows(engine: Runner) -> None:
         await engine(managing("Hirer", role="os:system"), "processes")
 
 
+@pytest.mark.integration
 async def test_a_class_of_one_process_does_not_travel(engine: Runner) -> None:
     history = await engine(managing("Picky"), "processes")
     assert history.returned["lead/lead.run"] == (
@@ -141,6 +143,7 @@ async def test_a_class_of_one_process_does_not_travel(engine: Runner) -> None:
     assert (await engine(managing("Picky"), "local")).returned["lead/lead.run"] == "assigned"
 
 
+@pytest.mark.integration
 async def test_nodes_say_whom_they_know(engine: Runner) -> None:
     history = await engine(managing("Census"), "processes")
     assert history.returned["lead/lead.run"] == [
@@ -157,6 +160,7 @@ async def test_others_may_not_assign(engine: Runner) -> None:
         await engine(app, "local")
 
 
+@pytest.mark.integration
 async def test_values_are_recorded_where_a_role_was_assigned(engine: Runner) -> None:
     records: list[Record] = []
     await engine(managing("Hirer"), "processes", observers=[records.append])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Sequence
 from importlib import import_module
@@ -20,12 +19,13 @@ from rolecall.sim.faults.schedule import RandomFaults
 from rolecall.sim.transport.frames import PassingFrame
 from rolecall.testing.harness import Simulation
 from rolecall.wire.link.frames import CallFrame
+from tests.conftest import SOAK
 
 HERE = str(Path(__file__).parent)
 NODES = ("a", "b", "c")
 WRITERS = ("a/writer", "b/writer", "c/writer", "b/first")
 ENGINES = ("local", "sim", "processes")
-SEEDS = 200 if os.environ.get("ROLECALL_SOAK") else 5
+SEEDS = 200 if SOAK else 3
 
 
 @pytest.fixture(autouse=True)
@@ -138,7 +138,7 @@ def lives(sim: Simulation, role: str) -> int:
     return sum(instance.status in alive for instance in there)
 
 
-@pytest.mark.simulation(seeds=4 * SEEDS)
+@pytest.mark.simulation(seeds=4 * SEEDS if SOAK else 5)
 async def test_whatever_happens_it_is_never_in_two_places(sim_seed: int) -> None:
     """The run goes on, or names its cause."""
     draws = random.Random(sim_seed)

@@ -268,6 +268,7 @@ def test_fedavg_is_undisturbed_by_the_death_of_its_server_at_any_moment(conducto
         assert history.curve("accuracy") == calm.curve("accuracy")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10 if SOAK else 1))
 @pytest.mark.may_block
 @pytest.mark.timeout(240)
@@ -309,6 +310,7 @@ async def test_a_repeated_round_is_charged_to_the_privacy_account():
     assert await epsilon(3, crash=True) == pytest.approx(await epsilon(4, crash=False))
 
 
+@pytest.mark.integration
 def test_the_command_lists_lost_nodes_and_what_was_done(tmp_path, monkeypatch):
     from rolecall.cli.commands import app as command
 

@@ -30,6 +30,7 @@ def test_is_what_scikit_learn_loads() -> None:
     assert sorted(map(tuple, ours.tolist())) == sorted(map(tuple, load_digits().data.tolist()))
 
 
+@pytest.mark.integration
 def test_does_not_import_scikit_learn() -> None:
     code = (
         "import sys; from rolecall.learn.data.sources import digits; digits('test'); sys.exit('sklearn' in sys.modules)"

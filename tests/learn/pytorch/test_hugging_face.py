@@ -96,6 +96,7 @@ def test_a_table_arrives_elsewhere_with_its_transform() -> None:
     assert unpacked(packed(plain))[3]["label"] == plain[3]["label"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("data", "says"),
     [

@@ -190,6 +190,7 @@ def by_name(module: Any, loader: Any, context: TrainingContext) -> dict[str, flo
     return {"largest": max(sizes), "batch_size": context.batch_size, "workers": loader.num_workers}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize("draw", [random.random, lambda: torch.rand(())])
 def test_a_loader_of_ones_own_keeps_its_batches_and_its_draws_come_from_the_seed(draw: Any, workers: int) -> None:
@@ -348,6 +349,7 @@ def test_a_curve_of_numbers_without_a_round_and_a_share_of_two_samples_say_what_
         rc.run_sync(fedavg.app(nn.Linear(2, 2), data, clients=2, rounds=1)).curve("trained", over="failures")
 
 
+@pytest.mark.integration
 def test_loader_workers_draw_other_numbers_in_each_step() -> None:
     def first(module: Any, loader: Any, context: TrainingContext) -> float:
         return next(iter(loader))["image"].sum().item()

@@ -132,6 +132,7 @@ def test_the_runs_seed_reaches_packaged_models_and_those_that_a_factory_construc
     assert first_weights(model, 1) != first_weights(model, 2) == first_weights(lambda: MLP(inputs=4), 2)
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_the_runs_seed_reaches_a_lambda_in_other_processes():
     model = TorchModel(lambda: nn.Linear(4, 2))

@@ -620,6 +620,7 @@ class TestReproducible:
             list(pool.map(lambda seed: model.fit(model.parameters(), blobs(), seed=seed), range(2)))
         assert set(threads) == {1}
 
+    @pytest.mark.integration
     def test_another_process_gives_the_same_bits(self) -> None:
         code = (
             "import numpy as np; from torch import nn; from rolecall.learn import ArrayDataset, TorchModel\n"
@@ -759,6 +760,7 @@ class TestMistakes:
         with pytest.raises(MissingDependency, match=r"TorchModel needs torch.*pip install 'rolecall\[torch\]'"):
             TorchModel(plain)
 
+    @pytest.mark.integration
     def test_importing_does_not_import_torch(self) -> None:
         code = "import sys, rolecall.learn; sys.exit(any(m in sys.modules for m in ('torch', 'sklearn')))"
         assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

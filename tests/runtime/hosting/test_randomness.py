@@ -77,6 +77,7 @@ async def test_a_role_draws_the_same_wherever_it_is(world) -> None:
         assert one.rng("x").random() == generator(0, "a/d0", "x", 0).random()
 
 
+@pytest.mark.integration
 def test_seeds_are_equal_in_every_process() -> None:
     code = "from rolecall.core.randomness import seed_for; print(seed_for(7, 'a/b', 'fit', 3))"
     found = {
@@ -180,6 +181,7 @@ def test_simulations_at_once_have_the_draws_of_one_alone(monkeypatch: pytest.Mon
     assert gc.isenabled()
 
 
+@pytest.mark.integration
 def test_nodes_in_processes_have_draws_of_their_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "rolling_roles.py").write_text(

@@ -101,6 +101,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.integration
 async def test_another_process_without_the_secret_is_refused(linked: Any) -> None:
     async with linked() as net:
         a = await net.node("a")
@@ -525,6 +526,7 @@ async def killed_node(address: str = "", port: str = "0") -> AsyncIterator[async
         await node.communicate()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dials", [False, True], ids=["listens", "dials"])
 async def test_the_end_of_a_process_is_noticed_at_once_even_if_its_children_live_on(linked: Any, dials: bool) -> None:
     async with linked() as net:
