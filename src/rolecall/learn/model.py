@@ -359,7 +359,8 @@ def _require_frozen(params: Tensors, trained: Trained) -> Trained:
 
     No mean includes them. The parts in an older checkpoint may differ from those that the model reports.
     """
-    if not isinstance(params, Tensors) or not (frozen := params.only("frozen")):
+    given: object = params  # a direct caller may use another mapping with a model of its own
+    if not isinstance(given, Tensors) or not (frozen := given.only("frozen")):
         return trained
     after: object = getattr(getattr(trained, "update", None), "params", None)  # its receiver reports a wrong type
     if not isinstance(after, Tensors) or [one.signature for one in after.spec] != [
