@@ -54,6 +54,20 @@ GPU_TESTS = (
     "tests/learn/privacy/test_differential_privacy.py",
     "tests/learn/data/test_batches_of_parts.py",
 )
+SOAK = {
+    "failures": (["tests/architectures/failures/test_failure_matrix.py"], 6),
+    "networks": (["tests/architectures/failures/test_network_matrix.py"], 2),
+    "moves": (["tests/engines/recovery/test_moving.py", "tests/architectures/failures/test_moved_roles.py"], 2),
+    "privacy": (["tests/architectures/privacy", "tests/learn/privacy"], 1),
+    "architectures": (["tests/architectures"], 3),
+    "contract": (["tests/contract"], 2),
+    "messaging": (["tests/faults", "tests/wire", "tests/runtime", "tests/sim"], 1),
+    "engines": (["tests/engines"], 2),
+    "commands": (["tests/cli"], 2),
+    "rest": (["tests"], 1),
+}
+"""The paths of each topic, without those of earlier topics, and the number of parts that it is divided into."""
+SOAK_PARTS = [name if n == 1 else f"{name}-{k}" for name, (_, n) in SOAK.items() for k in range(1, n + 1)]
 PARALLEL = ("--numprocesses=logical", "--dist=loadfile", "--durations=20")
 
 
@@ -192,12 +206,14 @@ def types(session: nox.Session) -> None:
 
 
 @nox.session
-def soak(session: nox.Session) -> None:
-    """Run what has counts with those that take many minutes, such as 200 seeds of each line of the contract."""
-    places = ("tests/faults", "tests/wire", "tests/contract", "tests/architectures", "tests/engines")
-    developers(session).run(
-        "python", "-m", "pytest", *places, "tests/cli/test_demo.py", *session.posargs, ROLECALL_SOAK="1"
-    )
+@nox.parametrize("part", SOAK_PARTS, ids=SOAK_PARTS)
+def soak(session: nox.Session, part: str) -> None:
+    """Run whole matrices and many seeds, in parts of under 20 minutes on two cores: `nox -s "soak(networks-1)"`."""
+    name, _, shard = part.partition("-")
+    paths, shards = SOAK[name]
+    ignored = [f"--ignore={path}" for earlier in list(SOAK)[: list(SOAK).index(name)] for path in SOAK[earlier][0]]
+    options = ("--numprocesses=logical", "--dist=worksteal", f"--shard={shard or 1}/{shards}", *ignored)
+    developers(session).run("python", "-m", "pytest", *options, *paths, *session.posargs, ROLECALL_SOAK="1")
 
 
 @nox.session
