@@ -442,7 +442,8 @@ class _RunFiles:
                 found.append(f"{name}: it was {one!r}, and is {other!r}")
         if (first := self._first_metric(again)) is not None:
             found.append(first)
-        if self._events and self._events != again._events:
+        has_spent_more = self.resumed and any("epsilon" in metric for metric in self._metrics)  # events include it
+        if self._events and self._events != again._events and not has_spent_more:
             found.append(f"the events differ: their digest was {self._events[-1]}, and is {again._events[-1:]}")
         return found
 

@@ -17,7 +17,7 @@ from rolecall.core.context import caller
 from rolecall.core.errors import LifecycleError, NotAllowed, QuorumMissed, RolecallError
 from rolecall.core.groups import Group
 from rolecall.core.ids import RoleId
-from rolecall.core.privacy_account import Release, Spending
+from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.relationships import many
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.connections import AgentFailed
@@ -255,7 +255,7 @@ class LinkedNodes(ConductorApi):
         await self.conductor.snapshots.save(self._nodes[caller()], routine, rounds)
 
     @service(allow="agents", concurrent=True)
-    async def record_release(self, release: Release, lost_rounds: int) -> Spending:
+    async def record_release(self, release: PrivacyRelease, lost_rounds: int) -> Spending:
         return await self.conductor.ledger.record(release, lost_rounds)
 
     @service(allow="agents", concurrent=True)

@@ -24,7 +24,7 @@ from rolecall.core.channels import service, task
 from rolecall.core.context import caller
 from rolecall.core.errors import ConfigError, LifecycleError, NotEncodable, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
-from rolecall.core.privacy_account import Release, Spending
+from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import seed_for, seed_process
 from rolecall.core.records import Status
 from rolecall.core.role import Role
@@ -86,7 +86,7 @@ class ConductorApi(Role):
 
     @service(allow="agents", concurrent=True)
     @abstractmethod
-    async def record_release(self, release: Release, lost_rounds: int) -> Spending:
+    async def record_release(self, release: PrivacyRelease, lost_rounds: int) -> Spending:
         """Add a release to the privacy ledger; see `Ledger.record`."""
 
     @service(allow="agents", concurrent=True)
@@ -246,7 +246,7 @@ class Agent(ActivityAgent, TransferAgent, MonitoredNode):
     async def _request_snapshots(self, routine: str, rounds: int) -> None:
         await self._conductor_api.save_snapshots(routine, rounds)
 
-    async def record_release(self, release: Release, lost_rounds: int) -> Spending:
+    async def record_release(self, release: PrivacyRelease, lost_rounds: int) -> Spending:
         """Add a release of a role on this node to the conductor's privacy ledger."""
         return await self._conductor_api.record_release(release, lost_rounds)
 
