@@ -64,7 +64,7 @@ SETTINGS: dict[str, tuple[str, tuple[float, ...]]] = {  # the option that decide
     "Hermes": ("alpha", (-1.3, -0.9, -1.6, -0.5)),
     "SSP": ("staleness", (10, 3, 30, 100)),
     "elastic BSP": ("lookahead", (15, 5, 50, 150)),
-    "SelSync": ("delta", (0.02, 0.05, 0.01, 0.3)),
+    "SelSync": ("delta", (0.3, 0.2, 0.1, 0.05)),
 }
 ABLATIONS: dict[str, dict[str, Any]] = {
     "without the gate": {"gate": False},
