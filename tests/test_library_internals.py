@@ -27,12 +27,12 @@ HOMES = {
     "aiodocker": "engines/launchers/docker/client.py",
     "aiohttp": "engines/launchers/docker/client.py",
     "betterproto": "compat/client.py",
+    "torch": "learn/pytorch/internals.py",
 }
 ALSO_ALLOWED = (
     "core/python_internals.py",
     "sim/loop/",  # a subclass of asyncio's event loop
     "wire/proto/",  # generated
-    "learn/pytorch/",
 )
 DOCUMENTED = {"_asdict", "_replace", "_make", "_fields", "_getframe", "_current_frames", "_winapi", "_exit"}
 DOCUMENTED |= {"_get_running_loop", "_set_running_loop"}  # in `asyncio.__all__`
@@ -75,7 +75,8 @@ def test_private_attributes_that_are_not_ours_are_used_only_in_those_modules(sou
 
 def test_these_libraries_have_an_upper_bound():
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    listed = map(Requirement, [*project["dependencies"], *project["optional-dependencies"]["containers"]])
+    extras = project["optional-dependencies"]
+    listed = map(Requirement, [*project["dependencies"], *extras["containers"], *extras["torch"]])
     bounded = {each.name for each in listed if any(part.operator in ("<", "==") for part in each.specifier)}
     assert not HOMES.keys() - bounded
 
