@@ -67,8 +67,8 @@ def list_own_parameters(layer: nn.Module) -> Iterable[torch.Tensor | None]:
 
 def count_gradient_hooks(parameter: torch.Tensor) -> int | None:
     """Return the number of hooks on a parameter's gradient, or None if that is unknown."""
-    hooks = getattr(parameter, "_backward_hooks", NotImplemented)
-    return None if hooks is NotImplemented else len(hooks or ())
+    hooks: Any = getattr(parameter, "_backward_hooks", False)
+    return None if hooks is False else len(hooks or ())
 
 
 def may_be_compiled(layer: nn.Module) -> bool:
