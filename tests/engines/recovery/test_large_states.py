@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import anyio
+import msgspec
 import numpy as np
 import pytest
 import safetensors
@@ -139,3 +141,15 @@ def test_saving_creates_directories_and_errors_name_the_given_path(tmp_path):
     with pytest.raises(IsADirectoryError) as raised:
         model.save(tmp_path / "new")
     assert (raised.value.filename, raised.value.filename2) == (str(tmp_path / "new"), None)
+
+
+@pytest.mark.simulation
+async def test_states_of_a_failed_run_are_kept_as_long_as_they_keep_arriving():
+    FAILURES["a/hoarder"] = True
+    app = hoarding(3, fails_at=2)
+    app.nodes["a"] = rc.NodeSpec(network="dsl")
+    with pytest.raises(rc.errors.ApplicationFailed, match="planned") as raised:
+        async with rc.simulation(msgspec.structs.replace(app, limits=Limits()), conductor="node") as sim:
+            await sim.finished()
+    assert raised.value.history.states["a/hoarder"].blob == hoard_after(1).blob
+    assert anyio.current_time() > 20

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -181,14 +182,23 @@ class Conductor:
 
     async def _rescue_states(self) -> None:
         """Keep the states of the roles that can still be reached, after the run has failed."""
+        loop = asyncio.get_running_loop()
+
+        def extend() -> None:  # large states and slow lines take longer, and may as long as bytes keep arriving
+            nonlocal timer
+            scope.deadline = max(scope.deadline, self._run.transfer_s() + RESCUE_S)
+            timer = loop.call_later(1, extend)
+
+        timer = loop.call_later(1, extend)
         try:
-            with anyio.fail_after(RESCUE_S) as scope:  # large states take longer, as long as they keep arriving
-                self._run.on_part = lambda: setattr(scope, "deadline", anyio.current_time() + RESCUE_S)
+            with anyio.fail_after(RESCUE_S) as scope:
                 await self._keep(with_failed=True)
                 if self._checkpointer is not None:
                     await self._checkpointer.rescue()
         except (RolecallError, TimeoutError) as error:
             self._run.log("warning", DEPLOYMENT, f"the states of the roles are lost: {error}")
+        finally:
+            timer.cancel()
 
     async def _keep_despite_losses(self) -> bool:
         """Keep the final states, and again if a role that the run needs is lost meanwhile; return whether it worked."""

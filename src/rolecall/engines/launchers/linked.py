@@ -6,6 +6,7 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import anyio
@@ -67,6 +68,7 @@ class LinkedNodes(ConductorApi):
         wire = links.manager.limits.session.wire.with_message_limits(limits.message_bytes, limits.message_arrays)
         node.wire_limits = wire
         set_link_limits(links.manager, wire)
+        run.transfer_s = lambda: max(map(links.manager.transfer_s, links.manager.links), default=-inf)
         agents = Target(tuple(f"{name}/{NATIVE}" for name in run.app.nodes))
         node.relate_all(run.conductor.name, {"agents": agents})
         instance = node.host(ResolvedRole(id=run.conductor, role_class=cls, options={"run": run, "links": links}))
@@ -156,9 +158,7 @@ class LinkedNodes(ConductorApi):
 
         async def ask(node: str) -> None:
             try:
-                answers[node] = await call_in_parts(
-                    self.agent(node), Agent, name, plan[node], limits, self._run.on_part
-                )
+                answers[node] = await call_in_parts(self.agent(node), Agent, name, plan[node], limits)
             except Exception as error:
                 errors[node] = error
                 if failures is None:

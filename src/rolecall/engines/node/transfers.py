@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from functools import cached_property
 from itertools import count
@@ -71,14 +71,9 @@ class TransferAgent(Role):
 
 
 async def call_in_parts(
-    agent: TransferAgent,
-    agent_class: type[Role],
-    name: str,
-    args: tuple[Any, ...],
-    limits: WireLimits,
-    on_part: Callable[[], None],
+    agent: TransferAgent, agent_class: type[Role], name: str, args: tuple[Any, ...], limits: WireLimits
 ) -> Any:
-    """Call a service of an agent on another node, in messages within `limits`; `on_part` is called after each."""
+    """Call a service of an agent on another node, in messages within `limits`."""
     signature, number = _signature(agent_class, name), next(_numbers)
     *parts, last = split_segments(ArgsCodec.of(signature).encode(args, {}), limits)
     for part in parts:
@@ -87,7 +82,6 @@ async def call_in_parts(
     async with aclosing(agent.answer_in_parts(name, number if parts else -1, last)) as answer:
         async for part in answer:
             arrived.add(part)
-            on_part()
     return decode(arrived.take(), signature.result, limits=ANY_SIZE, where=f"{signature.channel}: result")
 
 
