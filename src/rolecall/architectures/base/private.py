@@ -172,7 +172,6 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
                 self._has_recorded_no_privacy = True
             return await self._average_round(chosen, round, params)
         noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
-        self._mean_vote = None
         if isinstance(privacy, CentralDP):
             sampling = await self._describe_sampling(privacy, chosen)
             await self._spend(privacy, PrivacyRelease(str(self.id), round, "central", noise, bound, sampling))
@@ -181,7 +180,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             clients = list(map(str, chosen))  # one that seems to have failed may have sent its update
             await self._spend(privacy, PrivacyRelease(str(self.id), round, "local", noise, bound, clients=clients))
             params = await self._local_round(privacy, bound, chosen, round, params)
-        self.clipping.bound = bound if self._mean_vote is None else privacy.adapt_bound(bound, self._mean_vote)
+        vote, self._mean_vote = self._mean_vote, None
+        self.clipping.bound = bound if vote is None else privacy.adapt_bound(bound, vote)
         return params
 
     async def _spend(self, privacy: CentralDP | LocalDP, release: PrivacyRelease) -> None:

@@ -77,7 +77,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
     def decode_scale(self, vectors: Sequence[Array]) -> float:
         """Return the power of two that brings the geometric mean of the weights near 1."""
         count, total = _WIDE.decode(vectors[0]).tolist()
-        return 2.0 ** -min(512, max(-512, round(total / max(1.0, count))))
+        return math.ldexp(1.0, -min(512, max(-512, round(total / max(1.0, count)))))
 
     def is_resolved(self, total: UpdateSum) -> bool:
         """Return whether any value of the summed change stands out from the errors of rounding."""
