@@ -109,6 +109,7 @@ def follow_stop(given: Any, observers: list[Observer]) -> Iterator[anyio.Event]:
         yield given or anyio.Event()
         return
     stop, loop = anyio.Event(), asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def look(_record: object = None) -> None:
         if given.is_set():

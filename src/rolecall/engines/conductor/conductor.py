@@ -183,6 +183,7 @@ class Conductor:
     async def _rescue_states(self) -> None:
         """Keep the states of the roles that can still be reached, after the run has failed."""
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def extend() -> None:  # large states and slow lines take longer, and may as long as bytes keep arriving
             nonlocal timer

@@ -483,8 +483,8 @@ class _Capture:
             else:
                 content = read_part(path, part, self._paths)
             if content is not UNCHANGED and is_module(part) and self._purpose != "copy":
-                baseline = self._elements.baselines.get(name)
-                if self._purpose == "file" or (baseline is not None and baseline.is_on_same_devices(path, part)):
+                built = self._elements.baselines.get(name)
+                if self._purpose == "file" or (built is not None and built.is_on_same_devices(path, part)):
                     del content["devices"]  # the restored role decides that, as this one has
             if content is not UNCHANGED:
                 found[path] = self._pack_part(name, part, content)
