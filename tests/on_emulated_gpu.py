@@ -10,10 +10,14 @@ from __future__ import annotations
 from functools import wraps
 
 import pytest
+import torch
 
 from rolecall.learn import TorchModel
 
 from . import emulated_gpu  # noqa: F401 (registers the device)
+
+# The device computes backwards in a thread that keeps its first number of intra-op threads, which decides the bits.
+torch.set_num_threads(1)
 
 ONLY_ON_CPU = {
     "the device has no sparse tensors": ["sparse_embeddings", "sparse_adam", "sparse_gradients"],
