@@ -112,7 +112,7 @@ def test_easgd_refuses_a_rate_that_is_too_large_through_set_too():
 
 def test_the_center_stops_early_with_the_workers():
     history = run(build(easgd, test=DATA[2], test_every=1, early_stopping=EarlyStopping(2, min_delta=9.0)))
-    assert {state.round for state in history.states.values()} == {3}
+    assert {state.round for state in history.states.values()} == {6}  # only tests after an exchange count
 
 
 # -------------------------------------------------------------------------------------------------------------- PR-SGD
