@@ -49,9 +49,6 @@ class PrivacyRelease(msgspec.Struct, frozen=True, omit_defaults=True):
     count: Annotated[int, msgspec.Meta(ge=1)] = 1
 
 
-Release = PrivacyRelease
-
-
 class Spending(msgspec.Struct, frozen=True):
     """The totals of an account.
 
