@@ -8,6 +8,7 @@ import shutil
 import pytest
 
 import rolecall as rc
+from tests.conftest import SOAK
 
 from .record_private import RECORDED, build
 
@@ -19,8 +20,9 @@ def resume(kind, source, **options):
     return rc.run_sync(build(f"{kind}(3)", 7), engine="sim", resume=source, **options).last("epsilon")
 
 
-@pytest.mark.parametrize("name", ["last", "best"])
-@pytest.mark.parametrize("kind", ["central", "local"])
+@pytest.mark.parametrize(
+    ("kind", "name"), [("central", "last"), ("local", "best"), *([("central", "best"), ("local", "last")] * SOAK)]
+)
 def test_an_old_account_is_continued(kind, name, tmp_path):
     old = shutil.copytree(RECORDED / kind, tmp_path / "old")
     source = old / f"{name}-checkpoint.safetensors"

@@ -233,7 +233,7 @@ def test_other_sampling_is_refused_before_it_is_recorded(scene):
     scene.check(scene.run(build(2, CentralDP(2)), resume=scene.root).last("epsilon"))
 
 
-@pytest.mark.parametrize("other", ["none", "local(2)", "central(0)"])
+@pytest.mark.parametrize("other", ["none", "local(2)", "central(0)"] if SOAK else ["none", "local(2)"])
 def test_a_killed_run_without_this_privacy_makes_epsilon_infinite(other, scene):
     scene.run(build(1, "central(2)"), checkpoints=scene.root)
     before = (scene.root / "last-checkpoint.safetensors").read_bytes()
@@ -244,7 +244,7 @@ def test_a_killed_run_without_this_privacy_makes_epsilon_infinite(other, scene):
 
 def test_a_private_run_is_not_resumed_without_the_option(scene):
     scene.run(build(1, "central(2)"), checkpoints=scene.root)
-    with pytest.raises(ConfigError, match="privacy='none'"):
+    with pytest.raises(ConfigError, match="same class, extensions and options"):
         rc.run_sync(build(2, None), engine="sim", resume=scene.root)
 
 
@@ -268,7 +268,7 @@ def test_a_line_has_the_identity_and_the_settings_of_its_release(killed):
     assert [line["release"] for line in lines] == [{**common, "sampling": sampling, "round": n} for n in (1, 2, 3)]
 
 
-@pytest.mark.parametrize("kept", [1, 12, 60, -1])
+@pytest.mark.parametrize("kept", [1, 12, 60, -1] if SOAK else [1, 60])
 def test_a_torn_last_line_is_charged_once(kept, killed, scene):
     *whole, last = killed.read_bytes().splitlines(keepends=True)
     killed.write_bytes(b"".join(whole) + last[:kept])

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 from rolecall.app.resolution import Deployment
-from rolecall.core.errors import ConfigError
 from rolecall.engines.recovery.checkpoint_file import Checkpoint
 from rolecall.engines.recovery.ledger import LEDGER_FILE, Ledger, LedgerCopy
 from rolecall.engines.recovery.old_ledgers import convert_accounts, find_newest
@@ -31,14 +30,10 @@ def open_ledger(
         is_resuming: the run was asked to resume, also if there is no checkpoint yet.
 
     Raises:
-        ConfigError: the checkpoint has an account, and the application would not continue it.
         DataError: the ledger is damaged.
     """
     roles = deployed.roles_where(lambda role_class: getattr(role_class, "keeps_privacy_account", False))
     if not roles:
-        if resumed is not None and resumed.ledger is not None:
-            problem = f"{source} is of a run with privacy= or secure=, and this application has neither"
-            raise ConfigError("resume", problem, hint="Give the option again, or give privacy='none' to turn it off")
         return Ledger()
     directory = directory.resolve()
     if resumed is None or source is None:
