@@ -196,10 +196,10 @@ def _decode_torn_line(text: bytes, number: int) -> tuple[str, PrivacyRelease]:
 
 def _append(file: Path, lines: bytes) -> None:
     """Append lines in place of a torn last one, and return when they are on the disk; raises `OSError`."""
-    import fcntl
-
     with file.open("a+b") as opened:
-        with suppress(OSError):  # not every file system has locks
+        with suppress(ImportError, OSError):  # not every platform and file system has locks
+            import fcntl
+
             fcntl.flock(opened, fcntl.LOCK_EX)  # runs that resume from one checkpoint may write side by side
         is_new = _drop_torn_line(opened) == 0
         opened.write(lines)
