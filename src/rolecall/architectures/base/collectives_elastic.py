@@ -248,7 +248,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
                 others = others.only(who for who in roles if who in others)
                 for who in others:
                     self._suspects.setdefault(who, asked_s)
-                asked = others.within(quorum=0, deadline_s=deadline_s / 2)
+                asked = others.within(quorum=0, deadline_s=deadline_s / 2, wait_for_transfers=True)
                 idle = await asked.call(ElasticAllReduce.tell_idle_time, roles)
                 for who in idle:
                     self._suspects.pop(who, None)
