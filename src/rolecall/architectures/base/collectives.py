@@ -117,7 +117,7 @@ class AllReduceAggregator(rc.Role):
                 others = self.members.others
                 told = others.only(who for who in ring if who in others)
                 told = told.within(quorum=0, deadline_s=0.001, late="ignore")
-                await told.call(AllReduceAggregator.abort_sum, *summing, rc.RoleId(error.role))
+                await told.call(AllReduceAggregator.abort_sum, summing[0], step, rc.RoleId(error.role))
             raise
 
     @rc.service(concurrent=True, allow="members")

@@ -315,7 +315,8 @@ class Matchmaker(Tolerant):
         desk.missed.update(dict.fromkeys([*absent, *cut_off], request.step))
         if len(ready) == 1 and len(self.members) > 2 and self._silent is not None:
             absent = [who for who in absent if who not in self._silent[1]]  # this member may be the one cut off
-        self.leave_out({who: rc.errors.DeadlineExceeded(who, deadline_s) for who in absent} | cut_off, request.round)
+        self.leave_out({who: rc.errors.DeadlineExceeded(who, deadline_s) for who in absent}, request.round)
+        self.leave_out(cut_off, request.round)
         for who in cut_off:
             ready.pop(who).decide("late")
         self._admit(ready, request.round)
