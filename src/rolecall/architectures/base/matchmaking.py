@@ -210,7 +210,9 @@ class Matchmaker(Tolerant):
     async def tell_status(self, step: int) -> MemberStatus:
         """Return why this member has not asked to join the group of a step."""
         # Only an earlier step or an earlier leader counts, so that two groups never wait for each other.
-        is_elsewhere = self._joining_step == step and natural_key(self._leader or self.id) < natural_key(rc.caller())
+        # A member that leads itself may be alone, as after a restart.
+        follows = self._joining_step == step and self._leader != self.id
+        is_elsewhere = follows and natural_key(self._leader or self.id) < natural_key(rc.caller())
         return MemberStatus(self.finished_step, self._is_exchanging or self._joining_step < step or is_elsewhere)
 
     @rc.service(concurrent=True, allow="members")
