@@ -164,7 +164,7 @@ TREES = [
 
 
 @pytest.mark.parametrize(
-    ("options", "for_s"), list(itertools.product(TREES, [None, 0.15])) if SOAK else [(TREES[1], 0.15), (TREES[2], 0.15)]
+    ("options", "for_s"), list(itertools.product(TREES, [None, 0.6])) if SOAK else [(TREES[1], 0.6), (TREES[2], 0.6)]
 )
 def test_every_living_leaf_trains_once_a_round_after_a_head_is_lost(options, for_s):
     app = build(etree.app, 8, rounds=12, **options)

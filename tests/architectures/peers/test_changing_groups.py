@@ -196,7 +196,7 @@ def test_a_dedloc_worker_that_is_behind_downloads_the_model_and_the_optimizers_s
 @pytest.mark.parametrize("node", ["node1", "node3"])
 async def test_a_dedloc_node_that_restarts_without_its_state_catches_up(node):
     with anyio.fail_after(300):
-        async with rc.simulation(BUILDERS["dedloc"](rounds=16, devices=0.02), heartbeat_timeout_s=2) as sim:
+        async with rc.simulation(BUILDERS["dedloc"](rounds=16, devices=0.09), heartbeat_timeout_s=2) as sim:
             sim.at(1.5).crash(node, for_s=3.0)
             history = await sim.finished()
     assert [who for who, _ in logged(history, "caught_up")] == [node]
@@ -303,7 +303,7 @@ def by_node(history, name):
 
 
 def test_edgegossip_equals_the_serial_reference():
-    options = {"rounds": 6, "groups": 4, "devices": [1, 1, 0.01, 1], "budget_s": 0.05, "trainer": RecordingEdge}
+    options = {"rounds": 6, "groups": 4, "devices": [1, 1, 0.01, 1], "budget_s": 0.225, "trainer": RecordingEdge}
     history = run(BUILDERS["edgegossip"](**options))
     fractions = by_node(history, "data_fraction")
     assert fractions["node2"] == [0.4] + [1.0] * 5 and max(fractions["node3"]) < 1
@@ -315,7 +315,7 @@ def test_edgegossip_equals_the_serial_reference():
 
 
 def test_edgegossip_levels_the_rounds_of_unequal_devices():
-    options = {"clients": 3, "devices": [1, 0.5, 0.2], "topology": "ring", "batch_size": 16}
+    options = {"clients": 3, "devices": [1.5, 0.75, 0.3], "topology": "ring", "batch_size": 16}
     history = run(edgegossip.app(rc.learn.MLP, "digits", budget_s=0.5, rounds=3, seed=SEED, **options))
     for node, fractions in by_node(history, "data_fraction").items():
         ends_s = [m.time_s for m in history.metrics if m.role.home == node and "data_fraction" in m.values]
