@@ -269,6 +269,12 @@ class Matchmaker(Tolerant):
         """Return each role's fraction of a group's work; the leader decides. By default it is divided equally."""
         return dict.fromkeys(requests, 1 / len(requests))
 
+    @members.on_late_join
+    async def accept_as_leader(self, who: rc.RoleId) -> None:
+        """Stop skipping a member that has returned; it takes itself for the leader, and would wait alone."""
+        if self._silent is not None:
+            self._silent[1].discard(who)
+
     @members.on_leave
     async def stop_waiting_for(self, who: rc.RoleId) -> None:
         """Form the groups that were waiting only for this member."""
