@@ -19,6 +19,16 @@ def _roles(monkeypatch):
     monkeypatch.syspath_prepend(HERE)
 
 
+@pytest.fixture(autouse=True)
+def _one_thread():
+    """The roles compute with plain torch, whose last bits depend on the threads that earlier tests have left it."""
+    torch = pytest.importorskip("torch")
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(before)
+
+
 def one_role(name, options, elements=None, **more):
     role = rc.RoleSpec(f"snapshot_roles:{name}", options=options, elements=elements or {})
     roles = {"a": {"role": role}, "b": {"mover": rc.RoleSpec("snapshot_roles:Mover")}}

@@ -124,7 +124,9 @@ class TrainingTimeProber(rc.Extension):
         began_s = anyio.current_time()
         size = resolve_batch_size(self.data, getattr(self, "batch_size", None) or DEFAULT_BATCH_SIZE)
         fit = partial(self.model.fit, epochs=1, batch_size=size, seed=self.seed("probe"))
-        await self.compute(fit, self.model.parameters(), self.data, cost=rc.Batches(len(self.data), min(size, len(self.data))))
+        await self.compute(
+            fit, self.model.parameters(), self.data, cost=rc.Batches(len(self.data), min(size, len(self.data)))
+        )
         return anyio.current_time() - began_s
 
 
