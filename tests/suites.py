@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import zlib
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,7 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     config.addinivalue_line("markers", "integration: the test needs processes, containers, a browser or a download")
     config.addinivalue_line("markers", "soak: the test takes long, and runs only with ROLECALL_SOAK=1")
+    config.addinivalue_line("markers", "sample(n): outside soak, every n-th case of the test runs")
 
 
 def needs_processes(item):
@@ -45,9 +47,25 @@ def needs_processes(item):
     return has_engine or "docker_engine" in getattr(item, "fixturenames", ())
 
 
+def find_unsampled(items):
+    """Return the cases that the mark `sample` leaves to soak. Each test starts at another case."""
+    cases = defaultdict(list)
+    for item in items:
+        if mark := item.get_closest_marker("sample"):
+            cases[item.nodeid.partition("[")[0], mark.args[0]].append(item)
+    return {
+        item
+        for (test, step), found in cases.items()
+        for number, item in enumerate(found, zlib.crc32(test.encode()))
+        if number % step and len(found) >= step  # a case that is named on the command line runs
+    }
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by the marks
 def pytest_collection_modifyitems(config, items):
     shard, shards = map(int, config.getoption("--shard").split("/"))
+    unsampled = set() if SOAK else find_unsampled(items)
+    items[:] = [item for item in items if item not in unsampled]
     items[:] = [item for item in items if zlib.crc32(item.nodeid.encode()) % shards == shard - 1]
     for item in items:
         if needs_processes(item):

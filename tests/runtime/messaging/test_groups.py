@@ -466,10 +466,10 @@ async def test_nobody_minds_an_error_after_the_group_has_left(team) -> None:
 
 @pytest.fixture
 def encoded(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What was put into chunks."""
+    """What was serialised."""
     chunks: list[Any] = []
-    encode = checking.chunk_encode
-    monkeypatch.setattr(checking, "chunk_encode", lambda segments: chunks.append(segments) or encode(segments))
+    encode = checking._copy_segments
+    monkeypatch.setattr(checking, "_copy_segments", lambda segments: chunks.append(segments) or encode(segments))
     return chunks
 
 
