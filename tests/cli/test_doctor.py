@@ -25,6 +25,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch, versions: dict[str, str | None]) ->
     monkeypatch.setattr(doctor, "installed_version", lambda name: versions[name] if name in versions else real(name))
 
 
+@pytest.mark.integration
 def test_all_is_well(rolecall: Rolecall) -> None:
     done = rolecall("doctor")
     assert done.code == 0
@@ -35,6 +36,7 @@ def test_all_is_well(rolecall: Rolecall) -> None:
     assert done.out.splitlines()[-1].partition(".")[0] == ("Ready" if has_torch else "Ready for models without torch")
 
 
+@pytest.mark.integration
 def test_for_programs(rolecall: Rolecall) -> None:
     done = rolecall("doctor", "--format", "jsonl")
     assert (done.last["status"], done.last["exit_code"]) == ("ok", 0)
@@ -43,6 +45,7 @@ def test_for_programs(rolecall: Rolecall) -> None:
     assert checks["anyio"]["detail"][0].isdigit()
 
 
+@pytest.mark.integration
 def test_a_missing_extra_is_no_fault(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, {"matplotlib": None})
     done = rolecall("doctor")
@@ -52,6 +55,7 @@ def test_a_missing_extra_is_no_fault(rolecall: Rolecall, monkeypatch: pytest.Mon
     assert line.endswith("curve.png in run directories: pip install 'rolecall[plots]'")
 
 
+@pytest.mark.integration
 def test_something_needed_is_missing(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, {"safetensors": None})
     done = rolecall("doctor")
@@ -60,6 +64,7 @@ def test_something_needed_is_missing(rolecall: Rolecall, monkeypatch: pytest.Mon
     assert done.out.endswith("Problems with safetensors.\n")
 
 
+@pytest.mark.integration
 def test_something_is_too_old(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, {"torch": "1.9.0"})
     done = rolecall("doctor", "--format", "jsonl")
@@ -69,6 +74,7 @@ def test_something_is_too_old(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatc
     assert torch["detail"].startswith("1.9.0 is installed, >=2.6 is needed: pip install 'rolecall[torch]'")
 
 
+@pytest.mark.integration
 def test_data_sets_that_cannot_be_looked_at(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise ConfigError("data sets", "broken")
@@ -85,6 +91,7 @@ def test_the_data_directory_is_looked_into(rolecall: Rolecall, tmp_path: Path) -
     assert done.err == f"error: {tmp_path}/nowhere: there is no such directory. Check --data-dir.\n"
 
 
+@pytest.mark.integration
 def test_without_torch_the_demo_is_not_promised(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, {"torch": None})
     done = rolecall("doctor")

@@ -114,6 +114,7 @@ def test_runs_are_listed(rolecall: Rolecall, adding: dict[str, Any]) -> None:
     assert line.startswith(f"{adding['id']}  run, local")
 
 
+@pytest.mark.integration
 def test_the_status_of_nodes_is_shown(rolecall: Rolecall, adding: dict[str, Any]) -> None:
     done = rolecall("status", "--format", "jsonl")
     assert [event["node"] for event in done.of("node")] == ["n1", "n2"]

@@ -23,6 +23,7 @@ def shell(rolecall, monkeypatch):
     return type_lines
 
 
+@pytest.mark.integration
 def test_commands_and_python_share_a_run(shell):
     code, lines, errors = shell(
         "await assign('n1', 'more', {'class': 'managed:Adder', 'options': {'start': 10}})",

@@ -34,7 +34,7 @@ def test_the_newest_run_is_exported_for_perfetto(rolecall, run_once):
     rounds = {event["name"]: event["args"] for event in events if event["ph"] == "i"}
     assert rounds == {f"round {round}": {"selected": 2} for round in range(1, ROUNDS + 1)}
     before = (directory / "summary.json").read_bytes()
-    for name in ("summary.json", "trace.jsonl", "missing/out.json"):
+    for name in ("summary.json", "trace.jsonl", "summary.json/out.json"):
         assert rolecall("trace", directory, "--out", directory / name).code == 2
     assert (directory / "summary.json").read_bytes() == before
 

@@ -143,9 +143,7 @@ def test_nobody_else_can_look_at_what_is_unfinished(path: Path) -> None:
 
 
 def test_a_place_that_no_file_can_have(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError):
-        write_whole(tmp_path / "nowhere" / "f", [b""])
-    (tmp_path / "directory").mkdir()
+    write_whole(tmp_path / "directory" / "f", [b""])  # a missing directory is created
     with pytest.raises(IsADirectoryError):
         write_whole(tmp_path / "directory", [b""])
     (tmp_path / "file").touch()

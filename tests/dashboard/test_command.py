@@ -31,6 +31,7 @@ STRANGERS = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_only_the_page_with_the_token_reads_or_steers_a_live_run(tmp_path):
     move = json.dumps({"role": "server/aggregator", "to": "spare"})
@@ -55,6 +56,7 @@ def test_only_the_page_with_the_token_reads_or_steers_a_live_run(tmp_path):
     assert not [file for file in run.path.iterdir() if token in file.read_bytes()]
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_a_dashboard_that_nobody_opened_ends_with_its_run(tmp_path):
     with LiveRun(write_fedavg(tmp_path), "--engine=sim") as run:

@@ -16,7 +16,7 @@ from rolecall.observe.run_directory import read_metrics
 from rolecall.observe.run_reader import RunReader
 from tests.observe.traced_roles import make_app
 
-RELEASED = sorted(path.parent for path in (Path(__file__).parents[1] / "released").rglob("metrics.jsonl"))
+RELEASED = sorted(path.parent for path in (Path(__file__).parents[1] / "released").glob("*/run/metrics.jsonl"))
 
 
 def line(time_s, role, **values):
@@ -74,11 +74,12 @@ def test_a_large_file_is_read_in_parts(tmp_path, monkeypatch):
 @pytest.mark.parametrize("directory", RELEASED, ids=lambda path: path.parent.name)
 def test_released_runs_are_read_with_a_message(directory):
     run = read(directory)
-    assert [problem[:21] for problem in run.problems] == ["This run has no trace"]
+    has_trace = (directory / "trace.jsonl").exists()
+    assert [problem[:21] for problem in run.problems] == ([] if has_trace else ["This run has no trace"])
     assert run.metrics == read_metrics(directory)
     assert run.edges
     assert run.rounds
-    assert run.bytes_at(1) is None
+    assert has_trace or run.bytes_at(1) is None
 
 
 def test_incidents_of_a_run_without_a_trace_come_from_its_log(tmp_path):

@@ -32,7 +32,8 @@ def write_whole(
         verify: called with the complete new file; if it raises, that file does not replace the old one.
     """
     path = path.resolve()  # a link stays one
-    path.parent.mkdir(parents=True, exist_ok=True)
+    if not path.parent.exists():  # for a file in its place, `mkdir` would give a misleading error
+        path.parent.mkdir(parents=True, exist_ok=True)
     mode = _mode_of(path) if mode is None else mode
     with into_place(path) as unfinished, unfinished.open("xb") as file:
         if mode is not None:

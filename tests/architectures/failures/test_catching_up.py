@@ -65,6 +65,7 @@ def test_with_a_slow_worker_the_others_agree_on_each_global_average():
     assert len({state.schedule for state in history.states.values()}) == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("name", "options"),

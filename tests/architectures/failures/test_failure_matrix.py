@@ -62,6 +62,6 @@ def test_a_run_recovers_from_a_broken_link(name, link, heartbeat_timeout_s, seed
 
 def test_the_matrix_and_its_page_have_every_demo():
     assert set(CATALOGUE) <= set(CASES)
-    page = (Path(__file__).parents[3] / "docs/algorithms/failures.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/algorithms/failures.md").read_text().partition("## A broken link")[0]
     rows = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `")]
     assert sorted(name for row in rows for name in re.findall("`([^`]+)`", row)) == sorted(CATALOGUE)

@@ -15,7 +15,7 @@ from rolecall.architectures import etree, fedsgd, wagma
 from rolecall.testing.harness import Simulation
 from tests.architectures.small import MODEL, SEED, shares
 
-SEEDS = 100 if os.environ.get("ROLECALL_SOAK") else 3
+SEEDS = 100 if os.environ.get("ROLECALL_SOAK") else 1
 
 
 def tree() -> rc.App:

@@ -80,6 +80,7 @@ def sample(rows, columns):
     ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "fault"), sample(PEERS, FAULTS))
 def test_only_the_peer_that_was_away_catches_up_and_it_ends_with_the_others(name, fault):
     app = build_peers(name)

@@ -135,6 +135,7 @@ BROUGHT: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", BROUGHT)
 def test_what_users_bring_is_stacked(name: str, caplog: pytest.LogCaptureFixture) -> None:
     def app(batched: bool) -> rc.App:

@@ -208,7 +208,7 @@ def test_every_option_has_a_case(name):
 def test_every_option_takes_effect(name):
     options = [option for option in options_of(name) if option not in ROLE_OPTIONS]
     if not SOAK and name not in ("fedavg", "dpsgd"):  # a sample of its options, and another for each builder
-        options = options[[*BUILDERS].index(name) % 7 :: 7]
+        options = options[[*BUILDERS].index(name) % 13 :: 13]
     if "server_network" in options and len(rc.expand(build(name)).nodes) == 4:  # peers have no server
         options.remove("server_network")
     seen = {}
@@ -216,6 +216,7 @@ def test_every_option_takes_effect(name):
     assert refused == set(options) & set(families.REFUSED.get(name, ["local_steps"] if name == "allreduce" else []))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("kind", ROLE_OPTIONS)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_role_is_used_or_refused(name, kind):
@@ -276,6 +277,7 @@ def classes_of(roles):
     return [each for spec in specs for each in (spec.class_, *spec.extensions)]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("name", "roles", "options", "refused"),
     ROLES,
@@ -380,6 +382,7 @@ INVALID = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_invalid_values_are_refused_before_anything_is_trained(name):
     app, records = build(name), []
@@ -436,6 +439,7 @@ def batch_sizes(app, overrides=()):
     return Counts.sizes - {1, 2}  # a model is tried on a sample or two before it trains
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_the_batch_size_is_the_one_given_or_else_the_loaders(name):
     count = {"clients": 2, "rounds": 1, "test": TEST} | families.NEEDS.get((name, "loader"), {})

@@ -76,6 +76,7 @@ def last_rounds(history):
     return {metric.role: metric.values["round"] for metric in history.metrics if "f1" in metric.values}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", IN_STEP)
 def test_a_run_ends_with_the_model_of_the_round_in_which_the_patience_ran_out(name):
     history = rc.run_sync(build(name), engine="sim", verify_messages=True)
@@ -106,6 +107,7 @@ def test_an_int_is_the_patience_of_the_test_metric():
     assert len(curve) < 50 and curve.index(max(curve)) == len(curve) - 3
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", IN_STEP if SOAK else ["fedavg", "scaffold", "dpsgd", "allreduce"])
 def test_the_count_survives_checkpoints(name, tmp_path):
     def run(*overrides, **options):
@@ -134,6 +136,7 @@ def test_a_run_without_early_stopping_resumes_with_it(tmp_path):
     assert {state.round for state in history.states.values()} == {5}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("lost", ["node1", "node3"])
 @pytest.mark.parametrize("name", ["dpsgd", "gossip"])
 def test_the_others_stop_together_whenever_a_node_is_lost(name, lost):

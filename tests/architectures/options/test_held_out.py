@@ -29,6 +29,7 @@ def run(name, data, **options):
     return rc.run_sync(BUILDERS[name](MODEL, data, rounds=2, **count, **options), engine="sim", seed=1)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("data", [SITES, read, "whole"], ids=["list", "function", "whole"])
 @pytest.mark.parametrize("name", [name for name in BUILDERS if name not in PEERS])
 def test_clients_validate_beside_the_test_of_the_server(name, data):
@@ -40,6 +41,7 @@ def test_clients_validate_beside_the_test_of_the_server(name, data):
     assert history.last("test_failures") == 0
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("test", [None, TEST], ids=["alone", "beside a test"])
 @pytest.mark.parametrize("name", PEERS)
 def test_each_peer_tests_its_own_model_on_what_it_holds_out(name, test):

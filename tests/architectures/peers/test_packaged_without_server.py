@@ -15,6 +15,7 @@ ALL = (*EXACT, "gossip", "adpsgd", "wagma")
 SOAK = "ROLECALL_SOAK" in os.environ
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ALL)
 def test_two_rounds_in_a_checked_run(name: str) -> None:
     history = rc.run_sync(packaged(name), seed=1, overrides=["rounds=2"], verify_messages=True)

@@ -32,6 +32,7 @@ def test_a_resumed_run_ends_with_the_same_digest(sharing, tmp_path):
     assert (resumed.resumed_round, resumed.digest) == (3, whole.digest)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize("sharing", STATEFUL)
 async def test_a_worker_that_migrates_ends_with_the_same_digest(sharing):

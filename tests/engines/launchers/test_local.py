@@ -430,7 +430,7 @@ async def test_a_metric_of_several_roles_is_their_mean() -> None:
     history = await rc.run(app(Measured, Measured))
     assert history.curve("accuracy") == [(0, 0.25), (1, 1.25), (2, 2.25)]
     assert (history.last("accuracy"), history.last("round")) == (2.25, 2)
-    assert repr(history) == f"History('local', ok, 6 metrics, digest {history.digest})"
+    assert repr(history) == "History('local', ok, 6 metrics, digest none)"  # it has no weights
 
 
 async def test_torch_has_its_threads_back_after_a_run() -> None:

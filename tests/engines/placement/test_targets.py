@@ -162,6 +162,7 @@ async def steer(app, act):
     return results[0], [each.text for each in records if isinstance(each, LogLine) and each.level == "warning"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("protection", [{}, PRIVATE, {"secure": "secagg"}], ids=["none", "privacy", "secure"])
 @pytest.mark.parametrize("how", ["reassign", "planner", "drain", "offload", "move"])
 @pytest.mark.simulation

@@ -138,7 +138,7 @@ def lives(sim: Simulation, role: str) -> int:
     return sum(instance.status in alive for instance in there)
 
 
-@pytest.mark.simulation(seeds=4 * SEEDS if SOAK else 5)
+@pytest.mark.simulation(seeds=4 * SEEDS if SOAK else 3)
 async def test_whatever_happens_it_is_never_in_two_places(sim_seed: int) -> None:
     """The run goes on, or names its cause."""
     draws = random.Random(sim_seed)
@@ -195,6 +195,7 @@ STEPS = (
 )
 
 
+@pytest.mark.sample(3)
 @pytest.mark.simulation
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("victim", ["a", "b", "conductor"])

@@ -42,6 +42,7 @@ async def sleeping() -> None:
     await asyncio.sleep(10)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("uvloop", [False, True])
 @pytest.mark.parametrize("in_thread", [False, True])
 def test_signals_end_the_children_of_a_role_and_do_not_reach_the_run(uvloop: bool, in_thread: bool) -> None:

@@ -46,6 +46,7 @@ from rolecall.wire.link.frames import (
     SubscribeFrame,
     fitting_error,
 )
+from tests.conftest import SOAK
 
 SMALL = SessionLimits(
     bulk_bytes=100, piece_bytes=40, bulk_credit_bytes=100, ack_frames=4, ack_bytes=1_000, outbox_bytes=20_000
@@ -851,7 +852,7 @@ def mutate(data: st.DataObject, chunk: list[bytes]) -> list[bytes]:
     return [head, *payload]
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200 if SOAK else 70, deadline=None)
 @given(st.data())
 def test_fuzz(data: st.DataObject) -> None:
     """Whatever comes, a session answers with a named error, and takes no more memory than its limits allow."""
@@ -1025,7 +1026,7 @@ class Cuts(RuleBasedStateMachine):
 
 
 TestCuts = Cuts.TestCase
-TestCuts.settings = settings(max_examples=150, stateful_step_count=60, deadline=None)
+TestCuts.settings = settings(max_examples=150 if SOAK else 50, stateful_step_count=60, deadline=None)
 
 
 @settings(max_examples=30, deadline=None)
