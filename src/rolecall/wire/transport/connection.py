@@ -62,7 +62,7 @@ class Connection:
         self.closed: str | None = None
         """Why the connection has ended, once it has."""
         self.sent_bytes = self.received_bytes = 0
-        self._ahead_bytes = 0  # of the next chunk, which `write_ahead` has sent
+        self._ahead_bytes = 0  # of the next chunk, which have been sent already
         stream.on_terminated = self.fail
         stream.on_writable = self._tell_writable
         if stream.terminated is not None:
@@ -110,31 +110,27 @@ class Connection:
         """Whether a chunk would be on its way at once."""
         return self.closed is None and self._stream.writable
 
-    def write(self, segments: Sequence[Segment]) -> None:
-        """Send a chunk; large segments are not joined, and must not change until they have been written."""
+    def write(self, segments: Sequence[Segment], fraction: float | None = None) -> None:
+        """Send a chunk; large segments are not joined, and must not change until they have been written.
+
+        With `fraction`, send that much of what is left of it, but not its end; the next call must be of the same chunk.
+        """
         if self.closed is not None:
             return
         pieces, size = chunk_pieces(segments)
         pieces.insert(0, b"\0" + size.to_bytes(4, "big"))
-        self.sent_bytes += size
-        size += _PREFIX_BYTES
-        if self._ahead_bytes:
-            pieces, size = _slice(pieces, self._ahead_bytes, size), size - self._ahead_bytes
+        start, stop = self._ahead_bytes, size + _PREFIX_BYTES
+        if fraction is None:
+            self.sent_bytes += size
             self._ahead_bytes = 0
-        self._write(pieces, size)
-
-    def write_ahead(self, segments: Sequence[Segment], fraction: float) -> None:
-        """Send a fraction of what is left of a chunk, but not its end. The next `write` must be of the same chunk."""
-        pieces, size = chunk_pieces(segments)
-        pieces.insert(0, b"\0" + size.to_bytes(4, "big"))
-        left = size + _PREFIX_BYTES - self._ahead_bytes
-        if self.closed is None and (count := min(ceil(fraction * left), left - 1)):
-            self._ahead_bytes += count
-            self._write(_slice(pieces, self._ahead_bytes - count, self._ahead_bytes), count)
-
-    def _write(self, pieces: list[bytes | memoryview], size: int) -> None:
+        else:
+            self._ahead_bytes = stop = min(start + ceil(fraction * (stop - start)), stop - 1)
+            if stop == start:
+                return
+        if start or fraction is not None:
+            pieces = _slice(pieces, start, stop)
         try:
-            self._stream.writer.write(pieces, size)
+            self._stream.writer.write(pieces, stop - start)
         except H2Error as error:
             self.fail(f"the stream is closed ({type(error).__name__})")
 
@@ -285,7 +281,7 @@ class PacedConnection:
         """Write what is due, as far as the connection takes it."""
         now_s = self._loop.time()
         if self._held and (left_s := self._held[0][0] - now_s) > 0 and self._connection.writable:
-            self._connection.write_ahead(self._held[0][1], TRICKLE_S / (TRICKLE_S + left_s))
+            self._connection.write(self._held[0][1], TRICKLE_S / (TRICKLE_S + left_s))
         while self._held and self._held[0][0] <= now_s and self._connection.writable:
             _, segments, size = self._held.popleft()
             self._held_bytes -= size

@@ -78,7 +78,7 @@ def has_direct_path() -> bool:
             window.current_window_size -= 1
         h2.outbound_flow_control_window -= 2
         stream.outbound_flow_control_window -= 2
-        is_open = stream.state_machine.state.name in _OPEN
+        is_open = stream.state_machine.state._name_ in _OPEN
     except (AttributeError, KeyError):
         return False
     return is_open and (h2.remote_flow_control_window(1), h2.local_flow_control_window(1)) == (65_534, 65_533)
@@ -133,7 +133,7 @@ class FrameReader:
         self._left, self._sink = length, None
         if kind == _DATA and not flags and stream_id in self.direct:
             stream = self._h2.streams.get(stream_id)
-            if stream is not None and stream.state_machine.state.name in _OPEN:
+            if stream is not None and stream.state_machine.state._name_ in _OPEN:  # `name` costs two calls
                 connection_window = self._h2._inbound_flow_control_window_manager
                 stream_window = stream._inbound_window_manager
                 if 0 < length <= min(connection_window.current_window_size, stream_window.current_window_size):
