@@ -200,12 +200,17 @@ def test_fractional_steps_stay_apart(tmp_path):
 def test_a_dead_mlflow_server_does_not_stall_a_run(listens, monkeypatch, caplog):
     monkeypatch.setattr("rolecall.observe.tracker_clients._SERVER_PATIENCE_S", 0.2)
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2")  # so that the abandoned thread ends soon
+    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_BACKOFF_FACTOR", "0" if listens else "1")
+    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_BACKOFF_JITTER", "0")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         if listens:
             server.listen()
         history = rc.run_sync(APP, mlflow=f"http://me:secret@127.0.0.1:{server.getsockname()[1]}")
+    for thread in threading.enumerate():
+        if thread.name == "rolecall-mlflow":
+            thread.join(30)  # it logs each retry, which a later test would take for its own warning
     assert history.last("accuracy") == 0.5
     said = [record.getMessage() for record in caplog.records if record.name == "rolecall.observe.trackers"]
     assert "does not answer, and has not received all metrics" in said[-1] and "secret" not in str(said)
