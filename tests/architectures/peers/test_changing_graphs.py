@@ -195,7 +195,7 @@ def test_with_a_timeout_models_of_any_round_are_averaged():
 
 @pytest.mark.parametrize("mode", ["oracle", "local"])
 def test_epidemic_learning_survives_a_node_that_is_lost_and_returns(mode):
-    app = epidemic.app(MODEL, shares(5), mode=mode, fanout=2, devices=[0.01], **QUICK | {"rounds": 12})
+    app = epidemic.app(MODEL, shares(5), mode=mode, fanout=2, devices=[0.045], **QUICK | {"rounds": 12})
 
     async def scenario():
         async with rc.simulation(app) as sim:

@@ -145,7 +145,8 @@ def test_fedat_warns_if_a_tier_has_never_reported(caplog):
 
 
 def test_fedat_forms_tiers_by_latency_and_equals_its_replay():
-    history = run(BUILDERS["fedat"](rounds=8), verify_messages=True)
+    speeds = [0.58, 4.5, 1.58, 9.0, 4.05]  # `SPEEDS` times the overhead of batches of 4, and of 3 for client 1
+    history = run(BUILDERS["fedat"](rounds=8, devices=speeds), verify_messages=True)
     tiers = [[f"client{number}/trainer" for number in tier] for tier in ((4, 2), (5, 1), (3,))]
     assert tiers_of(history) == tiers
     counts = Counter(one["merged_tier"] for one in logged(history, "merged_tier"))
