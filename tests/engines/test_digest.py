@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +13,7 @@ import torch
 from torch import nn
 
 import rolecall as rc
+from rolecall.runtime.hosting import weights
 
 
 @dataclass
@@ -102,3 +104,71 @@ def test_digest_does_not_depend_on_which_idle_roles_have_built_their_modules(tmp
     whole = run(2)
     assert run(1, checkpoints=tmp_path) != whole
     assert run(2, resume=tmp_path) == run(2, engine="sim") == whole
+
+
+SIZE = 1 << 18  # of float32, the least that counts as large
+
+
+def build_table(kind, path):
+    if kind == "frozen":
+        return nn.Embedding.from_pretrained(torch.zeros(SIZE, 1))
+    if kind == "mapped":
+        return np.memmap(path, np.float32, "w+", shape=SIZE)
+    table = np.zeros(SIZE, np.float32)
+    table.flags.writeable = kind == "writable"
+    return table
+
+
+class Lookup(rc.Role):
+    state = rc.State(Progress)
+    parts: dict = rc.element()
+
+    def __init__(self, change: str, value: float) -> None:
+        self.change, self.value = change, value
+
+    async def main(self) -> None:
+        table = self.parts["table"]
+        if self.change == "head":
+            self.parts["head"] += self.value
+        elif self.change == "state":
+            self.state.weights = np.full(SIZE, self.value)
+        elif self.change == "row":
+            table[1000] = self.value
+        elif isinstance(table, nn.Module):
+            table.weight.data += self.value
+        else:
+            self.parts["table"] = table + self.value
+
+
+@pytest.fixture
+def look_up(tmp_path):
+    def run(kind, change, value, **options):
+        parts = rc.ElementSpec(factory=lambda: {"table": build_table(kind, tmp_path / "table"), "head": np.zeros(2)})
+        role = rc.RoleSpec(Lookup, {"change": change, "value": value}, elements={"parts": parts})
+        app = rc.App(name="lookup", nodes={"a": rc.NodeSpec()}, roles={"a": {"lookup": role}})
+        return rc.run_sync(app, **options).digest
+
+    return run
+
+
+@pytest.fixture
+def hashed(monkeypatch):
+    """The bytes and the thread of each array that is hashed."""
+    found, read = [], weights.raw_bytes
+    monkeypatch.setattr(weights, "raw_bytes", lambda x: found.append((x.nbytes, threading.get_ident())) or read(x))
+    return found
+
+
+@pytest.mark.parametrize("kind", ["read-only", "mapped", "frozen"])
+def test_large_constant_is_not_read_whole_unless_it_changes(kind, look_up, hashed):
+    assert look_up(kind, "head", 0.0) == ""
+    assert look_up(kind, "head", 1.0) != look_up(kind, "head", 2.0)
+    assert 0 < sum(size for size, _ in hashed) < SIZE * 4
+    assert look_up(kind, "all", 1.0) == look_up(kind, "all", 1.0, engine="sim") != look_up(kind, "all", 2.0)
+
+
+@pytest.mark.parametrize("change", ["row", "state"])
+def test_large_weights_are_hashed_whole_and_off_the_event_loop(change, look_up, hashed):
+    assert look_up("writable", change, 1.0) != look_up("writable", change, 2.0)
+    assert hashed
+    assert threading.get_ident() not in {thread for _, thread in hashed}

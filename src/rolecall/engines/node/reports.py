@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-import anyio.to_thread
 import msgspec
 import numpy as np
 
@@ -18,9 +17,10 @@ from rolecall.core.errors import NotEncodable
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, StatusChange, sound_text
 from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensors import Tensors
 from rolecall.core.trace import TraceBatch, TraceLevel
 from rolecall.engines.node.models import StateSummary, tensors_in
-from rolecall.runtime.hosting.weights import hash_weights
+from rolecall.runtime.hosting.weights import find_weights, hash_weights, run_hashing
 from rolecall.wire import decode, encode
 from rolecall.wire.link.frames import WireError
 from rolecall.wire.serialization.codec import encodable
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 WAITING_RECORDS = 100_000
 BATCH_RECORDS = 1_000
 _INLINE_BYTES = 64 << 10
-_HASHED_IN_THREAD_BYTES = 64 << 20
 ACTIVATION = "activation"
 """The phase in which a dormant role loads its elements."""
 
@@ -268,16 +267,18 @@ class DeclaredState(msgspec.Struct, frozen=True):
 
     def summary(self) -> RoleState:
         """Return the digests of the `Tensors` in the state or, without any, of its other arrays."""
-        return self._with_digests([tensors.digest() for tensors in tensors_in(self.value)])
+        return RoleState(self.has_main, StateSummary.of(self.value), _compute_digests(self._list_weights()))
 
     async def summarize(self) -> RoleState:
         """Return `summary()`; a large state is hashed in a thread, so that its node keeps answering."""
-        found = list(tensors_in(self.value))
-        if sum(tensors.nbytes for tensors in found) < _HASHED_IN_THREAD_BYTES:
-            return self.summary()
-        return self._with_digests(await anyio.to_thread.run_sync(lambda: [tensors.digest() for tensors in found]))
-
-    def _with_digests(self, digests: list[str]) -> RoleState:
-        if not digests and (others := hash_weights(self.value)) is not None:
-            digests = [others]
+        digests = await run_hashing(_compute_digests, self._list_weights())
         return RoleState(self.has_main, StateSummary.of(self.value), digests)
+
+    def _list_weights(self) -> list[Any]:
+        return list(tensors_in(self.value)) or list(find_weights(self.value))
+
+
+def _compute_digests(weights: Sequence[Any]) -> list[str]:
+    if all(isinstance(each, Tensors) for each in weights):
+        return [tensors.digest() for tensors in weights]
+    return [found] if (found := hash_weights(weights)) else []

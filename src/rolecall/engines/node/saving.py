@@ -73,7 +73,7 @@ class SavingAgent(MovingAgent):
         """Summarize the state and the weights of each role; `with_failed`, also of those whose routine has failed."""
         found = {role: await state.summarize() for role, state in self._states(with_failed).items()}
         for instance in self._roles:
-            if instance.declared.elements and (hashes := instance.elements.hash_changed_weights()):
+            if instance.declared.elements and (hashes := await instance.elements.hash_changed_weights()):
                 state = found.get(instance.id) or RoleState(False, StateSummary.of(None), [], has_state=False)
                 found[instance.id] = msgspec.structs.replace(state, digests=[*state.digests, *hashes])
         return found

@@ -22,6 +22,7 @@ from rolecall.runtime.hosting.contents import (
 )
 from rolecall.runtime.hosting.settings import BUILT, has_settings, read_settings
 from rolecall.runtime.hosting.snapshot_packing import SnapshotPacker
+from rolecall.runtime.hosting.weights import BuiltWeights
 from rolecall.wire.serialization.extensions import is_torch
 from rolecall.wire.serialization.inspection import fingerprint
 
@@ -66,8 +67,7 @@ class Baseline:
         """Whether `setup()` has replaced the element or changed its layout, so that it loads contents only after it."""
         self.settings: dict[str, Any] = {}
         """What `read_settings` has returned for the element and its parts, by path."""
-        self.weights: str | None = None
-        """What `hash_weights` has returned for the element when it was built."""
+        self.weights = BuiltWeights()
         self._anchors: dict[str, Callable[[], Any]] = {}
         self._devices: dict[str, dict[str, str]] = {}
 

@@ -24,7 +24,7 @@ from rolecall.runtime.hosting.contents import is_plain_object, is_private, kind_
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
-from rolecall.runtime.hosting.weights import hash_weights
+from rolecall.runtime.hosting.weights import record_weights
 from rolecall.runtime.messaging.failures import contained
 
 # ------------------------------------------------------------------------------------------------------------ elements
@@ -331,7 +331,7 @@ class _Builder:
         if key is None:
             value = await self._build(self._seed)
             if value is not None and (kind_of(value) is not None or is_plain_object(value)):
-                self._instance.baselines[self._declared.name] = self._track(value)
+                self._instance.baselines[self._declared.name] = await self._track(value)
             return value
         if key not in node.shared_elements:
             node.shared_elements[key] = LoadedOnce(partial(self._build, self._seed), node.spawn, self.where)
@@ -342,12 +342,13 @@ class _Builder:
     async def build_tracked(self) -> tuple[Any, Baseline]:
         """Return a new element and its baseline, without giving either to the role."""
         value = await self._build(self._seed)
-        return value, self._track(value)
+        return value, await self._track(value)
 
-    def _track(self, value: Any) -> Baseline:
+    async def _track(self, value: Any) -> Baseline:
         """Record what the element is now, so that snapshots can leave out what does not change."""
         baseline = self._baseline or Baseline(self._declared.name, value)
-        baseline.weights = None if is_private(self._declared.name, value) else hash_weights(value)
+        if not is_private(self._declared.name, value):
+            baseline.weights = await record_weights(value)
         if not (self._skips_file and self._source.restore):  # else a restart would build another element than this one
             baseline.track(value, with_checksums=self._instance.node.cache.takes_snapshots or is_packaged(type(value)))
         return baseline

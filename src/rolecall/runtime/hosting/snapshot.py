@@ -47,7 +47,7 @@ from rolecall.runtime.hosting.contents import (
 )
 from rolecall.runtime.hosting.settings import BUILT, apply_settings, mark_rebuilt, read_settings
 from rolecall.runtime.hosting.snapshot_packing import LOCAL, PART, SnapshotPacker, find_trusted, is_trusted
-from rolecall.runtime.hosting.weights import hash_weights
+from rolecall.runtime.hosting.weights import BuiltWeights, hash_if_changed
 from rolecall.wire import Segment, decode, encode
 from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.extensions import is_torch, keeping_torch
@@ -211,14 +211,17 @@ class RoleElements:
             digests[name] = SnapshotPacker([self.values[name], contents], paths).compute_digest()
         return digests
 
-    def hash_changed_weights(self) -> list[str]:
+    async def hash_changed_weights(self) -> list[str]:
         """Return a hash for each element whose weights have changed since it was built.
 
         The others are left out, because it depends on the engine which roles build their elements at all.
         """
-        hashes = {name: hash_weights(self.values[name]) for name in self.own if not is_private(name, self.values[name])}
-        built = {name: baseline.weights for name, baseline in self.baselines.items()}
-        return [f"{name}:{found}" for name, found in hashes.items() if found not in (None, built.get(name))]
+        hashes = []
+        for name in self.own:
+            value, built = self.values[name], self.baselines[name].weights if name in self.baselines else BuiltWeights()
+            if not is_private(name, value) and (found := await hash_if_changed(value, built)):
+                hashes.append(f"{name}:{found}")
+        return hashes
 
     def require_same_data(self, contents: ElementContents) -> None:
         """Raise `DataError` if the data sets among the elements are not those of a role that moves here."""

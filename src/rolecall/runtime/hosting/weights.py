@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+import math
+import sys
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final, TypeVar
 
+import anyio.to_thread
 import msgspec
 import numpy as np
 
@@ -15,28 +18,94 @@ from rolecall.core.tensors import Tensors
 from rolecall.runtime.hosting.contents import SCALARS, is_module, kind_of, list_members
 from rolecall.wire.serialization.extensions import is_torch, raw_bytes, raw_parts
 
+T = TypeVar("T")
 
-def hash_weights(value: Any) -> str | None:
-    """Return a hash of the modules, tensors and arrays in a value, or None if it has none."""
-    hashed, is_empty = hashlib.blake2b(digest_size=16), True
-    for found in _find_weights(value):
-        with suppress(TypeError, ValueError, RuntimeError):  # objects, sparse tensors, lazy layers
-            if isinstance(found, Tensors):
-                hashed.update(found.digest().encode())
-            else:
-                dtype, array = raw_parts(found)
-                hashed.update(f"{dtype}{array.shape}".encode())
-                hashed.update(raw_bytes(array))
-            is_empty = False
-    return None if is_empty else hashed.hexdigest()
+_LARGE_BYTES: Final = 1 << 20
+_SAMPLE_RUNS: Final = 16
+_RUN_LENGTH: Final = 256
+_UNHASHABLE: Final = (TypeError, ValueError, RuntimeError)  # objects, sparse tensors, lazy layers
 
 
-def _find_weights(value: Any) -> Iterator[Any]:
+class BuiltWeights(msgspec.Struct, frozen=True):
+    """The hash of an element's weights when it was built, and the `samples` that stand for its large constants."""
+
+    digest: str | None = None
+    samples: frozenset[bytes] = frozenset()
+
+
+async def record_weights(value: Any) -> BuiltWeights:
+    """Hash a new element. Of large arrays that are read-only, memory-mapped or frozen, only a sample is read."""
+
+    def record(arrays: Sequence[Any]) -> BuiltWeights:
+        sampled = (_hash_array(each, is_sampled=True) for each in arrays if _is_large_constant(each))
+        samples = frozenset(filter(None, sampled))
+        return BuiltWeights(hash_weights(arrays, samples), samples)
+
+    return await run_hashing(record, list(find_weights(value)))
+
+
+async def hash_if_changed(value: Any, built: BuiltWeights) -> str | None:
+    """Return a hash of the weights of an element, or None if it has none or they are as they were built."""
+    found = await run_hashing(lambda arrays: hash_weights(arrays, built.samples), list(find_weights(value)))
+    return None if found == built.digest else found
+
+
+async def run_hashing(function: Callable[[Sequence[Any]], T], arrays: Sequence[Any]) -> T:
+    """Return `function(arrays)`, computed in a thread if they are large, so that the node keeps answering."""
+    if sum(map(_count_bytes, arrays)) < _LARGE_BYTES:
+        return function(arrays)
+    return await anyio.to_thread.run_sync(function, arrays)
+
+
+def hash_weights(arrays: Sequence[Any], samples: Collection[bytes] = ()) -> str | None:
+    """Return a hash of some arrays, or None without any. A large one whose sample is in `samples` is not read whole."""
+    hashes = []
+    for each in arrays:
+        # By content and not by identity or flags, which a checkpoint or a message does not keep.
+        sample = _hash_array(each, is_sampled=True) if samples and _count_bytes(each) >= _LARGE_BYTES else b""
+        hashes.append(sample if sample in samples else _hash_array(each, is_sampled=False))
+    return hashlib.blake2b(b"".join(hashes), digest_size=16).hexdigest() if any(hashes) else None
+
+
+def _hash_array(array: Any, *, is_sampled: bool) -> bytes:
+    """Return a hash of an array or of evenly spaced runs of its values; empty if it cannot be read."""
+    with suppress(*_UNHASHABLE):
+        hashed, parts = hashlib.blake2b(str(tuple(array.shape)).encode(), digest_size=16), [array]
+        if is_sampled:
+            flat = array.detach().reshape(-1) if is_torch(array) else array.flat
+            last = math.prod(array.shape) - _RUN_LENGTH
+            starts = (last * run // (_SAMPLE_RUNS - 1) for run in range(_SAMPLE_RUNS))
+            parts = [flat[start : start + _RUN_LENGTH] for start in starts]
+        for dtype, values in map(raw_parts, parts):
+            hashed.update(dtype.encode())
+            hashed.update(raw_bytes(values))
+        return hashed.digest()
+    return b""
+
+
+def _count_bytes(array: Any) -> int:
+    with suppress(*_UNHASHABLE):
+        return int(array.nbytes)
+    return 0
+
+
+def _is_large_constant(array: Any) -> bool:
+    if _count_bytes(array) < _LARGE_BYTES:
+        return False
+    if is_torch(array):
+        return isinstance(array, sys.modules["torch"].nn.Parameter) and not array.requires_grad
+    return not array.flags.writeable or isinstance(array, np.memmap) or isinstance(array.base, np.memmap)
+
+
+def find_weights(value: Any) -> Iterator[Any]:
+    """Yield the arrays and tensors in a value, including those of modules."""
     seen, todo = set[int](), [value]
     while todo:
         item = todo.pop()
-        if isinstance(item, Tensors | np.ndarray) or is_torch(item):
+        if isinstance(item, np.ndarray) or is_torch(item):
             yield item
+        elif isinstance(item, Tensors):
+            yield from item.values()
         elif type(item) not in SCALARS and id(item) not in seen:
             seen.add(id(item))
             if is_module(item):
