@@ -332,15 +332,19 @@ class Aborted(Exception):
 class QuorumMissed(RolecallError):
     """Raised when too few roles answered a group call; `failures` has the error of each other one."""
 
-    def __init__(self, channel: str, needed: int, answered: int, failures: Mapping[Any, BaseException]) -> None:
+    def __init__(
+        self,
+        channel: str,
+        needed: int,
+        answered: int,
+        failures: Mapping[Any, BaseException],
+        *,
+        hint: str = "To accept fewer, use `group.within(quorum=...)`",
+    ) -> None:
         reasons = _reasons(failures) or "The group has too few members"
         fewer_would_do = answered > 0 or not failures
-        super().__init__(
-            _sentence(
-                f"{channel}: {answered} of the {needed} required replies arrived. {reasons}",
-                "To accept fewer, use `group.within(quorum=...)`" if fewer_would_do else "",
-            )
-        )
+        problem = f"{channel}: {answered} of the {needed} required replies arrived. {reasons}"
+        super().__init__(_sentence(problem, hint if fewer_would_do else ""))
         self.needed, self.answered = needed, answered
         self._failures = dict(failures)
 

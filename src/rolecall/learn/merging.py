@@ -6,7 +6,7 @@ import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, Protocol, SupportsFloat, TypeAlias, TypeVar, runtime_checkable
+from typing import Any, Final, Literal, Protocol, SupportsFloat, TypeAlias, TypeVar, runtime_checkable
 
 import msgspec
 import numpy as np
@@ -132,9 +132,13 @@ def mean_gradient(gradients: Iterable[Gradient], *, equal: bool = False) -> Grad
 # ----------------------------------------------------------------------------------------------------------- staleness
 
 Discount: TypeAlias = Literal["constant", "polynomial", "hinge"]
+DISCOUNT_A: Final = 0.5
+DISCOUNT_B: Final = 4
 
 
-def discount(staleness: int, how: Discount | str = "polynomial", *, a: float = 0.5, b: int = 4) -> float:
+def discount(
+    staleness: int, how: Discount | str = "polynomial", *, a: float = DISCOUNT_A, b: int = DISCOUNT_B
+) -> float:
     """Return the factor, 1 for a fresh update, for one that is `staleness` versions old.
 
     `constant` is 1; `polynomial` is (1 + staleness)^-a; `hinge` is 1 up to `b` and 1 / (a (staleness - b) + 1)
@@ -282,19 +286,36 @@ def count_needed_updates(rule: Rule) -> int:
     return 3 if type(rule) is Median or (type(rule) is TrimmedMean and rule.share) else 1
 
 
-def relax_rule(rule: Rule, count: int, missing: int) -> Rule | None:
-    """Return a robust rule for the `count` updates that are left when `missing` others have been excluded.
+def count_tolerated(rule: Rule, count: int) -> int:
+    """Return how many faulty updates of `count` a rule tolerates; 0 for rules that are not known to be robust."""
+    if isinstance(rule, Krum | Bulyan):
+        return rule.faulty
+    if isinstance(rule, TrimmedMean):
+        return _count_trimmed(count, rule.share)
+    return (count - 1) // 2 if isinstance(rule, Median) else 0
 
-    These count among the faulty updates, so the result tolerates fewer. Returns None if `rule` does not tolerate so
-    many.
+
+def adapt_rule(rule: Rule, count: int, expected: int) -> Rule | None:
+    """Return the rule for the `count` updates that have arrived of `expected`.
+
+    It tolerates as many faulty updates as `rule` does among all, or else as many as `count` allows. Returns None if
+    too few are left for `rule`, and more are missing than it tolerates.
     """
-    if not isinstance(rule, Krum | Bulyan):
-        return WeightedMean("equal") if missing == 1 else None  # the median of two values is their mean
-    if missing > rule.faulty:
+    tolerated, is_short = count_tolerated(rule, expected), count < count_needed_updates(rule)
+    if is_short and expected - count > tolerated:
         return None
-    relaxed = copy.copy(rule)
-    relaxed.faulty = min((count - 3) // 2, count - rule.chosen) if isinstance(rule, Krum) else (count - 3) // 4
-    return relaxed
+    adapted = copy.copy(rule) if isinstance(rule, Krum | Bulyan | TrimmedMean) else rule
+    if isinstance(adapted, Krum) and is_short:
+        adapted.faulty = min((count - 3) // 2, count - adapted.chosen)
+    elif isinstance(adapted, Bulyan) and is_short:
+        adapted.faulty = (count - 3) // 4
+    elif is_short:
+        return WeightedMean("equal")  # the median of two values is their mean
+    elif isinstance(adapted, TrimmedMean) and tolerated > count_tolerated(rule, count):
+        adapted.share = min(tolerated, (count - 1) // 2) / count
+    else:
+        return rule
+    return adapted
 
 
 def median(models: Sequence[Tensors]) -> Tensors:
@@ -307,10 +328,14 @@ def trimmed_mean(models: Sequence[Tensors], share: float) -> Tensors:
 
     For a share above 0 that is one at least, of three and more.
     """
-    exact = share * len(models)
-    cut = round(exact) if math.isclose(exact, round(exact)) else math.floor(exact)  # 0.29 * 100 is 28.999...
-    cut = min(max(cut, 1 if share else 0), (len(models) - 1) // 2)
+    cut = _count_trimmed(len(models), share)
     return Tensors.reduce(models, lambda rows: np.sort(rows, axis=0)[cut : len(rows) - cut].mean(axis=0))
+
+
+def _count_trimmed(count: int, share: float) -> int:
+    exact = share * count
+    cut = round(exact) if math.isclose(exact, round(exact)) else math.floor(exact)  # 0.29 * 100 is 28.999...
+    return min(max(cut, 1 if share else 0), (count - 1) // 2)
 
 
 def krum_scores(models: Sequence[Tensors], faulty: int) -> list[float]:

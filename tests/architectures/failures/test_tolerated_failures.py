@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import re
 from typing import Any
 
 import numpy as np
@@ -75,6 +76,28 @@ def test_a_robust_rule_counts_excluded_clients_as_faulty(rule: Any, numbers: Any
     assert weights(rc.run_sync(app, engine="sim")) == [expected, 2 * expected]
 
 
+@pytest.mark.parametrize(
+    ("rule", "numbers", "failed", "expected", "lowered"),
+    [
+        (TrimmedMean(0.2), (*range(1, 9), 1000, 1001), [1], 6, None),  # the mean of 4 to 8
+        (TrimmedMean(0.4), (*range(1, 9), 1000, 1001), [1, 2], 6.5, "from 4 to 3"),
+        (TrimmedMean(0.2), (1, 2, 4), [4], 1.5, "from 1 to none"),
+        (Median(), (1, 2, 4, 1000), [1], 4, None),
+        (Median(), (1, 2, 4, 8, 1000), [1], 6, "from 2 to 1"),
+        (Median(), (1, 2, 4), [2], 2.5, "from 1 to none"),
+        (Krum(faulty=1), (1, 2, 4, 9, 50, 1000), [50], 2, None),
+        (Krum(faulty=2), (1, 2, 4, 7, 1000, 8, 9), [8], 4, "from 2 to 1"),
+        (Bulyan(faulty=1), range(1, 8), [7], 3.5, "from 1 to none"),
+    ],
+)
+def test_failures_lower_the_protection_only_if_forced_and_with_a_warning(
+    rule: Any, numbers: Any, failed: Any, expected: float, lowered: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = build(fedavg, numbers, dict.fromkeys(failed, (1, 2)), rule=rule, rounds=2)
+    assert weights(rc.run_sync(app, engine="sim")) == [expected, 2 * expected]
+    assert re.findall(r"that it tolerates (from \w+ to \w+)", caplog.text) == ([lowered] if lowered else [])
+
+
 @pytest.mark.simulation
 async def test_a_robust_rule_continues_without_a_lost_client() -> None:
     app = build(fedavg, (1, 2, 6), {}, rule=Median(), rounds=40, devices="sensor", network="lte")
@@ -93,7 +116,7 @@ def test_a_cluster_with_a_robust_rule_survives_a_faulty_leaf() -> None:
 
 def test_more_failures_than_a_rule_tolerates_end_the_run_or_skip_the_round() -> None:
     options = {"numbers": (1, 2, 4, 9, 50), "failing": {1: (1,), 2: (1,)}, "rule": Krum(faulty=1), "rounds": 2}
-    with pytest.raises(rc.errors.ApplicationFailed, match="Krum does not tolerate 2 failed clients"):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"Krum does not tolerate 2 failed clients.*set quorum=0"):
         rc.run_sync(build(fedavg, **options), engine="sim")
     assert weights(rc.run_sync(build(fedavg, quorum=0, **options), engine="sim")) == [0, 2]
 

@@ -14,7 +14,14 @@ from rolecall.architectures.base.tolerance import UPDATE_HOOKS, merging, overrid
 from rolecall.architectures.base.trainers import Learner
 from rolecall.architectures.base.trees import HeadReport, TreeHead
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import InvalidUpdate, Weighting, count_needed_updates, relax_rule, update_fault
+from rolecall.learn.merging import (
+    InvalidUpdate,
+    Weighting,
+    adapt_rule,
+    count_needed_updates,
+    count_tolerated,
+    update_fault,
+)
 from rolecall.learn.metrics import mean_metrics
 
 __all__ = (
@@ -39,7 +46,7 @@ class UpdateAggregator(rc.Role):
     rule: learn.Rule = rc.element(default=learn.WeightedMean)
     optimizer: learn.ServerOptimizer | None = rc.element(optional=True)
     state = rc.State(MergingState)
-    _has_relaxed_rule = False
+    _warned_tolerances: frozenset[int] = frozenset()
 
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
@@ -66,18 +73,20 @@ class UpdateAggregator(rc.Role):
 
     def _choose_rule(self, count: int) -> learn.Rule:
         """Return the rule for `count` updates; raise `QuorumMissed` if more are missing than it tolerates."""
-        needed, name = count_needed_updates(self.rule), type(self.rule).__name__
-        if not 0 < count < needed <= self.state.expected:
+        needed, expected, name = count_needed_updates(self.rule), self.state.expected, type(self.rule).__name__
+        if not 0 < count < expected or expected < needed:
             return self.rule
-        relaxed = relax_rule(self.rule, count, self.state.expected - count)
-        if relaxed is None:
-            where = f"{self.id}: {name} does not tolerate {self.state.expected - count} failed clients"
-            raise rc.errors.QuorumMissed(where, needed, count, {})
-        if not self._has_relaxed_rule:
-            self._has_relaxed_rule = True
-            text = "%s got %d of %d updates. The missing ones count as faulty, so it tolerates fewer among the rest."
-            self.logger.warning(text, name, count, self.state.expected)
-        return relaxed
+        rule = adapt_rule(self.rule, count, expected)
+        if rule is None:
+            where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
+            hint = "Select more clients in each round, or set quorum=0 to skip such rounds"
+            raise rc.errors.QuorumMissed(where, needed, count, {}, hint=hint)
+        before, now = count_tolerated(self.rule, expected), count_tolerated(rule, count)
+        if now < before and now not in self._warned_tolerances:
+            self._warned_tolerances |= {now}
+            text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
+            self.logger.warning(text, name, count, expected, before, now or "none", "Select more clients in each round")
+        return rule
 
 
 class CollectiveAggregator(UpdateAggregator):
@@ -90,7 +99,7 @@ class CollectiveAggregator(UpdateAggregator):
 
     @rc.service
     async def expect_updates(self, count: int) -> None:
-        """Set the number of updates in a round without failures; a robust rule counts missing ones as faulty."""
+        """Set the number of updates in a round without failures, which decides how many a robust rule tolerates."""
         self.state.expected = max(self.state.expected, count)
 
     @rc.service
