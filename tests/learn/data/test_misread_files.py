@@ -164,7 +164,9 @@ def test_a_last_row_of_sums_is_skipped_wherever_its_name_is(total, first, option
     ("rows", "line"),
     [
         (ROWS + "Mean,1.8,92.3\n", 7),
-        (ROWS + "Total,8,400\n", 7),
+        (ROWS + "Average,,92\n", 7),
+        (ROWS + "Total,9,461.5\nMean,1.8,92.3\n", 8),
+        (ROWS + "Mean,1.8,92.3\nTotal,9,461.5\n", 8),
         ("Total,9,461.5\n" + ROWS, 2),
         (ROWS + "Subtotal,9,461.5\np6,1,1\n", 7),
         (ROWS + "Mean,1.8,92.3\nTotal,10.8,553.8\n", 7),
@@ -173,6 +175,23 @@ def test_a_last_row_of_sums_is_skipped_wherever_its_name_is(total, first, option
 def test_other_summary_rows_are_refused(rows, line):
     with pytest.raises(DataError, match=f"line {line}, column 'who': .* looks like a row of totals"):
         read_tables(write("a.csv", "who,visits,cost\n" + rows), "cost", ignore=["who"])
+
+
+@pytest.mark.parametrize("rows", [ROWS + "Average,3,40\n", ROWS + "Total,8,400\n", "Total,1,7\n" + ROWS])
+def test_name_of_a_summary_on_other_numbers_is_refused_only_in_a_used_column(rows, caplog):
+    file = write("a.csv", "who,visits,cost\n" + rows)
+    assert len(read_tables(file, "cost", ignore=["who"])[0]) == 6
+    assert caplog.text.count("holds no sums or means and is used as a sample") == 1
+    for options in {"label": "who"}, {"label": "cost", "client": "who"}:
+        with pytest.raises(DataError, match="looks like a row of totals"):
+            read_tables(file, **options)
+
+
+@pytest.mark.parametrize("options", [{"label": -1, "header": True}, {"label": "0", "features": [-1], "header": True}])
+def test_position_in_a_file_with_a_header_suggests_the_column_at_that_position(options):
+    with pytest.raises(DataError, match="position -1 is '2'") as raised:
+        read_tables(write("a.csv", "0,1,2\n5.5,2,0\n3,4,1\n"), **options)
+    assert "Did you mean" not in str(raised.value)
 
 
 def test_a_last_row_of_sums_without_a_known_name_is_reported(caplog):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -34,36 +34,58 @@ def remove_totals(table: TableFile, numeric: Sequence[str], decimal: str, classe
     """Remove a last row that is named as a total and holds the sums of the others.
 
     Raises:
-        DataError: another row is named as a total or a mean, in any column.
+        DataError: another row is named as a total or a mean. If that name is in a column that is not read, and the
+            row holds neither sums nor means, it is only a warning.
     """
-    if (found := _find_summary(table, classes)) is None:
+    if not (found := list(_find_summaries(table, classes))):
         return
     values = np.column_stack([parse_numbers(table, each, decimal)[0] for each in numeric])
-    if found[0] == len(values) - 1 and _find_sums(values).any():
-        logger.warning("%s: skipped the last row, %r, which holds the sums of the others.", table.path, found[2])
+    if (last := next((name for row, _, name in found if row == len(values) - 1), None)) and _find_sums(values).any():
+        logger.warning("%s: skipped the last row, %r, which holds the sums of the others.", table.path, last)
         for columns in table.columns, table.row_names:
             columns.update({key: each[:-1] for key, each in columns.items()})
-        found = _find_summary(table, classes)
-    if found is not None:
-        row, column, name = found
-        hint = "Remove the row, or change this value if the row is a sample"
-        raise table.error(row, column, f"{name!r} looks like a row of totals", hint)
+        found, values = list(_find_summaries(table, classes)), values[:-1]
+    client = table.find(table.options.client) if table.options and table.options.client else None
+    for row, column, name in found:
+        if column in (*numeric, client) or _is_summary(values, row):
+            hint = "Remove the row, or change this value if the row is a sample"
+            raise table.error(row, column, f"{name!r} looks like a row of totals", hint)
+    for row, column, name in found:
+        problem = f"{name!r} may name a row of totals, but the row holds no sums or means and is used as a sample"
+        logger.warning("%s", table.error(row, column, problem, "Remove it if it is not one"))
 
 
-def _find_summary(table: TableFile, classes: Collection[Any]) -> tuple[int, str, str] | None:
-    """Return the row, column and text of a cell that names a summary, and is not just a value of its column."""
+def _find_summaries(table: TableFile, classes: Collection[Any]) -> Iterator[tuple[int, str, str]]:
+    """Yield the row, column and text of cells that name a summary, and are not just values of their column."""
     for key, column in (table.columns | table.row_names).items():
         if not pa.types.is_string(column.type):
             continue
-        last = column[-1].as_py()
+        last, end = column[-1].as_py(), len(column)
         if _SUMMARY.fullmatch(last) and last not in classes and pc.sum(pc.equal(column, last)).as_py() == 1:
-            return len(column) - 1, key, last
+            end -= 1
+            yield end, key, last
         is_total = pc.match_substring_regex(column, rf"(?i)^({_TOTAL}):?$")
-        if (row := pc.index(is_total, True).as_py()) >= 0 and column[row].as_py() not in classes:
+        if 0 <= (row := pc.index(is_total, True).as_py()) < end and column[row].as_py() not in classes:
             others = column.filter(pc.invert(is_total))
             if len(others) == len(others.unique()) >= _DISTINCT_ROWS:  # names of rows, and not categories
-                return row, key, column[row].as_py()
-    return None
+                yield row, key, column[row].as_py()
+
+
+def _is_summary(values: Floats, row: int) -> bool:
+    """Return whether a row holds sums or means: of all others, or of those above, which may end with a summary too."""
+    groups = np.delete(values, row, axis=0), values[:row], values[: max(row - 1, 0)]
+    return any(
+        _find_sums(np.vstack([rows, values[row]])).any() or _holds_means(rows, values[row])
+        for rows in groups
+        if len(rows) > 1
+    )
+
+
+def _holds_means(rows: Floats, row: Floats) -> bool:
+    """Return whether most values of a row are the rounded means of those columns of `rows` that vary."""
+    columns = [(each[np.isfinite(each)].astype(np.float64), value) for each, value in zip(rows.T, row, strict=True)]
+    varying = [(each, value) for each, value in columns if np.isfinite(value) and len(each) and np.ptp(each)]
+    return bool(2 * sum(abs(each.mean() - value) <= 0.05 * each.std() for each, value in varying) > len(varying))
 
 
 def _find_sums(values: Floats) -> npt.NDArray[np.bool_]:

@@ -75,7 +75,8 @@ class TableFile:
     def require(self, name: str) -> str:
         """Return what `find` does; raise `DataError` if there is no such column."""
         if (found := self.find(name)) is None:
-            hint = f"{nearest(name, self.columns)} Its columns are {list_names(self.columns)}"
+            suggestion = _suggest_column(name, list(self.columns), has_header=not self.is_numbered)
+            hint = f"{suggestion} Its columns are {list_names(self.columns)}"
             raise DataError(self.path, f"it has no column {name!r}", hint.strip())
         return found
 
@@ -152,6 +153,14 @@ def list_names(names: Iterable[object]) -> str:
     return ", ".join([*first[:12], "..."] if len(first) > 12 else first)
 
 
+def _suggest_column(name: str, names: Sequence[str], has_header: bool) -> str:
+    """Return a hint for an unknown column. A number is a position, so a similar name would be another column."""
+    if not re.fullmatch(r"-?\d{1,3}", name):
+        return nearest(name, names)
+    is_position = has_header and -len(names) <= int(name) < len(names)
+    return f" With a header, give the name: position {name} is {names[int(name)]!r}." if is_position else ""
+
+
 def _decode(table: TableFile, content: bytes) -> tuple[str, bool]:
     """Return the text, and whether its encoding was guessed. Sites differ, so Unicode is recognised first."""
     path, encoding = table.path, table.options.encoding if table.options else None
@@ -188,7 +197,8 @@ def _find_header(table: TableFile, text: str, label: str) -> list[str]:
     widest = max(splits, key=lambda names: sum(map(bool, names)), default=[])
     if not any(widest):
         raise DataError(table.path, "it is empty", "Export it again, or leave it out")
-    hint = f"{nearest(label, widest)} Found {list_names(widest)}. "
+    has_header = bool(table.options and table.options.header)
+    hint = f"{_suggest_column(label, widest, has_header)} Found {list_names(widest)}. "
     hint += table.advise("Add a header", f"label=, separator= or {_NO_HEADER}")
     raise DataError(table.path, f"no line is a header with the column {label!r} and a feature", hint.strip())
 
