@@ -14,7 +14,7 @@ from rolecall.config import Limits
 from rolecall.engines.node.relaying import Relays
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import LogisticRegression
-from rolecall.wire import LimitExceeded, WireLimits
+from rolecall.wire import LimitExceeded, WireLimits, decode, encode
 from rolecall.wire.link.frames import ReplyFrame
 from tests.engines.recovery.large_roles import LIMIT, Caller, Echo
 
@@ -43,6 +43,20 @@ def test_error_at_a_limit_names_the_option_that_raises_it(app, options):
         rc.run_sync(app, **options)
     [override] = re.findall(r"`--set (limits\.message_\w+=\d+)`", str(raised.value))
     assert rc.run_sync(app, overrides=[override], **options).returned == {"a/caller.run": True}
+
+
+def test_limit_of_arrays_raises_that_of_segments():
+    segments = encode([np.ones(1)] * 10)
+    limits = WireLimits(segments=4, tensors=2)
+    with pytest.raises(LimitExceeded, match=r"--set limits\.message_arrays=16"):
+        decode(segments, limits=limits)
+    assert len(decode(segments, limits=limits.with_message_limits(None, 10))) == 10
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("options", ENGINES)
+def test_message_may_have_more_arrays_than_the_default_number_of_segments(options):
+    assert rc.run_sync(echoing(70_000, 1, message_arrays=70_000), **options).returned == {"a/caller.run": True}
 
 
 @pytest.mark.soak

@@ -514,7 +514,7 @@ def test_array_headers_are_not_trusted(segments: list[bytes], message: str, decl
 def test_limits_are_named_with_what_to_do(limits: WireLimits, name: str) -> None:
     segments = encode([[model()], [model()]])
     assert decode(segments)
-    option = {"message_bytes": "limits.message_bytes", "tensors": "limits.message_arrays"}.get(name)
+    option = {"message_bytes": "limits.message_bytes", "depth": None}.get(name, "limits.message_arrays")
     advice = rf"WireLimits\({name}=" if option is None else f"the application's `{option}`"
     with pytest.raises(LimitExceeded, match=rf"`{name}`.*or raise {advice}"):
         decode(segments, limits=limits)

@@ -12,7 +12,11 @@ from rolecall.core.errors import RolecallError
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-_OPTIONS = {"message_bytes": "limits.message_bytes", "tensors": "limits.message_arrays"}
+_OPTIONS = {
+    "message_bytes": "limits.message_bytes",
+    "tensors": "limits.message_arrays",
+    "segments": "limits.message_arrays",
+}
 """The options of an application that set limits."""
 
 
@@ -73,7 +77,8 @@ class WireLimits(msgspec.Struct, frozen=True, kw_only=True):
         if message_bytes is None and tensors is None:
             return self
         given = {"message_bytes": message_bytes or self.message_bytes, "tensors": tensors or self.tensors}
-        return msgspec.structs.replace(self, **given)
+        segments = max(self.segments, 2 * (tensors or 0))  # each array is a segment, and a message has others too
+        return msgspec.structs.replace(self, segments=segments, **given)
 
 
 DEFAULT_LIMITS = WireLimits()
