@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
+
 import pytest
 from msgspec import structs
 
@@ -27,9 +29,30 @@ def test_slower_lines_make_a_round_slower():
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_every_architecture_takes_it(name):
+def test_every_architecture_takes_it(name, caplog):
     nodes = application(name, structs.replace(WORK, server_network="wan"), seed=1).nodes.values()
     assert all(node.network == ("wan" if node.device == "server" else "wifi") for node in nodes)
+    assert "server_network" not in caplog.text  # a comparison gives it to all
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "warnings"),
+    [
+        ("etree", {}, 1),
+        ("dpsgd", {}, 1),
+        ("allreduce", {}, 1),
+        ("cosgd", {}, 1),
+        ("dedloc", {}, 1),
+        ("dedloc", {"helpers": [100]}, 0),
+        ("cosgd", {"auxiliary": 1, "weights": [[0.2] * 5] * 5}, 0),
+        ("fedavg", {}, 0),
+        ("easgd", {}, 0),
+    ],
+)
+def test_builder_without_a_server_warns(name, options, warnings, caplog):
+    builder = importlib.import_module(f"rolecall.architectures.{name}")
+    builder.app(MLP, "digits", clients=4, server_network="dsl", **options)
+    assert caplog.text.count("server_network='dsl' has no effect") == warnings
 
 
 def test_comparison_applies_it_to_a_builder_without_the_option():

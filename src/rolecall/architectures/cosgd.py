@@ -136,7 +136,8 @@ def app(
     if weights is None:
         graph = "regular(4)" if topology is None else topology
         return build_workers("cosgd", model, data, common, tau, graph, sharing, training, deadline_s)
-    built = build_workers("cosgd", model, data, common, tau, None, sharing, training, deadline_s)
+    of_workers = omit_server_network(common) if auxiliary else common
+    built = build_workers("cosgd", model, data, of_workers, tau, None, sharing, training, deadline_s)
     workers = list_workers(built)
     ids = [*workers, *(f"auxiliary{number + 1}/worker" for number in range(auxiliary))]
     matrix = _read_matrix(weights, len(workers), auxiliary)
@@ -181,6 +182,11 @@ def build_workers(
 def list_workers(built: rc.App) -> list[str]:
     """Return the roles of the workers, before auxiliary variables are added."""
     return [f"{node}/worker" for nodes in built.nodes for node in expand_range(nodes)]
+
+
+def omit_server_network(common: Common) -> Common:
+    """Return the options for the workers of an application whose other nodes are added later."""
+    return {**common, "server_network": None}
 
 
 def add_auxiliary(

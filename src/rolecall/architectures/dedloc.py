@@ -206,7 +206,7 @@ def app(
         DeDLOCWorker,
         model,
         data,
-        common,
+        {**common, "server_network": None} if helpers else common,  # it applies to the helpers, which are added below
         options=options,
         elements=elements,
         related={"worker": {"members": "node*/worker", "reducers": "node*/worker"}},

@@ -77,7 +77,8 @@ def app(
         alpha: the moving rate, at most 1/n for n workers; by default 0.9/n.
     """
     training = LocalTraining(epochs, keep_optimizer)
-    built = cosgd.build_workers("easgd", model, data, common, tau, None, sharing, training, deadline_s)
+    of_workers = cosgd.omit_server_network(common)
+    built = cosgd.build_workers("easgd", model, data, of_workers, tau, None, sharing, training, deadline_s)
     workers = len(cosgd.list_workers(built))
     alpha = BETA / workers if alpha is None else alpha
     _check_alpha(alpha, workers)

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from rolecall.app import importing
 from rolecall.app.expansion import expand
-from rolecall.app.hardware import with_hardware
+from rolecall.app.hardware import allow_no_server, with_hardware
 from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.architectures.base import ClientTester, Tester
 from rolecall.architectures.base.testers import HeldOutTester
@@ -104,7 +104,8 @@ def plan_variants(
         built = []
         for each in contenders:
             own = {**own_settings[each.name], **{key: values[0] for key, values in own_vary[each.name].items()}}
-            built.append(call_builder(each, work.model, work.data, _offered(each, work, {**general, **own})))
+            with allow_no_server():
+                built.append(call_builder(each, work.model, work.data, _offered(each, work, {**general, **own})))
         takers = {key: _find_takers(key, value, built) for key, value in general.items()}
     variants = []
     for each in contenders:
@@ -177,6 +178,7 @@ def _offered(contender: Contender, work: SharedWork, options: Mapping[str, Any],
     return {**contender.defaults, **shared, **contender.bound, **options, "seed": seed}
 
 
+@allow_no_server()  # all contenders get the same `server_network`
 def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
     """Return the expanded application of one run, with its testers.
 
