@@ -22,7 +22,7 @@ from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE
-from rolecall.learn.merging import Discount
+from rolecall.learn.merging import DISCOUNT_A, DISCOUNT_B, Discount
 
 __all__ = ("DiscountingServer", "FedAsyncServer", "app")
 
@@ -43,8 +43,8 @@ class DiscountingServer(ParameterServer):
         quorum: int | float = 0.5,
         deadline_s: float | None = None,
         discount: str = "polynomial",
-        discount_a: float = 0.5,
-        discount_b: int = 4,
+        discount_a: float = DISCOUNT_A,
+        discount_b: int = DISCOUNT_B,
         max_staleness: int | None = None,
         concurrency: int | None = None,
     ) -> None:
@@ -58,10 +58,10 @@ class DiscountingServer(ParameterServer):
 
     async def _prepare(self) -> None:
         await super()._prepare()
-        if self.discount_b != 4 and self.discount != "hinge":
+        if self.discount_b != DISCOUNT_B and self.discount != "hinge":
             reason = f"discount is {self.discount!r}"
             warn_of_no_effect(self, f"discount_b={self.discount_b}", reason, "Give discount='hinge'")
-        if self.discount_a != 0.5 and self.discount == "constant":
+        if self.discount_a != DISCOUNT_A and self.discount == "constant":
             warn_of_no_effect(self, f"discount_a={self.discount_a}", "discount is 'constant'", "Give another discount")
         if self.concurrency is not None and self.concurrency > len(self.trainers):
             reason = f"there are only {len(self.trainers)} clients"
@@ -118,8 +118,8 @@ class FedAsyncServer(DiscountingServer):
         quorum: int | float = 0.5,
         deadline_s: float | None = None,
         discount: str = "polynomial",
-        discount_a: float = 0.5,
-        discount_b: int = 4,
+        discount_a: float = DISCOUNT_A,
+        discount_b: int = DISCOUNT_B,
         max_staleness: int | None = None,
         concurrency: int | None = None,
         mixing: float = 0.6,
@@ -151,8 +151,8 @@ def app(
     mixing: float = 0.6,
     halve_at: Sequence[int] = (),
     discount: str = "polynomial",
-    discount_a: float = 0.5,
-    discount_b: int = 4,
+    discount_a: float = DISCOUNT_A,
+    discount_b: int = DISCOUNT_B,
     max_staleness: int | None = None,
     concurrency: int | None = None,
     mu: float = 0.005,

@@ -22,6 +22,7 @@ from rolecall.architectures.base.workloads import AnyData, AnyModel, server_opti
 from rolecall.architectures.fedasync import DiscountingServer, check_staleness, refuse_fraction
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, OptimizerState, ServerOptimizer
+from rolecall.learn.merging import DISCOUNT_A, DISCOUNT_B
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("FedBuffServer", "app")
@@ -55,8 +56,8 @@ class FedBuffServer(DiscountingServer):
         quorum: int | float = 0.5,
         deadline_s: float | None = None,
         discount: str = "polynomial",
-        discount_a: float = 0.5,
-        discount_b: int = 4,
+        discount_a: float = DISCOUNT_A,
+        discount_b: int = DISCOUNT_B,
         max_staleness: int | None = None,
         concurrency: int | None = None,
         buffer_size: int = 10,
@@ -128,8 +129,8 @@ def app(
     optimizer: ServerOptimizer | None = None,
     distinct: bool = False,
     discount: str = "polynomial",
-    discount_a: float = 0.5,
-    discount_b: int = 4,
+    discount_a: float = DISCOUNT_A,
+    discount_b: int = DISCOUNT_B,
     max_staleness: int | None = None,
     concurrency: int | None = None,
     epochs: int = 1,

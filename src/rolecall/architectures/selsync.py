@@ -108,7 +108,7 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         return super().snapshot(), self._averages
 
     def restore(self, snapshot: Any) -> None:
-        unreported, self._averages = snapshot or (None, 0)
+        unreported, self._averages = snapshot
         super().restore(unreported)
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:

@@ -39,6 +39,7 @@ from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, validate_up
 __all__ = ("Contribution", "GroupAggregator", "GroupMean", "WAGMAWorker", "app", "group_of")
 
 T = TypeVar("T")
+_DEFAULT_TAU = 10
 
 
 class Contribution(msgspec.Struct, frozen=True):
@@ -150,7 +151,7 @@ class WAGMAWorker(Matchmaker, Peer):
         batch_size: int = DEFAULT_BATCH_SIZE,
         lr: LearningRate = 0.1,
         test_every: int = 10,
-        tau: int = 10,
+        tau: int = _DEFAULT_TAU,
         deadline_s: float | None = None,
     ) -> None:
         super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
@@ -238,7 +239,7 @@ def app(
     data: AnyData,
     *,
     size: int = 4,
-    tau: int = 10,
+    tau: int = _DEFAULT_TAU,
     deadline_s: float | None = None,
     **common: Unpack[Common],
 ) -> rc.App:
@@ -253,7 +254,7 @@ def app(
             long for late workers. With a deadline, the run also continues without workers that are lost.
         common: see `rolecall.architectures.base.peers.Common`.
     """
-    if tau != 10:
+    if tau != _DEFAULT_TAU:
         warn_of_long_period("wagma", common.get("rounds", 150), "global average", tau=tau)
     parameters = BuilderParameters("wagma", rounds=150, lr=0.3)
     deadline = {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)

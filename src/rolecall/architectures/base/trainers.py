@@ -272,11 +272,11 @@ class ContinuousTrainer(GradientTrainer):
         self.most = most
         self._steps, self._finish = 0, False
 
-    def snapshot(self) -> int | None:
+    def snapshot(self) -> int:
         return self._steps
 
-    def restore(self, snapshot: int | None) -> None:
-        self._steps = snapshot or 0
+    def restore(self, snapshot: int) -> None:
+        self._steps = snapshot
 
     @rc.task(progress=int)
     async def accumulate(self, params: Tensors, round: int) -> learn.Gradient:

@@ -173,7 +173,8 @@ class LinkedNodes(ConductorApi):
                 errors[node] = TimeoutError(f"it has not answered within {deadline_s} s")
         if failures is not None:
             failures.update(errors)
-        for node, error in errors.items() if failures is None else ():
+        elif errors:
+            node, error = next(iter(errors.items()))
             raise AgentFailed(node, error) from error
         return answers
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -45,6 +45,7 @@ class Table(Protocol):
 LABELS: Final = ("labels", "label", "label_ids")
 """Names that the column of the labels may have, where items have names for their parts."""
 
+_Part: TypeAlias = Literal["samples", "labels", "partition"]
 _AT_ONCE = 256
 _COMPARED_ITEMS: Final = 1_000
 _PLAIN: Final = WeakValueDictionary[int, Any]()
@@ -155,12 +156,12 @@ class ItemDataset:
     @property
     def x(self) -> Array:
         """All samples, which are read again on each access."""
-        return cast(Array, _Column(self, 0))
+        return cast(Array, _Column(self, "samples"))
 
     @property
     def y(self) -> Array:
         """The label of each item. Items are read once, unless their class is known to return its stored labels."""
-        return cast(Array, _Column(self, 1))
+        return cast(Array, _Column(self, "labels"))
 
     def find_stored_labels(self) -> Array | None:
         """Return the labels that are available without reading items; None also if there is a `target_transform`."""
@@ -172,7 +173,7 @@ class ItemDataset:
     @property
     def partition_labels(self) -> Array:
         """The labels that a partition goes by: the stored ones where possible, since it covers all clients' items."""
-        return cast(Array, _Column(self, 2))
+        return cast(Array, _Column(self, "partition"))
 
     def named(self, name: str) -> Array | None:
         """Return a column of Hugging Face, or an attribute of another dataset, with a value for each sample."""
@@ -197,7 +198,7 @@ class ItemDataset:
         while is_of_torch(items, "Subset") and not hasattr(items, name):
             items, indices = items.dataset, to_numpy(items.indices, np.int64)[indices]
         if name == "targets" and not hasattr(items, name):
-            return self.column(1)
+            return self._known_labels
         found = getattr(items.source if isinstance(items, SampleStream) else items, name)
         if inspect.ismethod(found) or name in ("dataset", "datasets", "tensors"):
             raise AttributeError(f"{self.name}.{name} refers to all samples, not this client's. Read its items.")
@@ -206,10 +207,12 @@ class ItemDataset:
             return found
         return getattr(found, "iloc", found)[indices] if is_array else [found[at] for at in indices]
 
-    def column(self, part: int) -> Array:
-        """Return all samples (0), all labels (1), or the labels for a partition (2)."""
-        if part != 2:
-            return self._known_labels if part else self._read(0)
+    def column(self, part: _Part) -> Array:
+        """Return all samples, all labels, or the labels for a partition."""
+        if part == "samples":
+            return self._read(part)
+        if part == "labels":
+            return self._known_labels
         if (stored := self.find_stored_labels()) is not None:
             return stored
         if class_labels(self._known_labels) is None and (stored := _labels(self._items)) is not None:
@@ -223,21 +226,20 @@ class ItemDataset:
         found = None
         if stored is not None and not is_exact:
             with suppress(CallerError, ValueError):  # the items' labels may be text, ragged or absent
-                found = self._read(1)
+                found = self._read("labels")
         if found is None:
-            found = self._read(1) if stored is None else stored[self._indices]
+            found = self._read("labels") if stored is None else stored[self._indices]
         found.flags.writeable = False
         return found
 
-    def _read(self, part: int) -> Array:
+    def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
         parts = np.split(np.arange(len(self)), range(_AT_ONCE, len(self), _AT_ONCE))
         with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
             read = self.reader()
-            found = [read(at)[part] for at in parts]
+            found = [read(at)[0 if part == "samples" else 1] for at in parts]
         if not all(hasattr(values, "numpy") for values in found):
-            what = "labels" if part else "samples"
-            problem = f"dataset {self.name!r}: its {what} are not one array"
+            problem = f"dataset {self.name!r}: its {part} are not one array"
             raise CallerError(f"{problem}, which this needs. Give rolecall.learn.ArrayDataset(x, y).")
         return np.concatenate([to_numpy(values) for values in found])
 
@@ -248,7 +250,7 @@ class _Column(NDArrayOperatorsMixin):
     That may mean to read all files, and `isinstance(data, Dataset)` alone asks for both halves.
     """
 
-    def __init__(self, data: ItemDataset, part: int) -> None:
+    def __init__(self, data: ItemDataset, part: _Part) -> None:
         self._data, self._part = data, part
 
     @cached_property

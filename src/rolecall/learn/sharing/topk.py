@@ -24,6 +24,7 @@ from rolecall.learn.sharing.partial import ModelPart, PartialSharing
 from rolecall.learn.sharing.schedules import FractionSchedule, RandomFraction
 from rolecall.learn.sharing.transforms import make_transform
 
+_DEFAULT_LEVEL = 4
 _EPSILON = 1e-8  # keeps the relative change of a zero finite
 
 logger = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ class TopK(PartialSharing):
         self,
         fraction: float | FractionSchedule = 0.3,
         transform: str = "identity",
-        level: int = 4,
+        level: int = _DEFAULT_LEVEL,
         accumulate: str = "none",
         rank_by: str = "change",
         dense_from: float = 1.0,
@@ -76,7 +77,7 @@ class TopK(PartialSharing):
         self.per_layer = check_flag(self, "per_layer", per_layer)
         self.random_part = check_fraction(self, "random_part", random_part, zero=True)
         self.lower_bound = check_fraction(self, "lower_bound", lower_bound, zero=True)
-        if level != 4 and transform in ("identity", "fft"):
+        if level != _DEFAULT_LEVEL and transform in ("identity", "fft"):
             _warn_of_level(level, transform)
         if per_layer and transform != "identity":
             problem = f"the coefficients of the transform {transform} belong to no single layer"
