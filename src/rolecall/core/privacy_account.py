@@ -56,11 +56,13 @@ class Spending(msgspec.Struct, frozen=True):
         local_cost: the largest sum of `noise_multiplier**-2` over one client's updates. Gaussian mechanisms compose
             to one with that sum.
         is_bounded: False if some rounds had no privacy, or another mechanism than the rest.
+        has_private_rounds: whether any round had privacy, so that an epsilon has been reported.
     """
 
     central: list[NoisyRounds]
     local_cost: float
     is_bounded: bool
+    has_private_rounds: bool
 
 
 class PrivacyAccount:
@@ -105,7 +107,7 @@ class PrivacyAccount:
         """Return the totals so far."""
         central = [NoisyRounds(*settings, count) for settings, count in self._central.items()]
         is_bounded = len(self._last) <= 1 and "none" not in self._last
-        return Spending(central, self._highest_cost + self._common_cost, is_bounded)
+        return Spending(central, self._highest_cost + self._common_cost, is_bounded, bool(self._last.keys() - {"none"}))
 
 
 def require_one_relation(samplings: list[ClientSampling]) -> None:

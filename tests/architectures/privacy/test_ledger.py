@@ -19,6 +19,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.architectures.base.private import ClippingState
 from rolecall.errors import ApplicationFailed, ConfigError, DataError
 from rolecall.learn import ArrayDataset, Update
 from rolecall.learn.privacy import CentralDP, LocalDP
@@ -146,23 +147,29 @@ def find_ledger(directory):
 def test_epsilon_covers_what_was_released_and_at_most_one_round_for_each_crash(seed, scene, caplog):
     caplog.set_level(logging.CRITICAL)
     draw, kind = random.Random(seed), list(KINDS.values())[seed % 2]
-    directory = scene.root / "runs" / "first"
-    for number in range(1, runs := draw.randint(4, 6)):
-        rounds, is_last = 2 * number + 1, number == runs - 1
-        scene.fraction = draw.choice([0.67, 1.0])
-        moments = [(draw.choice(PLACES), draw.randint(max(1, rounds - 3), rounds)) for _ in range(draw.randint(0, 4))]
-        scene.faults = {} if is_last else {moment: draw.choice(["error", "error", "kill"]) for moment in moments}
-        privacy = kind(draw.choice([1, 3]), quantile=draw.choice([None, 0.5]), noise_seed=draw.randrange(100))
-        app = with_spares(build(rounds, privacy, fraction=scene.fraction))
-        app = rc.with_policy(app, draw.choice(["fail", "rerun", "reassign"]), snapshot_every=draw.randint(1, 3))
-        resume = "last"
-        if files := sorted(scene.root.rglob("*-checkpoint.safetensors")):
-            resume = draw.choice(files)
+    directory, rounds = scene.root / "runs" / "first", 1
+    for number in range(1, runs := draw.randint(5, 6)):
+        resume, is_last, is_doomed = "last", number == runs - 1, False
+        files = sorted(scene.root.rglob("*-checkpoint.safetensors"))
+        is_unsaved = not (directory / "last-checkpoint.safetensors").exists()
+        if files and draw.random() > (0.8 if is_unsaved else 0.1):  # else a job script starts the last run again
+            others = [file for file in files if file.parent != directory]
+            resume = draw.choice(draw.choice([files, others, others]) or files)
             if draw.random() < 0.3:  # an older checkpoint that somebody has kept elsewhere
                 (kept := scene.root / f"kept{number}" / "files").mkdir(parents=True)
                 shutil.copy(draw.choice(files), kept / "kept-checkpoint.safetensors")
-            elsewhere = scene.root / f"elsewhere{number}" / "run"
-            directory = draw.choice([directory, resume.parent, scene.root / "runs" / str(number), elsewhere])
+            places = [directory, resume.parent, scene.root / "runs" / str(number), scene.root / f"far{number}" / "run"]
+            [directory] = draw.choices(places, [1, 1, 1, 3])
+            is_doomed = not is_last and not directory.exists() and draw.random() < 0.6
+        rounds += 2 if resume != "last" or not is_unsaved or number == 1 else 0
+        scene.fraction = draw.choice([0.67, 1.0])
+        moments = [(draw.choice(PLACES), draw.randint(max(1, rounds - 3), rounds)) for _ in range(draw.randint(0, 4))]
+        scene.faults = {} if is_last else {moment: draw.choice(["error", "error", "kill"]) for moment in moments}
+        if is_doomed:  # a new branch is killed before its first checkpoint
+            scene.faults = {(draw.choice(PLACES), round): "kill" for round in range(1, rounds + 1)}
+        privacy = kind(draw.choice([1, 3]), quantile=draw.choice([None, 0.5]), noise_seed=draw.randrange(100))
+        app = with_spares(build(rounds, privacy, fraction=scene.fraction))
+        app = rc.with_policy(app, draw.choice(["fail", "rerun", "reassign"]), snapshot_every=draw.randint(1, 3))
         history = scene.run(app, checkpoints=directory, checkpoint_every=draw.randint(1, 3), resume=resume)
         if history is not None and scene.has_begun:
             scene.check(history.last("epsilon"))
@@ -226,6 +233,17 @@ def test_runs_are_found_after_the_first_was_deleted_and_the_others_were_moved(sc
     scene.check(scene.run(build(3, LocalDP(2)), resume=moved / "2").last("epsilon"))
 
 
+@pytest.mark.parametrize("place", ["before", "published"])
+def test_a_branch_that_is_killed_before_its_first_checkpoint_stays_in_the_account(place, scene):
+    first, branch = scene.root / "home" / "first", scene.root / "scratch" / "branch"
+    scene.run(build(1, CentralDP(2)), checkpoints=first)
+    scene.faults = {(place, 2): "kill"}
+    assert scene.run(build(2, CentralDP(2)), resume=first, checkpoints=branch) is None
+    scene.crashes.clear()
+    for rounds, resume, directory in (2, first, first), (1, "last", branch), (3, first, first):
+        scene.check(scene.run(build(rounds, CentralDP(2)), resume=resume, checkpoints=directory).last("epsilon"))
+
+
 def test_other_sampling_is_refused_before_it_is_recorded(scene):
     scene.run(build(1, CentralDP(2)), checkpoints=scene.root)
     with pytest.raises(ApplicationFailed, match="same sampling"):
@@ -242,10 +260,45 @@ def test_a_killed_run_without_this_privacy_makes_epsilon_infinite(other, scene):
     assert scene.run(build(2, "central(2)"), resume=scene.root).last("epsilon") == math.inf
 
 
-def test_a_private_run_is_not_resumed_without_the_option(scene):
-    scene.run(build(1, "central(2)"), checkpoints=scene.root)
-    with pytest.raises(ConfigError, match="same class, extensions and options"):
-        rc.run_sync(build(2, None), engine="sim", resume=scene.root)
+@pytest.mark.parametrize(("first", "then"), [("central(2)", {"privacy": "none"}), ("local(2)", {"secure": "secagg"})])
+def test_rounds_without_privacy_after_private_ones_log_an_infinite_epsilon(first, then, scene):
+    scene.run(build(1, first), checkpoints=scene.root)
+    history = scene.run(build(3, **{"privacy": None, **then}), resume=scene.root)
+    assert history.status == "ok" and history.last("epsilon") == math.inf
+    assert [(round, epsilon < math.inf) for round, epsilon in history.curve("epsilon")] == [(1, 1), (2, 0), (3, 0)]
+
+
+def test_a_run_that_was_never_private_logs_no_epsilon(scene):
+    scene.run(build(1, "none"), checkpoints=scene.root)
+    assert scene.run(build(2, "none"), resume=scene.root).last("epsilon") is None
+
+
+class Counting(rc.Extension, rc.Role):
+    """Has state of its own, so that a role's saved state fits with and without `privacy=`."""
+
+    extra = rc.State(ClippingState)
+
+
+def extend(app, *extensions):
+    roles = {
+        node: {name: structs.replace(role, extensions=[*role.extensions, *extensions]) for name, role in own.items()}
+        for node, own in app.roles.items()
+    }
+    return structs.replace(app, roles=roles)
+
+
+@pytest.mark.parametrize("extensions", [(), (Counting,)])
+def test_a_private_run_is_not_resumed_without_the_option(extensions, scene):
+    scene.run(extend(build(1, "central(2)"), *extensions), checkpoints=scene.root)
+    with pytest.raises(ConfigError, match=r'with `privacy=` or `secure=`, and this run has neither.*privacy="none"'):
+        rc.run_sync(extend(build(2, None), *extensions), engine="sim", resume=scene.root)
+
+
+def test_privacy_is_not_added_to_a_plain_run(scene):
+    scene.run(build(1, None, fedavg.Coordinator, trainer=fedavg.Trainer), checkpoints=scene.root)
+    for options in {"privacy": "central(2)"}, {"privacy": None, "secure": "secagg"}:
+        with pytest.raises(ConfigError, match=r"without `privacy=` and `secure=`.*start again without resume"):
+            rc.run_sync(build(2, **options), engine="sim", resume=scene.root)
 
 
 # ---------------------------------------------------------------------------------------------------------------- files
@@ -295,6 +348,19 @@ def test_without_its_ledger_a_checkpoint_has_its_own_rounds_and_warns(is_deleted
     epsilon = scene.run(build(3, CentralDP(2)), resume=scene.root).last("epsilon")
     assert epsilon >= compute_epsilon({("server", 2, 1.0): 3}) * (1 - 1e-9)
     assert f"{killed.name} is missing or incomplete" in caplog.text
+
+
+def test_a_run_without_a_checkpoint_is_continued_only_with_a_readable_account_file(killed, scene, caplog):
+    for file in scene.root.glob("*.safetensors"):
+        file.unlink()
+    file = scene.root / "privacy-account.json"
+    for content in b"", b"\xff", b"[]", b'{"account": "../other", "origin": ""}':
+        file.write_bytes(content)
+        with pytest.raises(DataError, match=r"privacy-account.json: .*Delete it"):
+            rc.run_sync(build(1, CentralDP(2)), engine="sim", resume="last", checkpoints=scene.root)
+    file.unlink()
+    scene.check(scene.run(build(1, CentralDP(2)), resume="last", checkpoints=scene.root).last("epsilon"))
+    assert "privacy-account.json is missing" in caplog.text
 
 
 def fail_to_open(monkeypatch, file, number):

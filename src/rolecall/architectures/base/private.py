@@ -168,8 +168,10 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         privacy = self.privacy
         if privacy is None:
             if not self._has_recorded_no_privacy:  # one such round makes epsilon infinite
-                await record_release(self, PrivacyRelease(str(self.id), round, "none"), 0)
+                self.ledger = PrivacyLedger(await record_release(self, PrivacyRelease(str(self.id), round, "none"), 0))
                 self._has_recorded_no_privacy = True
+            if self.ledger.spending is not None and self.ledger.spending.has_private_rounds:
+                self.log(round=round, epsilon=math.inf)  # or the last finite one would seem to hold for this model
             return await self._average_round(chosen, round, params)
         noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
         if isinstance(privacy, CentralDP):

@@ -43,7 +43,7 @@ from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
-from rolecall.engines.recovery.ledger_places import open_ledger
+from rolecall.engines.recovery.ledger_places import find_privacy_mismatch, open_ledger
 from rolecall.engines.targets import has_secure_sum
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
@@ -353,18 +353,19 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
     if checkpoint.application != deployed.app.name:
         problem = f"{file} belongs to the application {checkpoint.application!r}, not {deployed.app.name!r}"
         raise ConfigError("resume", problem)
+    other_privacy = find_privacy_mismatch(deployed, checkpoint, file)
     asked = set[type[Role]]()
     for role, saved in checkpoint.roles.items():
         if (hosting := deployed.find(role)) is None:
             raise ConfigError("resume", f"{file} has the role {role}, which the application lacks")
         if hosting.role_class not in asked:
             asked.add(hosting.role_class)
-            _require_same_state(saved, role, hosting.role_class)
+            _require_same_state(saved, role, hosting.role_class, other_privacy)
     return checkpoint
 
 
-def _require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role]) -> None:
-    """Raise `ConfigError` if a role would use no field of its saved state, and so silently start again."""
+def _require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
+    """Raise `ConfigError`, or the known `cause`, if a role would use no field of its saved state, and start again."""
     declared = declarations(role_class).state
     found = saved.of_type(_SavedState, f"{role}: state").state
     if declared is None or bytes(memoryview(found)[:1]) not in _MAPS:
@@ -373,7 +374,7 @@ def _require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role])
     if before and before.keys().isdisjoint(now):
         problem = f"the saved state of {role} has the fields {', '.join(before)}, and its class has {', '.join(now)}"
         hint = "Use the same class, extensions and options as in that run, or start again without resume"
-        raise ConfigError("resume", problem, hint=hint)
+        raise cause or ConfigError("resume", problem, hint=hint)
 
 
 class _SavedState(msgspec.Struct):

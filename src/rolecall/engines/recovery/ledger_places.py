@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import glob
+import json
 import logging
 import os
 import secrets
+from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from rolecall.app.resolution import Deployment
+from rolecall.core.errors import ConfigError, DataError
+from rolecall.core.files import into_place, remove_unfinished
+from rolecall.core.ids import RoleId
 from rolecall.engines.recovery.checkpoint_file import Checkpoint
 from rolecall.engines.recovery.ledger import LEDGER_FILE, Ledger, LedgerCopy
 from rolecall.engines.recovery.old_ledgers import convert_accounts, find_newest
 
+_ACCOUNT_FILE: Final = "privacy-account.json"
 _CONVERTED: Final = "old"
 """The start of the name of an account that continues a checkpoint without a ledger."""
 
@@ -30,36 +39,92 @@ def open_ledger(
         is_resuming: the run was asked to resume, also if there is no checkpoint yet.
 
     Raises:
-        DataError: the ledger is damaged.
+        DataError: the ledger is damaged, or the directory cannot be written.
     """
-    roles = deployed.roles_where(lambda role_class: getattr(role_class, "keeps_privacy_account", False))
-    if not roles:
+    if not (roles := _list_private_roles(deployed)):
         return Ledger()
     directory = directory.resolve()
+    beside = directory if source is None else source.parent.resolve()
+    old = None
     if resumed is None or source is None:
-        account = _find_account(directory, "") if is_resuming else None
-        ledger = Ledger(account or secrets.token_hex(8), directory)
-        ledger.write_to([directory])
-        return ledger
-    beside = source.parent.resolve()
-    newest = resumed if resumed.ledger is not None else find_newest(resumed, source, roles)
-    if newest.ledger is not None:
+        copy = (_read_account(directory) if is_resuming else None) or LedgerCopy(secrets.token_hex(8), str(directory))
+    elif (newest := resumed if resumed.ledger is not None else find_newest(resumed, source, roles)).ledger is not None:
         copy = LedgerCopy.unpack(newest.ledger, source)
     else:
+        old = newest
         copy = LedgerCopy(_find_account(beside, _CONVERTED) or f"{_CONVERTED}{secrets.token_hex(8)}", str(beside))
     name = LEDGER_FILE.format(copy.account)
     origin = Path(copy.origin) if os.path.isfile(Path(copy.origin, name)) else beside
     ledger = Ledger(copy.account, origin)
     ledger.merge(copy.releases.items())
-    nearby = sorted(glob.glob(f"{glob.escape(str(beside.parent))}/*/{name}"))  # the origin may be moved or deleted
+    # The origin may have been moved or deleted.
+    nearby = sorted(glob.glob(f"{glob.escape(str(beside.parent))}/*/{name}")) if is_resuming else []
     written = set[str]().union(*map(ledger.read, [origin, beside.parent, *(Path(f).parent for f in nearby), beside]))
     if any(id not in written and release.mechanism != "unknown" for id, release in copy.releases.items()):
         problem = f"{beside / name} is missing or incomplete, so epsilon may lack rounds after the checkpoint"
         logger.warning("resume: %s; add them with `lost_rounds=` of the privacy", problem)
-    if newest.ledger is None:
-        ledger.merge(convert_accounts(newest, beside, roles, deployed.app.recovery.snapshot_every))
+    if old is not None:
+        ledger.merge(convert_accounts(old, beside, roles, deployed.app.recovery.snapshot_every))
     ledger.write_to([directory, beside, origin])  # so that a resume from any checkpoint finds this run's releases
+    with suppress(OSError):  # the file marks the origin even before the first release, which reports any error
+        (origin / name).touch(exist_ok=False)
+    _write_account(directory, copy.account, origin)
     return ledger
+
+
+def find_privacy_mismatch(deployed: Deployment, resumed: Checkpoint, source: Path) -> ConfigError | None:
+    """Return the error for a resume that adds or omits `privacy=` and `secure=`, if the saved states do not fit.
+
+    Raises:
+        ConfigError: they are omitted after private rounds, whose epsilon would stay the last one logged.
+    """
+    options = {"privacy", "secure"}
+    had_options = options <= resumed.parameters.keys()  # the only sign in a checkpoint before version 0.4
+    if _list_private_roles(deployed):
+        if resumed.ledger is not None or had_options:
+            return None
+        problem = f"{source} was saved without `privacy=` and `secure=`, and they cannot be added on resume"
+        return ConfigError("resume", problem, hint="Remove them, or start again without resume")
+    if resumed.ledger is None and (not had_options or options <= deployed.app.parameters.keys()):
+        return None
+    problem = f"{source} was saved with `privacy=` or `secure=`, and this run has neither"
+    hint = 'Give them as in that run, or privacy="none" to continue without any guarantee'
+    error = ConfigError("resume", problem, hint=hint)
+    if any("epsilon" in metric.values for metric in resumed.metrics()):
+        raise error
+    return error
+
+
+def _list_private_roles(deployed: Deployment) -> Collection[RoleId]:
+    return deployed.roles_where(lambda role_class: getattr(role_class, "keeps_privacy_account", False))
+
+
+def _write_account(directory: Path, account: str, origin: Path) -> None:
+    """Name the account of a run in its directory, for a resume before its first checkpoint."""
+    file = directory / _ACCOUNT_FILE
+    remove_unfinished(directory, [file.name])
+    try:
+        with into_place(file) as unfinished, unfinished.open("w", encoding="ascii") as opened:
+            print(json.dumps({"account": account, "origin": str(origin)}), file=opened, flush=True)
+            os.fsync(opened.fileno())
+    except OSError as error:
+        problem = f"the privacy account cannot be written ({error.strerror or error})"
+        raise DataError(file, problem, "Fix that, or choose another directory for the checkpoints") from error
+
+
+def _read_account(directory: Path) -> LedgerCopy | None:
+    """Return the account of the last private run in a directory, without its releases; None if there was none."""
+    file = directory / _ACCOUNT_FILE
+    try:
+        return msgspec.convert(json.loads(file.read_bytes()), LedgerCopy)
+    except FileNotFoundError:
+        if (account := _find_account(directory, "")) is None:
+            return None
+        logger.warning("resume: %s is missing, so runs in other directories may not count this run's rounds", file)
+        return LedgerCopy(account, str(directory))
+    except (OSError, ValueError, RecursionError, msgspec.ValidationError) as error:
+        hint = "Delete it to continue the newest ledger in that directory"
+        raise DataError(file, f"the privacy account cannot be read ({error})", hint) from error
 
 
 def _find_account(directory: Path, prefix: str) -> str | None:

@@ -18,7 +18,11 @@ from rolecall.learn.privacy.mechanisms import CentralDP, LocalDP
 
 
 class PrivacyLedger(NamedTuple):
-    """A coordinator's view of its account: the totals that the conductor returned for its latest round."""
+    """The totals of a privacy account as of a coordinator's latest round; the type of `PrivateRounds.ledger`.
+
+    It records nothing and is in no snapshot. The conductor's `Ledger` records the releases, and adds them up in a
+    `PrivacyAccount`. `spending` is None until the coordinator begins a round, also after a restart or a resume.
+    """
 
     spending: Spending | None = None
 
