@@ -16,6 +16,7 @@ import rolecall as rc
 from rolecall.architectures import CATALOGUE, fedavg, fedbuff, fedsgd
 from rolecall.learn import ArrayDataset, FedAdam, TorchModel, Update, train
 from rolecall.learn.privacy import CentralDP
+from rolecall.learn.pytorch.notices import warn_once
 from tests.architectures.conftest import small_net, small_shards
 
 DATA = [ArrayDataset(x, y) for x, y in small_shards((8, 12, 10, 6))]
@@ -138,3 +139,100 @@ def test_a_model_that_changes_a_tensor_it_marks_as_frozen_is_refused() -> None:
     params = rc.Tensors({"base": np.zeros(2), "head": np.zeros(2)}, {"base": "frozen"})
     with pytest.raises(rc.errors.CallerError, match="'base', whose part is 'frozen'"):
         train(Drifting(), params, DATA[0])
+
+
+def test_a_function_may_add_a_parameter_group_under_a_proximal_term() -> None:
+    def add_group(net: nn.Module, loader: Any, context: Any, mu: float = 0.0) -> None:
+        starts = {value: value.detach().clone() for value in net.parameters()}
+        optimizer = torch.optim.SGD(net[2].parameters(), lr=0.1, momentum=0.9)
+        for step, (x, y) in enumerate(loader):
+            if step == 1:
+                optimizer.add_param_group({"params": net[0].requires_grad_(True).parameters(), "lr": 0.05})
+            optimizer.zero_grad()
+            term = sum((value - start).square().sum() for value, start in starts.items())
+            (nn.functional.cross_entropy(net(x), y) + mu / 2 * term).backward()
+            optimizer.step()
+
+    loader = DataLoader(TensorDataset(torch.tensor(DATA[1].x), torch.tensor(DATA[1].y)), 3)
+    net = frozen_net()
+    model = TorchModel(net, train=add_group, exchange="*")
+    add_group(net, loader, None, mu=1.0)
+    assert model.fit(model.parameters(), loader, mu=1.0).params.allclose(rc.Tensors(net.state_dict()), rtol=1e-12)
+
+
+def test_an_optimizer_that_adds_groups_to_itself_cannot_be_kept() -> None:
+    class Growing(torch.optim.SGD):
+        def step(self, closure: Any = None) -> None:
+            self.add_param_group({"params": [torch.zeros(1)]})
+
+    model = TorchModel(small_net(), optimizer=Growing)
+    with pytest.raises(rc.errors.ConfigError, match=r"Growing.*parameter groups changed from 1 to 2"):
+        model.train(model.parameters(), DATA[0], keep_optimizer=True)
+
+
+class KeptInEvaluation(nn.Sequential):
+    def train(self, mode: bool = True) -> Any:
+        super().train(mode)
+        self[0].eval()
+        return self
+
+
+def train_head(net: nn.Module, loader: Any, context: Any) -> None:
+    net[0].eval()
+    optimizer = torch.optim.SGD(net[1].parameters(), lr=context.lr)
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(net(x), y).backward()
+        optimizer.step()
+
+
+def transferred_net(kind: type = nn.Sequential, **options: Any) -> nn.Module:
+    backbone = nn.Sequential(nn.Linear(5, 4), nn.BatchNorm1d(4, **options))
+    return kind(backbone.requires_grad_(False).eval(), nn.Linear(4, 3)).double()
+
+
+def count_warnings(caplog: Any, model: TorchModel, builder: Any = fedavg) -> tuple[int, bool]:
+    """Return the number of warnings about statistics in a run, and whether the statistics have changed."""
+    warn_once.cache_clear()
+    final = rc.run_sync(builder.app(model, [DATA[0], DATA[0]], test=DATA[0], rounds=2, seed=1)).final
+    return caplog.text.count("frozen and in evaluation mode"), bool(final["0.1.running_mean"].any())
+
+
+@pytest.mark.parametrize(
+    ("builder", "layer", "options"),
+    [
+        (fedavg, {}, {}),
+        (fedavg, {"affine": False}, {}),
+        (fedavg, {}, {"batched": True}),
+        (fedavg, {}, {"train": unfreeze_and_train, "exchange": "*"}),
+        (fedsgd, {}, {}),
+    ],
+)
+def test_changed_statistics_of_a_frozen_layer_in_evaluation_mode_are_reported_once(
+    caplog: Any, builder: Any, layer: dict[str, Any], options: dict[str, Any]
+) -> None:
+    assert count_warnings(caplog, TorchModel(transferred_net(**layer), **options), builder) == (1, True)
+    assert all(word in caplog.text for word in ("'0.1'", "exchange=", "train()"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (nn.Sequential, {"exchange": "1.*"}),
+        (nn.Sequential, {"train": train_head}),
+        (KeptInEvaluation, {}),
+        (KeptInEvaluation, {"batched": True}),
+    ],
+)
+def test_statistics_that_are_kept_are_not_reported(caplog: Any, kind: type, options: dict[str, Any]) -> None:
+    assert count_warnings(caplog, TorchModel(transferred_net(kind), **options)) == (0, False)
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [nn.Module.eval, nn.Module.train, nn.Module.requires_grad_, lambda net: nn.Sequential(*net.eval())],
+    ids=["all in evaluation mode", "all in training mode", "not frozen", "only a container in training mode"],
+)
+def test_statistics_of_other_layers_adapt_without_a_warning(caplog: Any, prepare: Any) -> None:
+    model = TorchModel(prepare(transferred_net()), exchange=["1.*", "*running*"])
+    assert count_warnings(caplog, model) == (0, True)

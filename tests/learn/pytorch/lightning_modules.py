@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 import torch.nn.functional as F
 from pytorch_lightning import LightningModule
+from pytorch_lightning.callbacks import BackboneFinetuning
 from torch import nn
 
 
@@ -134,3 +135,48 @@ class UsingLogger(Weighted):
         self.logger.log_metrics({"batch": index})
         self.logger.experiment.add_scalar("batch", index)
         return self.loss(batch)
+
+
+class Finetuned(Weighted):
+    def __init__(self, epoch=1):
+        super().__init__()
+        self.epoch = epoch
+        self.backbone = nn.Linear(4, 4)
+
+    def forward(self, x):
+        return self.layer(self.backbone(x).tanh())
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.layer.parameters(), 0.05)
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+    def configure_callbacks(self):
+        return BackboneFinetuning(self.epoch)
+
+
+class FinetunedByStep(Finetuned):
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.layer.parameters(), 0.05)
+
+
+class Alternating(Weighted):
+    """Adds one of two layers of equal shape to its optimizer within a step, and then sets that group's rate."""
+
+    def __init__(self):
+        super().__init__()
+        self.parts = nn.ModuleList(nn.Linear(4, 4) for _ in range(2))
+        self.register_buffer("turn", torch.tensor(0))
+
+    def forward(self, x):
+        return self.layer(self.parts[0](x) * self.parts[1](x))
+
+    def training_step(self, batch, index):
+        if index == 0:
+            group = {"params": self.parts[self.turn % 2].parameters()}
+            self.optimizers().add_param_group(group)
+            group["lr"] = 0.02
+            self.turn += 1
+        return self.loss(batch)
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.layer.parameters(), 0.01)

@@ -16,6 +16,7 @@ from rolecall.app.portable import packed, unpacked
 from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd
 from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
+from rolecall.learn.pytorch.notices import warn_once
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -270,3 +271,53 @@ def test_a_module_that_changes_its_own_parameters_has_no_gradient_to_exchange(li
     model = TorchModel(getattr(lit, name))
     with pytest.raises(ConfigError, match="fedavg"):
         rc.learn.gradient_at(model, model.parameters(), LOADER, step=0, batch_size=8, lr=0.1, seed=0)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_group_that_a_callback_adds_keeps_its_state_between_rounds(lit, caplog):
+    warn_once.cache_clear()
+    net = lit.Finetuned()
+    app = fedavg.app(TorchModel(net, exchange="*"), [LOADER], test=LOADER, rounds=3, epochs=2, keep_optimizer=True)
+    found = rc.run_sync(app).final
+    optimizer = torch.optim.Adam([{"params": net.layer.parameters()}, {"params": net.backbone.parameters()}])
+    for epoch in range(6):
+        net.backbone.requires_grad_(epoch % 2 == 1)
+        for group, ratio in zip(optimizer.param_groups, (1, 0.1), strict=True):
+            group["lr"] = 0.05 * 0.5**epoch * ratio
+        wanted = descend(net, optimizer)
+    assert_close(found, wanted)
+    assert "BackboneFinetuning" not in caplog.text
+
+
+def test_the_state_of_an_added_group_belongs_to_its_parameters_not_its_position(lit):
+    net = lit.Alternating()
+    model = TorchModel(net)
+    params, memory = model.parameters(), None
+    optimizer = torch.optim.Adam(
+        [{"params": net.layer.parameters(), "lr": 0.01}, {"params": net.parts.parameters()}], 0.02
+    )
+    for turn in range(4):
+        trained = model.train(params, LOADER, keep_optimizer=True, memory=memory)
+        params, memory = trained.update.params, trained.memory
+        net.parts.requires_grad_(False)[turn % 2].requires_grad_(True)
+        net.turn += 1
+        assert_close(params, descend(net, optimizer))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(("epoch", "options"), [(1, {}), (2, {"epochs": 2}), (1, {"steps": range(2)})])
+def test_a_finetuning_callback_whose_epoch_is_never_reached_is_reported(lit, caplog, epoch, options):
+    warn_once.cache_clear()
+    model = TorchModel(lit.FinetunedByStep(epoch))
+    found = model.train(model.parameters(), LOADER, **options).update.params
+    assert (found["backbone.weight"] == model.parameters()["backbone.weight"]).all()
+    assert "BackboneFinetuning has unfrozen nothing" in caplog.text and "epochs=" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("epoch", [0, 1])
+def test_a_finetuning_callback_is_reported_where_gradients_are_exchanged(lit, caplog, epoch):
+    warn_once.cache_clear()
+    model = TorchModel(lit.FinetunedByStep(epoch))
+    model.gradient(model.parameters(), LOADER)
+    assert "BackboneFinetuning cannot add layers" in caplog.text and "fedavg" in caplog.text

@@ -23,13 +23,15 @@ class Entries(NamedTuple):
     """The names of a module's entries, with their parts; of entries that share a tensor, the first stands for all.
 
     `whole` has every name in `state_dict()`. `shared` travel, `local` are personal layers. `own` is what training may
-    change beside them, such as counters that do not travel: it is as at the start in each training.
+    change beside them, such as counters that do not travel: it is as at the start in each training. `frozen_norms`
+    names the normalization layers that were given frozen and in evaluation mode, and whose statistics may still change.
     """
 
     whole: dict[str, Part]
     shared: dict[str, Part]
     local: dict[str, Part]
     own: dict[str, Part]
+    frozen_norms: tuple[str, ...]
 
     @property
     def changing(self) -> frozenset[str]:
@@ -65,6 +67,7 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     Raises `ConfigError` for a pattern that fits no entry, and where nothing is left that travels.
     """
     whole, names, masks = _parts(module), _names(module), _masks(module)
+    norms = _find_frozen_norms(module)  # before `exchange` freezes more
     personal = _chosen("local", local, names) - masks
     if exchange is None:
         shared = {first for first in names if whole[first] != "frozen"} - personal - masks
@@ -86,7 +89,26 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
         if isinstance(layer, NormBase) and f"{prefix}.running_mean" in rest:
             layer.eval()
             layer.train = _stay  # type: ignore[method-assign, assignment]
-    return Entries(whole, *({name: whole[name] for name in names if name in kind} for kind in (shared, personal, rest)))
+    sent, kept, own = ({name: whole[name] for name in names if name in kind} for kind in (shared, personal, rest))
+    return Entries(whole, sent, kept, own, tuple(name for name in norms if f"{name}.running_mean" not in rest))
+
+
+def _find_frozen_norms(module: nn.Module) -> list[str]:
+    """Return the layers with running statistics that are frozen and in evaluation mode, while others are training.
+
+    If no layer is, as after `from_pretrained`, the mode says nothing about what the user wants.
+    """
+    layers = dict(module.named_modules())
+    computing = (layer for layer in layers.values() if [*layer.parameters(recurse=False)] or not [*layer.children()])
+    if not any(layer.training for layer in computing):
+        return []
+
+    def is_frozen(name: str) -> bool:
+        flags = [parameter.requires_grad for parameter in layers[name].parameters()]
+        return not any(flags) if flags or not name else is_frozen(name.rpartition(".")[0])  # affine=False has none
+
+    norms = (name for name, layer in layers.items() if isinstance(layer, NormBase) and layer.running_mean is not None)
+    return [name for name in norms if not layers[name].training and is_frozen(name)]
 
 
 def _masks(module: nn.Module) -> set[str]:

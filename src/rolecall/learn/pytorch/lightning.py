@@ -109,8 +109,16 @@ class Training:
         hooks = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
         measured = _fit(module, loader, context, self._technique, hooks)
         optimization.report_schedule(context.round)
+        if callback := _find_finetuning(module):
+            optimization.report_finetuning(callback, context.epochs)
         self.state = optimization.state()
         return measured
+
+
+def _find_finetuning(module: Any) -> str | None:
+    """Return the name of a callback that unfreezes layers, in the `Trainer` that has trained the module."""
+    base = _package_of(module).callbacks.BaseFinetuning
+    return next((type(each).__name__ for each in module.trainer.callbacks if isinstance(each, base)), None)
 
 
 def _fit(
@@ -200,6 +208,9 @@ def compute_gradients(
     if compute_checksums(trained) != before:
         problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
         raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
+    if callback := _find_finetuning(module):
+        problem = f"{name}'s {callback} cannot add layers to the optimizer, since this architecture exchanges gradients"
+        warn_once(f"{problem}. Use one whose clients train for epochs, such as fedavg.")
     for parameter, gradient in zip(trained, keeper.gradients, strict=True):
         parameter.grad = gradient
     return measured.get("loss")

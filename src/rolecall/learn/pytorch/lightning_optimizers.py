@@ -48,6 +48,7 @@ class Optimization:
         self._schedule: ResumedSchedule | None = None
         self._has_scheduler = False
         self._has_rate = False
+        self._trained_at_start: set[int] = set()
         vars(module)["configure_optimizers"] = self._configure
 
     def _configure(self) -> Any:
@@ -72,6 +73,7 @@ class Optimization:
         if self._replacement is None and self._lr not in (each.defaults.get("lr") for each in trainer.optimizers):
             cure = "Give TorchModel optimizer= to use lr="
             warn_once(f"{self._name}.configure_optimizers sets the learning rate, not the architecture's lr. {cure}.")
+        self._trained_at_start = _find_trained(trainer)
         configs = trainer.lr_scheduler_configs
         self._has_scheduler = bool(configs)
         for config in configs:
@@ -79,8 +81,17 @@ class Optimization:
             config.strict = False  # one that monitors a validation metric is skipped, with Lightning's warning
         if self._keep:
             self._resumed = [Resumed(each, self._memory, at) for at, each in enumerate(trainer.optimizers)]
+            self._follow_added_groups(trainer)
             if configs and not self._reads_trainer:
                 self._schedule = ResumedSchedule([config.scheduler for config in configs], self._memory)
+
+    def _follow_added_groups(self, trainer: Any) -> None:
+        wrappers = self._module.optimizers()  # they have the optimizers' classes, but not methods set on an instance
+        wrappers = wrappers if isinstance(wrappers, list) else [wrappers]
+        for resumed, optimizer, wrapper in zip(self._resumed, trainer.optimizers, wrappers, strict=True):
+            if hasattr(optimizer, "add_param_group"):
+                resumed.follow_added_groups(self._module)
+                wrapper.add_param_group = optimizer.add_param_group
 
     def _check(self, config: Any) -> None:
         if self._by_steps and self._reads_trainer:
@@ -112,9 +123,22 @@ class Optimization:
         if round > 1:
             warn_once(f"{problem}. {cure}.")
 
+    def report_finetuning(self, callback: str, epochs: int) -> None:
+        """After a round, warn if the finetuning callback has had no effect, which it then has in no round."""
+        if _find_trained(self._module.trainer) <= self._trained_at_start:
+            problem = f"{self._name}'s {callback} has unfrozen nothing: `current_epoch` restarts in each round"
+            cure = "Unfreeze at an earlier epoch, or raise epochs= in an architecture such as fedavg"
+            warn_once(f"{problem}, and never exceeds {epochs - 1}. {cure}.")
+
     def state(self) -> Tensors:
         """Return what the next round resumes from."""
         state = NO_TENSORS if self._schedule is None else self._schedule.state()
         for each in self._resumed:
             state |= each.state()
         return state
+
+
+def _find_trained(trainer: Any) -> set[int]:
+    """Return the ids of the parameters that are in an optimizer and not frozen."""
+    groups = (group for optimizer in trainer.optimizers for group in optimizer.param_groups)
+    return {id(parameter) for group in groups for parameter in group["params"] if parameter.requires_grad}

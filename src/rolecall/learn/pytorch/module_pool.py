@@ -23,6 +23,7 @@ from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_checksums
 from rolecall.learn.pytorch.modules import duplicate
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import Inputs, run
 
 logger = logging.getLogger(__name__)
@@ -109,9 +110,22 @@ class ModulePool:
         So is one that is not to be used again, since its borrower may freeze layers, add hooks and the like.
         `may_write` says that the borrower is a user's function, which may also write to frozen parameters.
         """
-        with exclusive(device):
-            yield from self._lend(self.completed(params), device, reuse, may_write)
+        with exclusive(device), self._lend(self.completed(params), device, reuse, may_write) as module:
+            norms = self._entries.frozen_norms
+            means = [module.get_buffer(f"{name}.running_mean").detach() for name in norms]
+            before = compute_checksums(means)
+            yield module
+            # Only now is it known whether the user's `train()`, `forward` or function has kept the layers' mode.
+            for name, old, new in zip(norms, before, compute_checksums(means), strict=True):
+                if old != new:
+                    problem = f"{name!r} was given frozen and in evaluation mode, but training changes its statistics"
+                    cure = (
+                        "give exchange= only the layers to train, or override the module's train() to call its eval()"
+                    )
+                    warn_once(f"{type(module).__name__}: {problem}. To keep them, {cure}.")
+                    break
 
+    @contextmanager
     def _lend(self, values: Tensors, device: torch.device, reuse: bool, may_write: bool) -> Iterator[nn.Module]:
         if len(values) != len(self._changing):  # what is frozen is to be other than everywhere
             module = duplicate(self._module)

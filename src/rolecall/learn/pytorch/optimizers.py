@@ -25,7 +25,7 @@ from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, warn_of_seeded_noise
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
-_MEMORY, _GROUP = "optimizer.", "group "
+_MEMORY, _GROUP, _ADDED = "optimizer.", "group ", "added "
 
 
 class Steps(Protocol):
@@ -285,7 +285,8 @@ class Resumed:
     The state is part of a client's memory, `Tensors`; there is none where nothing is remembered. "optimizer.0.exp_avg"
     is the tensor `exp_avg` of parameter 0, "optimizer.group 0.d" a setting that the optimizer has changed by itself; a
     name that ends in "=" is that of a Python number. The learning rate is none of them: that of the round counts, and a
-    scheduler in the function that makes the optimizer begins anew from it.
+    scheduler in the function that makes the optimizer begins anew from it. In a group that was added during training,
+    "added 4" is parameter 4 of the module, and "group added 4" the group that begins with it.
 
     Raises `ConfigError` where the optimizer does not tell its state, or has more in it than tensors and numbers.
     """
@@ -298,15 +299,41 @@ class Resumed:
             raise ConfigError(self._name, problem, hint="Add the two methods")
         self._optimizer = optimizer
         self._settings = [dict(group) for group in optimizer.state_dict()["param_groups"]]
+        self._added: dict[str, str] = {}  # for a position in an added group, its name in the memory
+        self._waiting: dict[str, torch.Tensor] = {}  # the state of groups that have not been added again
         if memory:
-            self._restore(memory)
+            own = ((name, value) for name, value in memory.torch().items() if name.startswith(self._prefix))
+            self._waiting = {name.removeprefix(self._prefix): value for name, value in own}
+            self._restore()
 
-    def _restore(self, memory: Tensors) -> None:
+    def follow_added_groups(self, module: nn.Module) -> None:
+        """Resume a group whenever `add_param_group` adds it again, as a finetuning callback does in each round."""
+        optimizer: Any = self._optimizer
+        add, numbers = optimizer.add_param_group, {id(value): at for at, value in enumerate(module.parameters())}
+
+        def add_and_resume(param_group: dict[str, Any]) -> None:
+            add(param_group)
+            groups, at = optimizer.param_groups, len(self._settings)
+            self._settings.append(optimizer.state_dict()["param_groups"][-1])
+            for position, value in zip(self._settings[at]["params"], groups[-1]["params"], strict=True):
+                self._added[str(position)] = f"{_ADDED}{numbers.get(id(value), f'at {position}')}"
+                self._added.setdefault(f"{_GROUP}{at}", _GROUP + self._added[str(position)])
+            self._restore()
+            for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+                group.update(loaded)
+            optimizer.param_groups = groups  # loading has replaced the dicts, which the caller may still use
+
+        optimizer.add_param_group = add_and_resume
+
+    def _restore(self) -> None:
         restored = self._optimizer.state_dict()
-        for name, tensor in memory.torch().items():
-            if not name.startswith(self._prefix):
+        positions = {name: position for position, name in self._added.items()}
+        for name in [*self._waiting]:
+            owner, _, key = name.partition(".")
+            owner = positions.get(owner, owner)
+            if _ADDED in owner:
                 continue
-            owner, _, key = name.removeprefix(self._prefix).partition(".")
+            tensor = self._waiting.pop(name)
             value = tensor.item() if key.endswith("=") else tensor
             if owner.startswith(_GROUP):
                 target = restored["param_groups"][int(owner.removeprefix(_GROUP))]
@@ -317,8 +344,13 @@ class Resumed:
 
     def state(self) -> Tensors:
         """Return a copy of the optimizer's state, as it is remembered."""
-        now, found = self._optimizer.state_dict(), dict[str, Any]()
-        for at, entry in now["state"].items():
+        now, found = self._optimizer.state_dict(), dict[str, Any](self._waiting)
+        if len(now["param_groups"]) != len(self._settings):
+            counts = f"from {len(self._settings)} to {len(now['param_groups'])}"
+            problem = f"the number of its parameter groups changed {counts}, so its state cannot be kept between rounds"
+            raise ConfigError(self._name, problem, hint="Create it with all groups; it skips frozen parameters")
+        for position, entry in now["state"].items():
+            at = self._added.get(str(position), position)
             for key, value in entry.items():
                 if isinstance(value, torch.Tensor):
                     found[f"{at}.{key}"] = value.to_dense()  # the momentum of sparse gradients is sparse
@@ -329,5 +361,6 @@ class Resumed:
                     raise ConfigError(self._name, problem, hint="Use one whose state is tensors and numbers")
         for at, (group, before) in enumerate(zip(now["param_groups"], self._settings, strict=True)):
             changed = {key: value for key, value in group.items() if key != "lr" and isinstance(value, int | float)}
-            found |= {f"{_GROUP}{at}.{key}=": value for key, value in changed.items() if value != before.get(key)}
+            owner = self._added.get(f"{_GROUP}{at}", f"{_GROUP}{at}")
+            found |= {f"{owner}.{key}=": value for key, value in changed.items() if value != before.get(key)}
         return Tensors({f"{self._prefix}{name}": value for name, value in found.items()}) if found else NO_TENSORS
