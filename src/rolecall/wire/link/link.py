@@ -68,9 +68,9 @@ class Link:
 
     __slots__ = (
         "_acknowledging", "_complete_bytes", "_connection", "_early", "_flusher", "_flushing", "_heard_bytes",
-        "_heard_s", "_loop", "_on_frame", "_owner", "_received_before", "_room_wanted", "_sent_before", "_silence_s",
-        "_spoke_bytes", "_spoke_s", "_transfer_s", "_unwritten", "_waiting", "confirmed", "connection_number",
-        "dialled", "ended", "lane", "number", "pace", "peer", "pid", "session",
+        "_heard_s", "_loop", "_on_frame", "_owner", "_progressed_at_s", "_received_before", "_room_wanted",
+        "_sent_before", "_silence_s", "_spoke_bytes", "_spoke_s", "_unwritten", "_waiting", "confirmed",
+        "connection_number", "dialled", "ended", "lane", "number", "pace", "peer", "pid", "session",
     )  # fmt: skip
 
     def __init__(
@@ -101,7 +101,7 @@ class Link:
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None
         self._heard_s = self._spoke_s = self._loop.time()
-        self._transfer_s = self._heard_s
+        self._progressed_at_s = self._heard_s
         self._silence_s = 0.0  # the length of the present silence when the owner was last told of it
         self._unwritten = 0
         self._flushing = self._acknowledging = False  # whether its turn is to come
@@ -130,14 +130,14 @@ class Link:
         return self._loop.time() - self._heard_s
 
     @property
-    def transfer_s(self) -> float:
+    def progressed_at_s(self) -> float:
         """When the handshake ended, or a transfer in either direction last made progress.
 
         While one is unfinished, the time for retransmissions is added, during which a lossy line is silent.
         """
         if not self._is_transferring():
-            return self._transfer_s
-        return self._transfer_s + min(_RETRANSMISSION_TRIPS * self.session.round_trip_s, _RETRANSMISSION_MAX_S)
+            return self._progressed_at_s
+        return self._progressed_at_s + min(_RETRANSMISSION_TRIPS * self.session.round_trip_s, _RETRANSMISSION_MAX_S)
 
     def _is_transferring(self) -> bool:
         return max(self._heard_bytes - self._complete_bytes, self.session.kept_bytes) > _TRANSFER_BYTES
@@ -278,7 +278,7 @@ class Link:
             self._heard_bytes = connection.received_bytes
             self._heard(now_s)
             if self._is_transferring():
-                self._transfer_s = now_s
+                self._progressed_at_s = now_s
         if connection is not None and connection.sent_bytes != self._spoke_bytes:
             self._spoke_bytes, self._spoke_s = connection.sent_bytes, now_s
         silent_s = now_s - self._heard_s
@@ -374,7 +374,7 @@ class Link:
             return
         if (connection := self._connection) is not None:
             if not received and sum(map(len, segments)) > _TRANSFER_BYTES:  # a piece, and more will follow
-                self._transfer_s = self._loop.time()
+                self._progressed_at_s = self._loop.time()
             self._complete_bytes = connection.received_bytes
         if not self.confirmed:
             self.confirmed = True

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -20,7 +21,7 @@ from rolecall.wire.link.link import Ending, Link
 from rolecall.wire.link.receiver import BufferPool
 from rolecall.wire.link.session import Session
 from rolecall.wire.link.shared_memory import CAPABILITY, SharedMemory
-from rolecall.wire.link.timers import FlushScheduler, PeriodicTimer
+from rolecall.wire.link.timers import FlushScheduler, PeriodicTimer, daemon
 from rolecall.wire.serialization.limits import Malformed
 from rolecall.wire.transport import identity
 from rolecall.wire.transport.connection import Connection, ConnectionClosed, Pace
@@ -119,10 +120,10 @@ class LinkManager:
         return {name: link for name, link in self._table.links.items() if link.confirmed}
 
     def transfer_s(self, name: str) -> float:
-        """Return when a handshake or a transfer with a node last made progress; see `Link.transfer_s`."""
+        """Return when a handshake or a transfer with a node last made progress; see `Link.progressed_at_s`."""
         link = self._table.links.get(name)
         answered_s = self._connector.answered_s(name)
-        return answered_s if link is None else max(answered_s, link.transfer_s)
+        return answered_s if link is None else max(answered_s, link.progressed_at_s)
 
     # ------------------------------------------------------------------------------------------------- connecting
 
@@ -289,6 +290,9 @@ class LinkManager:
 
     def link_silent(self, link: Link, silent_s: float, *, still: bool) -> None:
         """Tell of a silence; while it goes on, try other connections, since the present one may be dead unnoticed."""
+        if self.heartbeat_timeout_s < inf:
+            with daemon(False):  # a simulation is not stuck while a timeout is running; this lasts until the next call
+                asyncio.get_running_loop().call_later(silent_s, lambda: None)
         if not still:
             logger.info("%s: nothing was heard for %.1f s: %s", link.peer.name, silent_s, link.why_silent)
             self._on_silence(link, silent_s, False)
