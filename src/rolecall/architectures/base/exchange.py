@@ -15,7 +15,7 @@ import rolecall as rc
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.core.endpoints import Endpoint, InboxEnd
 from rolecall.core.groups import Late
-from rolecall.wire import decode, encode
+from rolecall.wire import LimitExceeded, decode, encode
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -64,10 +64,16 @@ class PeerCaller(Tolerant):
 
         Peers that fail, are lost or are late are reported for `round` (counted from 1). A refusal is not a failure.
         `late` and `wait_for_transfers` are those of `Group.within`.
+
+        Raises:
+            LimitExceeded: the message or a reply is too large to be sent.
         """
         peers = peers.within(quorum=0, deadline_s=self.deadline_s, late=late, wait_for_transfers=wait_for_transfers)
         replies = await peers.call(channel, *args)
         failures = {who: error for who, error in replies.failures.items() if not isinstance(error, rc.Refused)}
+        for error in failures.values():
+            if isinstance(error, LimitExceeded):  # every later call would fail too, and each peer would train alone
+                raise error
         self.leave_out(failures, round)
         return replies
 
