@@ -201,9 +201,10 @@ class Group(Generic[Role_co]):
             deadline_s: the seconds after which a call stops waiting.
             late: what happens to late members: `cancel` their calls, `ignore` their replies, or `keep` these for
                 `replies.late` of a later call of the same channel.
-            wait_for_transfers: restart the deadline whenever a transfer to or from a member that has not replied makes
-                progress, so that a slow line does not make it late. The members are not told the deadline, and a
-                caller that is cancelled does not wait for them.
+            wait_for_transfers: restart the deadline whenever a transfer to or from the node of a member that has not
+                replied makes progress, so that a slow line does not make it late. Transfers of other calls and roles
+                count too, so steady traffic keeps the call open for a hung member. The members are not told the
+                deadline, and a caller that is cancelled does not wait for them.
         """
         within = Within(
             quorum=quorum, enough=enough, deadline_s=deadline_s, late=late, wait_for_transfers=wait_for_transfers
