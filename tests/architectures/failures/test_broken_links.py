@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import dedloc
+from rolecall.architectures import adpsgd, dedloc, dpsgd, edgegossip, gossip, prsgd
 from rolecall.architectures.base import ElasticAllReduce
 from rolecall.architectures.base.matchmaking import choose_cut_off
 from rolecall.learn import MLP, ArrayDataset
@@ -47,15 +47,21 @@ class Sender(rc.Role):
             self.log(replies=len(replies), took_s=anyio.current_time() - began_s)
 
 
-def run(app, cuts=()):
+def run(app, cuts=(), *, both=True, heartbeat_timeout_s=10):
     async def main():
-        async with rc.simulation(app, heartbeat_timeout_s=10) as sim:
+        async with rc.simulation(app, heartbeat_timeout_s=heartbeat_timeout_s) as sim:
             for link in cuts:
-                sim.at(1.5).cut(*(f"node{number}" for number in link), how="silence")
+                sim.at(1.5).cut(*(f"node{number}" for number in link), how="silence", both=both)
             with anyio.fail_after(300):
                 return await sim.finished()
 
     return rc.simulate(main, seed=1, threads="inline")
+
+
+def make_peers(architecture, **options):
+    data = [ArrayDataset(np.eye(8, 4, dtype=np.float32), (np.arange(8) + shift) % 2, 2) for shift in range(5)]
+    options = {"rounds": 6, "batch_size": 8, "devices": "edge", "network": "satellite", "seed": 1} | options
+    return architecture.app(options.pop("model", MLP(2, inputs=4, classes=2)), data, test=data[0], **options)
 
 
 def make_group(network="lan", **options):
@@ -79,6 +85,46 @@ def test_the_others_agree_on_a_mean_without_one_end_of_a_broken_link(cuts, out, 
         later = "late" if number == out else pytest.approx((10 - out) / 3)
         assert list_values(history, "mean", f"node{number}") == [2.5, later, later, later]
     assert set(list_values(history, "left_out")) <= {f"node{out}/worker"}
+
+
+@pytest.mark.parametrize("ends", [(2, 3), (3, 4)])
+def test_a_leader_with_two_broken_links_is_excluded_in_place_of_their_other_ends(ends):
+    history = run(make_group(), [(1, end) for end in ends])
+    for number in range(1, 5):
+        assert list_values(history, "mean", f"node{number}") == [2.5] + ["late" if number == 1 else 3.0] * 3
+    assert set(list_values(history, "left_out")) == {"node1/worker"}
+    assert f"the links from node1 to node{ends[0]}, node{ends[1]} are broken" in list_values(history, "why", "node1")[0]
+
+
+@pytest.mark.parametrize(
+    ("architecture", "options", "hub", "ends"),
+    [(prsgd, {}, 1, (2, 3, 4)), (prsgd, {}, 2, (3, 4, 5)), (dedloc, {"target_batch_size": 40}, 1, (2, 3, 4))],
+)
+def test_a_peer_that_is_cut_off_from_most_others_follows_their_group(architecture, options, hub, ends):
+    history = run(make_peers(architecture, **options), [(hub, end) for end in ends])
+    assert set(list_values(history, "left_out")) == {f"node{hub}/worker"}
+    assert {metric.role.home for metric in history.metrics if "caught_up" in metric.values} == {f"node{hub}"}
+    assert history.metrics[-1].time_s < 100  # nobody waits for the links to return
+    first, *others = history.models.values()
+    assert len(others) == 4 and all(first.allclose(other) for other in others)
+
+
+def test_a_member_fails_and_names_its_links_if_nobody_that_it_reaches_can_lead():
+    history = run(make_peers(prsgd, rounds=1), [(1, 2), (2, 3), (3, 4), (4, 5), (5, 1)])
+    assert "the links from node4 to node3, node5 are broken" in history.failures[0].why
+
+
+@pytest.mark.parametrize("link", [(1, 2), (2, 1)])
+def test_a_link_that_is_silent_in_one_direction_is_lost_after_a_long_timeout(link):
+    history = run(make_peers(dpsgd), [link], both=False, heartbeat_timeout_s=200)
+    assert set(list_values(history, "left_out")) == {"node1/worker", "node2/worker"}
+
+
+@pytest.mark.parametrize("architecture", [gossip, adpsgd, edgegossip])
+def test_peers_fail_if_their_model_exceeds_the_limit_of_a_message(architecture):
+    app = make_peers(architecture, model=MLP(40_000, inputs=4, classes=2), network="lan")
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"limits\.message_bytes"):
+        rc.run_sync(app, engine="sim", overrides=["limits.message_bytes=1048576"])
 
 
 def test_the_excluded_member_is_told_with_its_link():

@@ -17,7 +17,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.host import may_return
-from rolecall.architectures.base.matchmaking import PATIENCE
+from rolecall.architectures.base.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.replicas import Replica
 from rolecall.core.errors import CallerError
 from rolecall.core.tensors import Tensors
@@ -91,7 +91,7 @@ class RejoiningReplica(Replica):
         A replica that is cut off from most of its peers first waits while its node tries to reconnect.
         """
         absences = self._absences
-        if absences.missing:
+        if absences.missing and not await self._can_follow_group():
             await wait_for_majority(self, self._find_unreachable, self._count_reachable)
         self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < len(absences.missing)
         while absences.ahead:
@@ -99,6 +99,13 @@ class RejoiningReplica(Replica):
             finished = absences.ahead.pop(source)
             if finished >= self.state.round and finished > self.state.downloaded_round:
                 await self.download_model(source)
+
+    async def _can_follow_group(self) -> bool:
+        """Return whether the peers that it lacks for a majority are in a group that continues, and may wait for it."""
+        lost = sorted(self._find_unreachable())
+        if not isinstance(self, Matchmaker) or len(lost) <= self._count_reachable():
+            return False
+        return len(await self.find_broken_links(lost)) > 1
 
     async def catch_up(self, params: Tensors, round: int) -> Tensors:
         """Return the model of a peer that has finished `round` (counted from 0), which this replica missed.

@@ -16,7 +16,7 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.architectures.base.exchange import take_now
 from rolecall.architectures.base.host import record_wait
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.tolerance import merging, without_waiting
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
 
@@ -115,8 +115,7 @@ class AllReduceAggregator(rc.Role):
             self._summing = None
             if error.role not in self.members:  # the others may still reach it, and would wait for this member
                 others = self.members.others
-                told = others.only(who for who in ring if who in others)
-                told = told.within(quorum=0, deadline_s=0.001, late="ignore")
+                told = without_waiting(others.only(who for who in ring if who in others))
                 await told.call(AllReduceAggregator.abort_sum, summing[0], step, rc.RoleId(error.role))
             raise
 

@@ -34,7 +34,7 @@ from rolecall.architectures.base.collectives_parts import (
 )
 from rolecall.architectures.base.host import find_last_transfer
 from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.tolerance import merging, without_waiting
 from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors
@@ -271,9 +271,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         others = self.survivors.others
         others = others.only(who for who in roster.weights if who in others)
         why = None if isinstance(error, TimeoutError) else summary_of(error)
-        await others.within(quorum=0, deadline_s=0.001, late="ignore").call(
-            ElasticAllReduce.abandon_group, roster.name, why
-        )
+        await without_waiting(others).call(ElasticAllReduce.abandon_group, roster.name, why)
 
     @cached_property
     def _abandoned(self) -> dict[str, str | None]:

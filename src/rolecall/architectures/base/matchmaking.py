@@ -5,7 +5,8 @@ all have asked, or at the deadline. A request waits a short time and is then rep
 for long and can migrate, and so that a leader that has stopped answering is noticed.
 
 A link can break between two members that both still reach the others. Each request therefore names the members that
-its sender cannot reach, and the leader excludes one end of each such link.
+its sender cannot reach, and the leader excludes one end of each such link. A member with several broken links of its
+own refuses to lead, since their other ends follow the next member and the group would split.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.host import is_lost, measure_silence
-from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.architectures.base.tolerance import Tolerant, without_waiting
 from rolecall.core.channels import Unbound
+from rolecall.core.errors import CallerError
 from rolecall.core.ids import natural_key
 
 __all__ = ("JoinRequest", "Matchmaker", "Roster")
@@ -36,8 +38,6 @@ PATIENCE: Final = 10
 """For how many deadlines a group waits while fewer than half of its members are ready."""
 NEAR_S: Final = 0.003
 """A shorter round trip is that of a local network, and gives the leader no advantage worth a timer."""
-WITNESSES: Final = 2
-"""How many other members are asked whether they still reach one that seems lost."""
 
 
 class JoinRequest(msgspec.Struct, frozen=True):
@@ -118,9 +118,12 @@ class Matchmaker(Tolerant):
         request = msgspec.structs.replace(request, unreachable=self._list_unreachable())
         self._joining_step = request.step
         try:
-            return await self._call_leader(request.step, request.among, Matchmaker.join_group, request)
+            verdict = await self._call_leader(request.step, request.among, Matchmaker.join_group, request)
         finally:
             self._joining_step = math.inf
+        if verdict == "late" and request.step <= self._desk.refused_step:  # the leader may not reach it, nor report it
+            self.leave_out({self.id: rc.errors.RoleLost(self.id, self._desk.broken_links, "none")}, request.round)
+        return verdict
 
     async def share_progress(self, step: int, amount: float) -> float:
         """Publish this member's progress towards a step, and return the total of all members.
@@ -135,21 +138,30 @@ class Matchmaker(Tolerant):
     async def _call_leader(
         self, step: int, among: Sequence[rc.RoleId] | None, channel: Unbound[Any, ..., T], *args: object
     ) -> T:
-        """Call the first member that answers. One that is lost or silent is skipped for the rest of the step."""
+        """Call the first member that answers. One that is lost, silent or refuses is skipped for the rest of the step.
+
+        Raises:
+            CallerError: every member that this one reaches has several broken links.
+        """
         if self._silent is None or self._silent[0] != step:
             self._silent = (step, set())
         silent = self._silent[1]
-        while True:
-            leader = self._leader = next(who for who in self._expect(among) if who not in silent)
+        while leader := next((who for who in self._expect(among) if who not in silent), None):
+            self._leader = leader
             deadline_s = None if leader == self.id or self.deadline_s is None else POLL_S + self.deadline_s
             asked = self.members.only([leader]).within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
             replies = await asked.call(channel, *args)
             if leader in replies:
                 return replies[leader]
             error = replies.failures[leader]
-            if leader == self.id or not isinstance(error, rc.errors.RoleLost | rc.errors.DeadlineExceeded):
+            is_absent = leader != self.id and isinstance(error, rc.errors.RoleLost | rc.errors.DeadlineExceeded)
+            if not is_absent and not isinstance(error, rc.Refused):
                 raise error
             silent.add(leader)
+        raise CallerError(
+            f"{self.id}: no member that it reaches can lead step {step}, and {self._desk.broken_links}. "
+            "Repair the links, or run without these nodes."
+        )
 
     @cached_property
     def _suspects(self) -> dict[rc.RoleId, float]:
@@ -165,25 +177,83 @@ class Matchmaker(Tolerant):
         return tuple(who for who, since_s in suspects.items() if since_s <= overdue_s or is_lost(self, who))
 
     async def report_loss(self, error: rc.errors.RoleLost, round: int) -> None:
-        """Report a role that this member has lost, unless only their link is broken and that role is the earlier one.
+        """Report a role that this member has lost, unless only their link is broken and this member is excluded for it.
 
-        Each end of a broken link takes the other for lost, but only the later one is excluded.
+        Each end takes the other for lost. The later one is excluded, unless the earlier one has several broken links.
         """
         who = rc.RoleId(error.role)
-        if natural_key(who) < natural_key(self.id):
-            others = self.members.others
-            witnesses = others.only([other for other in others if other.home != who.home][:WITNESSES])
-            witnesses = witnesses.within(quorum=0, deadline_s=2 * POLL_S, wait_for_transfers=True)
-            if any((await witnesses.call(Matchmaker.can_reach, who)).values()):
-                return
-        self.leave_out({who: error}, round)
+        is_earlier = natural_key(who) < natural_key(self.id)
+        lost = [who, *(other for other in self._list_unreachable() if other.home != who.home)]
+        alive = await self._ask_witnesses(lost, None, POLL_S) if is_earlier or len(lost) > 1 else []
+        if who not in alive or (len(alive) == 1 and not is_earlier):
+            self.leave_out({who: error}, round)
+
+    async def find_broken_links(
+        self, lost: Sequence[rc.RoleId], among: Sequence[rc.RoleId] | None = None
+    ) -> list[rc.RoleId]:
+        """Return those of the roles that this member has lost which another member still reaches."""
+        # A witness may have to connect first, and a member that is taken for dead too early would split the group.
+        return await self._ask_witnesses(lost, among, self.deadline_s and max(POLL_S, self.deadline_s / 2))
+
+    async def _ask_witnesses(
+        self, lost: Sequence[rc.RoleId], among: Sequence[rc.RoleId] | None, deadline_s: float | None
+    ) -> list[rc.RoleId]:
+        nodes = {self.id.home, *(who.home for who in lost)}
+        witnesses = self.members.only(who for who in self._expect(among) if who.home not in nodes)
+        witnesses = witnesses.within(quorum=0, deadline_s=deadline_s and 2 * deadline_s, wait_for_transfers=True)
+        replies = await witnesses.call(Matchmaker.list_reachable, list(lost), deadline_s)
+        return [who for who in lost if any(who in reached for reached in replies.values())]
 
     @rc.service(concurrent=True, allow="members")
-    async def can_reach(self, who: rc.RoleId) -> bool:
-        """Return whether a role is alive, and the member on its node answers this one."""
-        asked = self.members.only(member for member in self.members if member.home == who.home)
-        asked = asked.within(quorum=0, deadline_s=POLL_S, wait_for_transfers=True)
-        return not is_lost(self, who) and bool(await asked.call(Matchmaker.tell_finished_step))
+    async def list_reachable(self, roles: list[rc.RoleId], deadline_s: float | None) -> list[rc.RoleId]:
+        """Return the roles that are alive, and on whose node a member answers this one."""
+        roles = [who for who in roles if not is_lost(self, who)]
+        nodes = {who.home for who in roles}
+        asked = self.members.only(member for member in self.members if member.home in nodes)
+        asked = asked.within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
+        answered = {member.home for member in await asked.call(Matchmaker.tell_finished_step)}
+        return [who for who in roles if who.home in answered]
+
+    def _list_missing(self) -> list[rc.RoleId]:
+        """Return the unreachable roles, including members for which `stop_waiting_for` has yet to run."""
+        known, members = self._desk.known, self.members.ids
+        known.update(members)
+        return sorted(known.difference(members).union(self._list_unreachable()), key=natural_key)
+
+    def _list_unchecked(self, step: int, among: Sequence[rc.RoleId] | None) -> list[rc.RoleId]:
+        """Return the members that the leader cannot reach, if they are several and may be alive in this step."""
+        lost = [who for who in self._list_missing() if among is None or who in among]
+        return lost if len(lost) > 1 and any(self._desk.checked.get(who, -math.inf) < step for who in lost) else []
+
+    async def _require_links(self, step: int, among: Sequence[rc.RoleId] | None) -> None:
+        """Refuse to lead a step with several broken links. The check can take longer than the caller would wait."""
+        desk = self._desk
+        if step <= desk.refused_step:  # also once the links work again, since some members follow another by then
+            desk.tickets.pop(rc.caller(), None)
+            raise rc.Refused(desk.broken_links)
+        if not desk.is_checking and self._list_unchecked(step, among):
+            await without_waiting(self.members.only([self.id])).call(Matchmaker.check_links, step, among)
+
+    @rc.service(concurrent=True, allow="members")
+    async def check_links(self, step: int, among: tuple[rc.RoleId, ...] | None) -> None:
+        """Find out whether this member can lead a step, although it cannot reach several others."""
+        desk = self._desk
+        if desk.is_checking or not (lost := self._list_unchecked(step, among)):
+            return
+        desk.is_checking = True
+        try:
+            alive = await self.find_broken_links(lost, among)
+        finally:
+            desk.is_checking = False
+        desk.checked.update({who: max(step, desk.checked.get(who, step)) for who in lost})
+        alive = [who for who in self._list_missing() if who in alive]  # a slow one may have answered meanwhile
+        if len(alive) > 1:
+            desk.refused_step = max(step, desk.refused_step)
+            desk.broken_links = f"the links from {self.id.home} to {', '.join(who.home for who in alive)} are broken"
+        for caller, ticket in desk.tickets.items():
+            self._form_group(caller)
+            if ticket.request.step <= desk.refused_step:
+                ticket.decided.set()
 
     @rc.service(concurrent=True, allow="members")
     async def tally_progress(self, step: int, amount: float, round_trip_s: float = 0.0) -> float:
@@ -191,6 +261,7 @@ class Matchmaker(Tolerant):
 
         The leader's own call takes as long as the others' do, or it would contribute more than they can.
         """
+        await self._require_links(step, None)
         desk = self._desk
         desk.progress[rc.caller()] = (step, amount)
         if rc.caller() != self.id:
@@ -219,6 +290,8 @@ class Matchmaker(Tolerant):
     async def join_group(self, request: JoinRequest) -> Verdict:
         """Return the caller's group, or a verdict that it is too late or must ask again."""
         tickets, caller = self._desk.tickets, rc.caller()
+        if caller not in tickets or tickets[caller].verdict == "wait" or not tickets[caller].is_repeated_by(request):
+            await self._require_links(request.step, request.among)
         if caller not in tickets or not tickets[caller].is_repeated_by(request):
             tickets[caller] = _Ticket(request, anyio.current_time())
         ticket = tickets[caller]
@@ -253,8 +326,8 @@ class Matchmaker(Tolerant):
         absent = [who for who in absent if waits or desk.asked_s.get(who, -math.inf) <= now_s - self._poll_s / 2]
         asked_s = dict(desk.asked_s)
         desk.asked_s.update(dict.fromkeys(absent, now_s))
-        deadline_s = self._poll_s if waits else 0.001
-        group = self.members.only(absent).within(quorum=0, deadline_s=deadline_s, late="keep")
+        group = self.members.only(absent).within(quorum=0, deadline_s=self._poll_s, late="keep")
+        group = group if waits else without_waiting(group, "keep")
         replies = await group.call(Matchmaker.tell_status, request.step)
         for who, status in {**replies.late, **replies}.items():
             desk.finished[who] = status.finished_step
@@ -311,7 +384,7 @@ class Matchmaker(Tolerant):
             return math.inf
         ready = {who: desk.tickets[who] for who in expected if desk.is_waiting(who, request)}
         absent = [who for who in expected if who not in ready and not desk.has_missed(who, request.step)]
-        if not ready:
+        if not ready or request.step <= desk.refused_step or self._list_unchecked(request.step, request.among):
             return math.inf
         due_s = self._find_due_time([ticket.since_s for ticket in ready.values()], len(ready) + len(absent))
         deadline_s = self.group_deadline_s() or 0
@@ -373,7 +446,13 @@ def choose_cut_off(unreachable: Mapping[rc.RoleId, Collection[rc.RoleId]]) -> di
 
 @dataclass
 class _Desk:
-    """What a leader remembers: for each member at most one request, its last steps, and its progress."""
+    """What a leader remembers: for each member at most one request, its last steps, and its progress.
+
+    Attributes:
+        known: all that have been members.
+        checked: for each unreachable member, the last step in which the others were asked whether they reach it.
+        refused_step: the last step that it refuses to lead, because of `broken_links`.
+    """
 
     tickets: dict[rc.RoleId, _Ticket] = field(default_factory=dict[rc.RoleId, _Ticket])
     missed: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
@@ -382,6 +461,11 @@ class _Desk:
     round_trips_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
     held_up_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
     asked_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
+    known: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
+    checked: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
+    is_checking: bool = False
+    refused_step: float = -math.inf
+    broken_links: str = ""
 
     def is_waiting(self, who: rc.RoleId, like: JoinRequest) -> bool:
         ticket = self.tickets.get(who)

@@ -17,7 +17,7 @@ from rolecall.core.channels import Unbound
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import summary_of, traceback_of
-from rolecall.core.groups import Within
+from rolecall.core.groups import Late, Within
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
@@ -265,6 +265,11 @@ async def merging(role: rc.Role, like: Tensors | Array, function: Callable[[*Ts]
         return function(*args)
     with prioritized(Priority.FIRST):  # the models would wait in memory behind all queued training
         return await role.compute(function, *args, cost=0)
+
+
+def without_waiting(group: rc.Group[Member], late: Late = "ignore") -> rc.Group[Member]:
+    """Return the group for calls that are sent and run to their end, while the caller continues."""
+    return group.within(quorum=0, deadline_s=0.001, late=late)  # a deadline must be positive
 
 
 def regroup(group: rc.Group[Member], ids: Iterable[rc.RoleId]) -> rc.Group[Member]:
