@@ -273,7 +273,7 @@ def test_a_run_resumes_from_a_checkpoint_with_unfinished_jobs(name, tmp_path):
 @pytest.mark.simulation
 @pytest.mark.parametrize("name", ["fedbuff", "fedat"] if SOAK else ["fedat"])
 async def test_a_server_that_migrates_keeps_its_buffer_and_its_tiers(name):
-    app, moved = BUILDERS[name](devices=0.05, **({"tiers": 1} if name == "fedat" else {"concurrency": 1})), []
+    app, moved = BUILDERS[name](devices=0.225, **({"tiers": 1} if name == "fedat" else {"concurrency": 1})), []
     async with rc.simulation(app) as sim:
         expected = (await sim.finished()).final
     async with rc.simulation(app) as sim, anyio.create_task_group() as tasks:
