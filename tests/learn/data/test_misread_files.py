@@ -165,6 +165,7 @@ def test_a_last_row_of_sums_is_skipped_wherever_its_name_is(total, first, option
     [
         (ROWS + "Mean,1.8,92.3\n", 7),
         (ROWS + "Average,,92\n", 7),
+        (ROWS + "Total,9,50\n", 7),  # only one sum
         (ROWS + "Total,9,461.5\nMean,1.8,92.3\n", 8),
         (ROWS + "Mean,1.8,92.3\nTotal,9,461.5\n", 8),
         ("Total,9,461.5\n" + ROWS, 2),
@@ -182,9 +183,18 @@ def test_name_of_a_summary_on_other_numbers_is_refused_only_in_a_used_column(row
     file = write("a.csv", "who,visits,cost\n" + rows)
     assert len(read_tables(file, "cost", ignore=["who"])[0]) == 6
     assert caplog.text.count("holds no sums or means and is used as a sample") == 1
-    for options in {"label": "who"}, {"label": "cost", "client": "who"}:
+    with pytest.raises(DataError, match="looks like a row of totals"):
+        read_tables(file, "cost", client="who")
+
+
+def test_class_named_average_in_the_last_row_is_a_sample_unless_it_holds_the_means():
+    rows = "age,smoker,y\n61,1,good\n47,0,poor\n55,1,good\n"
+    for last in "38,0,average\n", "38,2,average\n", "163,2,average\n":  # no sum, one, and two
+        tables = read_tables(write("a.csv", rows + last), "y")
+        assert (len(tables[0]), tables.classes) == (4, ("average", "good", "poor"))
+    for text in rows + "54.3,0.67,Average\n", rows + "38,0,Total\n", "x,y\n1,0\n2,1\n9,average\n":
         with pytest.raises(DataError, match="looks like a row of totals"):
-            read_tables(file, **options)
+            read_tables(write("a.csv", text), "y")
 
 
 @pytest.mark.parametrize("options", [{"label": -1, "header": True}, {"label": "0", "features": [-1], "header": True}])

@@ -19,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 _TOTAL: Final = r"((grand|sub)[ -]?)?totals?|totale|gesamt(summe)?|summe|totaal|итого|合计|合計|总计"
 _SUMMARY: Final = re.compile(rf"(?i)\W*({_TOTAL}|sum|mean|average|avg|median)\W*(\(.*\))?")
+_SUM: Final = re.compile(rf"(?i)\W*({_TOTAL}|sum)\W*(\(.*\))?")
 _IDENTIFIER: Final = re.compile(r"(.* )?(id|uid|uuid|mrn|identifier)|id .*|(patient|subject|user|record|row|case)id")
 _MAYBE_IDENTIFIER: Final = re.compile(r"(.* )(no|nr|nbr|num|number|key)|no|nr|#|idx|index|row|patient|subject|record")
 _DISTINCT_ROWS: Final = 5
@@ -31,23 +32,26 @@ Floats = npt.NDArray[np.floating[Any]]
 
 
 def remove_totals(table: TableFile, numeric: Sequence[str], decimal: str, classes: Collection[Any]) -> None:
-    """Remove a last row that is named as a total and holds the sums of the others.
+    """Remove a last row that is named as a total, and whose numbers are all the sums of the others.
 
     Raises:
-        DataError: another row is named as a total or a mean. If that name is in a column that is not read, and the
-            row holds neither sums nor means, it is only a warning.
+        DataError: another row is named as a total or a mean. It is only a warning if the row holds no such numbers,
+            and the name is in a column that is not read, or is "average" among other names of classes.
     """
     if not (found := list(_find_summaries(table, classes))):
         return
     values = np.column_stack([parse_numbers(table, each, decimal)[0] for each in numeric])
-    if (last := next((name for row, _, name in found if row == len(values) - 1), None)) and _find_sums(values).any():
+    last = next((name for row, _, name in found if row == len(values) - 1 and _SUM.fullmatch(name)), None)
+    if last is not None and _ends_with_sums(values):
         logger.warning("%s: skipped the last row, %r, which holds the sums of the others.", table.path, last)
         for columns in table.columns, table.row_names:
             columns.update({key: each[:-1] for key, each in columns.items()})
         found, values = list(_find_summaries(table, classes)), values[:-1]
     client = table.find(table.options.client) if table.options and table.options.client else None
     for row, column, name in found:
-        if column in (*numeric, client) or _is_summary(values, row):
+        is_text = column in numeric and np.isnan(values[:, numeric.index(column)]).all()
+        may_be_class = is_text and name.casefold() == "average"
+        if (column in (*numeric, client) and not may_be_class) or _is_summary(values, row, name):
             hint = "Remove the row, or change this value if the row is a sample"
             raise table.error(row, column, f"{name!r} looks like a row of totals", hint)
     for row, column, name in found:
@@ -71,14 +75,21 @@ def _find_summaries(table: TableFile, classes: Collection[Any]) -> Iterator[tupl
                 yield row, key, column[row].as_py()
 
 
-def _is_summary(values: Floats, row: int) -> bool:
-    """Return whether a row holds sums or means: of all others, or of those above, which may end with a summary too."""
+def _is_summary(values: Floats, row: int, name: str) -> bool:
+    """Return whether a row holds what its name says: of all others, or of those above, less a last summary."""
     groups = np.delete(values, row, axis=0), values[:row], values[: max(row - 1, 0)]
     return any(
-        _find_sums(np.vstack([rows, values[row]])).any() or _holds_means(rows, values[row])
+        _find_sums(np.vstack([rows, values[row]])).any() if _SUM.fullmatch(name) else _holds_means(rows, values[row])
         for rows in groups
         if len(rows) > 1
     )
+
+
+def _ends_with_sums(values: Floats) -> bool:
+    """Return whether every number of the last row is the sum of its column."""
+    sums = np.nan_to_num(values[:-1], posinf=0, neginf=0).sum(axis=0, dtype=np.float64)
+    is_sum = np.isclose(sums, values[-1], rtol=1e-4, atol=0) | np.isnan(values[-1])
+    return bool(is_sum.all() and _find_sums(values).any())
 
 
 def _holds_means(rows: Floats, row: Floats) -> bool:
