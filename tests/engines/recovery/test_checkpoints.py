@@ -15,10 +15,12 @@ import msgspec
 import pytest
 
 import rolecall as rc
+from rolecall.architectures import fedavg
 from rolecall.core.errors import ApplicationFailed, ConfigError, DataError
 from rolecall.core.records import Metric, Record
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.recovery.checkpoints import Checkpoint
+from rolecall.learn import LogisticRegression
 from rolecall.wire import load_value
 
 HERE = Path(__file__).parent
@@ -198,6 +200,25 @@ def test_checkpoints_that_cannot_be_written_are_told_and_cost_nothing_else(
     history = rc.run_sync(counters(counter(rounds=2)), checkpoints=place, checkpoint_every=2, observers=observers)
     assert history.status == "ok"
     assert "none was saved after round 2" in caplog.text and "cannot be written" in caplog.text
+    assert "stale" not in caplog.text
+
+
+@pytest.mark.parametrize(("blocked", "is_stale"), [("last-checkpoint", True), ("best-model", False)])
+def test_failed_write_says_whether_the_model_file_is_stale(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, blocked: str, is_stale: bool
+) -> None:
+    def block(record: Record) -> None:
+        if isinstance(record, Metric) and (file := tmp_path / f"{blocked}.safetensors").is_file():
+            file.unlink()
+            (file / "in-the-way").mkdir(parents=True)
+
+    rc.run_sync(fedavg.app(LogisticRegression, "digits", clients=2, rounds=1), checkpoints=tmp_path, seed=1)
+    before = (tmp_path / "model.safetensors").read_bytes()
+    app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=2)
+    rc.run_sync(app, checkpoints=tmp_path, resume="last", observers=[block])
+    assert "none was saved" in caplog.text
+    assert ((tmp_path / "model.safetensors").read_bytes() == before) == is_stale
+    assert ("model.safetensors is stale" in caplog.text) == is_stale
 
 
 def test_routines_that_do_not_all_come_to_safe_points_go_on_without(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import anyio
@@ -371,16 +373,29 @@ class Checkpointer:
     def _state(self, role: RoleId, saved: TypedValue) -> Any:
         return saved.of_type(snapshot_type(self._run.roles[role].role_class), f"{role}: state").state
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, why: str, *, is_model_new: bool = False) -> None:
+        if not is_model_new and self._stat_model() is not None:
+            why = f"{why.rstrip('.')}. {self._model_file} is stale: it is from an earlier round or run."
         logger.warning("checkpoints: none was saved after round %d: %s", self._round, why)
+
+    @property
+    def _model_file(self) -> Path:
+        return self._checkpoints.directory / "model.safetensors"
+
+    def _stat_model(self) -> int | None:
+        """Return the inode of the model's file, which each write replaces; None if there is no such file."""
+        with suppress(OSError):
+            return self._model_file.stat().st_ino
+        return None
 
     async def _write(self, taken: _Taken | None) -> None:
         if taken is None:
             return
+        before = self._stat_model()
         try:
             await anyio.to_thread.run_sync(self._write_now, taken, limiter=self._writing)
         except RolecallError as error:
-            self._warn(str(error))
+            self._warn(str(error), is_model_new=self._stat_model() != before)
 
     def _write_now(self, taken: _Taken) -> None:
         self._note_frozen(taken)
