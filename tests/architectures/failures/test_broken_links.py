@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, dedloc, dpsgd, edgegossip, gossip, prsgd
+from rolecall.architectures import adpsgd, dedloc, dpsgd, edgegossip, epidemic, gossip, prsgd
 from rolecall.architectures.base import ElasticAllReduce
 from rolecall.architectures.base.matchmaking import choose_cut_off
 from rolecall.learn import MLP, ArrayDataset
@@ -109,6 +109,11 @@ def test_a_peer_that_is_cut_off_from_most_others_follows_their_group(architectur
     assert len(others) == 4 and all(first.allclose(other) for other in others)
 
 
+def test_a_peer_that_the_leader_loses_in_the_first_round_is_reported():
+    history = run(make_peers(prsgd, rounds=2), [(1, 2)])
+    assert list_values(history, "left_out") == ["node2/worker"]
+
+
 def test_a_member_fails_and_names_its_links_if_nobody_that_it_reaches_can_lead():
     history = run(make_peers(prsgd, rounds=1), [(1, 2), (2, 3), (3, 4), (4, 5), (5, 1)])
     assert "the links from node4 to node3, node5 are broken" in history.failures[0].why
@@ -120,9 +125,10 @@ def test_a_link_that_is_silent_in_one_direction_is_lost_after_a_long_timeout(lin
     assert set(list_values(history, "left_out")) == {"node1/worker", "node2/worker"}
 
 
-@pytest.mark.parametrize("architecture", [gossip, adpsgd, edgegossip])
+@pytest.mark.parametrize("architecture", [gossip, adpsgd, edgegossip, epidemic])
 def test_peers_fail_if_their_model_exceeds_the_limit_of_a_message(architecture):
-    app = make_peers(architecture, model=MLP(40_000, inputs=4, classes=2), network="lan")
+    options = {"mode": "timeout"} if architecture is epidemic else {}
+    app = make_peers(architecture, model=MLP(40_000, inputs=4, classes=2), network="lan", **options)
     with pytest.raises(rc.errors.ApplicationFailed, match=r"limits\.message_bytes"):
         rc.run_sync(app, engine="sim", overrides=["limits.message_bytes=1048576"])
 

@@ -68,7 +68,8 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         """Count the peers that are left, by which the run's model is chosen; the first of them reports the lost."""
         replicas = self.peer_replicas
         if replicas.ids[0] == self.id:
-            for who in [who for who in self._reachable if who not in replicas]:
+            before = self._reachable or sorted(self._absences.missing)  # some may have left in the first round
+            for who in [who for who in before if who not in replicas]:
                 await self.report_loss(rc.errors.RoleLost(who, "it has left the group", "unknown"), round)
         self._reachable = tuple(replicas.ids)
         self.state.reachable_peers = len(replicas)

@@ -184,7 +184,10 @@ class Matchmaker(Tolerant):
         who = rc.RoleId(error.role)
         is_earlier = natural_key(who) < natural_key(self.id)
         lost = [who, *(other for other in self._list_unreachable() if other.home != who.home)]
-        alive = await self._ask_witnesses(lost, None, POLL_S) if is_earlier or len(lost) > 1 else []
+        if len(lost) > 1:
+            alive = await self.find_broken_links(lost)
+        else:
+            alive = await self._ask_witnesses(lost, None, POLL_S) if is_earlier else []
         if who not in alive or (len(alive) == 1 and not is_earlier):
             self.leave_out({who: error}, round)
 
