@@ -228,7 +228,7 @@ class Matchmaker(Tolerant):
         lost = [who for who in self._list_missing() if among is None or who in among]
         return lost if len(lost) > 1 and any(self._desk.checked.get(who, -math.inf) < step for who in lost) else []
 
-    async def _require_links(self, step: int, among: Sequence[rc.RoleId] | None) -> None:
+    async def _require_links(self, step: int, among: tuple[rc.RoleId, ...] | None) -> None:
         """Refuse to lead a step with several broken links. The check can take longer than the caller would wait."""
         desk = self._desk
         if step <= desk.refused_step:  # also once the links work again, since some members follow another by then
