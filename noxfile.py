@@ -155,7 +155,8 @@ def tests(session: nox.Session) -> None:
 @nox.session
 def integration(session: nox.Session) -> None:
     """Run the tests that need processes, containers, a browser or pretrained models."""
-    developers(session).run("python", "-m", "pytest", *PARALLEL, "-m", "integration", *session.posargs)
+    workers = f"--numprocesses={(os.cpu_count() or 1) * 3 // 2}"  # these tests wait for a third of their time
+    developers(session).run("python", "-m", "pytest", *PARALLEL, workers, "-m", "integration", *session.posargs)
 
 
 @nox.session
