@@ -184,10 +184,7 @@ class Matchmaker(Tolerant):
         who = rc.RoleId(error.role)
         is_earlier = natural_key(who) < natural_key(self.id)
         lost = [who, *(other for other in self._list_unreachable() if other.home != who.home)]
-        if len(lost) > 1:
-            alive = await self.find_broken_links(lost)
-        else:
-            alive = await self._ask_witnesses(lost, None, POLL_S) if is_earlier else []
+        alive = await self.find_broken_links(lost) if is_earlier or len(lost) > 1 else []
         if who not in alive or (len(alive) == 1 and not is_earlier):
             self.leave_out({who: error}, round)
 
@@ -196,11 +193,7 @@ class Matchmaker(Tolerant):
     ) -> list[rc.RoleId]:
         """Return those of the roles that this member has lost which another member still reaches."""
         # A witness may have to connect first, and a member that is taken for dead too early would split the group.
-        return await self._ask_witnesses(lost, among, self.deadline_s and max(POLL_S, self.deadline_s / 2))
-
-    async def _ask_witnesses(
-        self, lost: Sequence[rc.RoleId], among: Sequence[rc.RoleId] | None, deadline_s: float | None
-    ) -> list[rc.RoleId]:
+        deadline_s = self.deadline_s and max(POLL_S, self.deadline_s / 2)
         nodes = {self.id.home, *(who.home for who in lost)}
         witnesses = self.members.only(who for who in self._expect(among) if who.home not in nodes)
         witnesses = witnesses.within(quorum=0, deadline_s=deadline_s and 2 * deadline_s, wait_for_transfers=True)
