@@ -49,7 +49,7 @@ def list_broken_links():
     for seed in range(SEEDS or 1):
         for name in failure_cases_peers.CASES:
             for link, timeout_s in itertools.product([("node1", "node2"), ("node2", "node3")], [2.0, 90.0]):
-                if SEEDS or (name, link[0], timeout_s) == ("ring-allreduce", "node2", 90.0):
+                if SEEDS or (name, link[0], timeout_s) in (("ring-allreduce", "node2", 90.0), ("rna", "node2", 2.0)):
                     yield pytest.param(
                         name, link, timeout_s, seed, id=f"peers-{name}-{'_'.join(link)}-{timeout_s:g}s-{seed}"
                     )

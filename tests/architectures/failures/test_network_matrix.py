@@ -26,7 +26,7 @@ LIMIT_S = 3600.0
 MODEL = rc.ElementSpec(MLP, options={"hidden": 10, "inputs": 50_000, "classes": 2})
 SHORTER = {"gossip-pga": {"period": 2}, "wagma": {"tau": 2}, "hfl": {"steps": 1}, "moshpit": {"averages": 1}}
 """So that each kind of exchange happens in so few rounds."""
-SAMPLE = {("moshpit", "dsl", 0), ("gossip", "edge-mixed", 1)}
+SAMPLE = {("moshpit", "dsl", 0), ("gossip", "edge-mixed", 1), ("rna", "satellite", 1)}
 
 
 def make_data(seed):

@@ -244,18 +244,28 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         while anyio.current_time() < active_s + deadline_s:
             await anyio.sleep_until(active_s + deadline_s / 2)
             if (latest_s := find_last_transfer(self, roles)) <= active_s:
-                asked_s, others = anyio.current_time(), self.survivors.others
-                others = others.only(who for who in roles if who in others)
-                for who in others:
-                    self._suspects.setdefault(who, asked_s)
-                asked = others.within(quorum=0, deadline_s=deadline_s / 2, wait_for_transfers=True)
-                idle = await asked.call(ElasticAllReduce.tell_idle_time, roles)
-                for who in idle:
-                    self._suspects.pop(who, None)
+                reported_s = await self._ask_for_progress(roles, deadline_s / 2)
                 await anyio.sleep_until(active_s + deadline_s)
-                latest_s = max([find_last_transfer(self, roles), *(asked_s - idle_s for idle_s in idle.values())])
+                latest_s = max([find_last_transfer(self, roles), *reported_s])
             active_s = max(active_s, latest_s)
         exchange.fail(TimeoutError())
+
+    async def _ask_for_progress(self, roles: list[rc.RoleId], deadline_s: float) -> list[float]:
+        """Return when the other members' transfers last made progress. Those that do not answer become suspects."""
+        asked_s, others, reported_s = anyio.current_time(), self.survivors.others, list[float]()
+
+        # One call for each, since the exchange may be cancelled while a single answer is missing.
+        async def ask(who: rc.RoleId) -> None:
+            self._suspects.setdefault(who, asked_s)
+            asked = others.only([who]).within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
+            for idle_s in (await asked.call(ElasticAllReduce.tell_idle_time, roles)).values():
+                self._suspects.pop(who, None)
+                reported_s.append(asked_s - idle_s)
+
+        async with anyio.create_task_group() as tasks:
+            for who in [who for who in roles if who in others]:
+                tasks.start_soon(ask, who)
+        return reported_s
 
     @rc.service(concurrent=True, allow="survivors")
     async def tell_idle_time(self, roles: list[rc.RoleId]) -> float:
