@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -176,7 +176,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
                 return None
 
     @contextmanager
-    def _exchanging(self) -> Iterator[None]:
+    def _exchanging(self) -> Generator[None]:
         self._is_exchanging = True
         try:
             yield
@@ -218,8 +218,10 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         if roster.name in self._abandoned:
             raise _describe_abandonment(self._abandoned[roster.name])
         reducers, means = self.reducers.only(parts).within(wait_for_transfers=True), None
-        async with anyio.create_task_group() as tasks:
-            exchange = self._exchange = _Exchange(roster, tasks.cancel_scope)
+        tasks = anyio.create_task_group()
+        exchange = _Exchange(roster, tasks.cancel_scope)
+        async with tasks:
+            self._exchange = exchange
             if self.deadline_s is not None:
                 tasks.start_soon(self._watch_progress, exchange, self.deadline_s)
             try:

@@ -43,7 +43,7 @@ def measure_silence(role: rc.Role, who: rc.RoleId) -> float:
     """Return for how many seconds nothing has been heard from the node of another role; infinite without a link."""
     network = _get_host(role).node.network
     remote = None if network is None else network.roles.get(who)
-    return 0.0 if remote is None else float(network.silent_s(remote.home))
+    return 0.0 if network is None or remote is None else float(network.silent_s(remote.home))
 
 
 def find_last_transfer(role: rc.Role, others: Iterable[rc.RoleId]) -> float:

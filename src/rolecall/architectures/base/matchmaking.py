@@ -436,7 +436,7 @@ def choose_cut_off(unreachable: Mapping[rc.RoleId, Collection[rc.RoleId]]) -> di
         worst = max(counts, key=lambda who: (counts[who], ranks[who]))
         other = next(who for who in ranks if frozenset((who, worst)) in links)
         excluded[worst] = rc.errors.RoleLost(worst, f"the link between {other.home} and {worst.home} is broken", "none")
-        links = {link for link in links if worst not in link}
+        links -= {frozenset((who, worst)) for who in ranks}
     return excluded
 
 

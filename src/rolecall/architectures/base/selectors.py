@@ -89,7 +89,7 @@ class LossSelector(_ShareSelector):
         if self._events is None:  # not in `setup`, which does not wait for the trainers'
             self._events = self.trainers.subscribe(Worker.trained, overflow="latest")
             await self._stack.enter_async_context(self._events)
-        losses = {}
+        losses: dict[rc.RoleId, float] = {}
         for source, loss in self._read_losses().items():
             if loss is None:
                 hint = "Make the trainer report a loss, or use another selector"
