@@ -1,7 +1,7 @@
 """A pytest plugin that divides the tests into the suites of `nox -s tests`, `integration` and `soak`.
 
-A test belongs to `integration` if it has that mark, an engine outside this process as a parameter, or a Docker Engine.
-Any other test fails if it starts Python or forks, which keeps the quick suite quick.
+A test belongs to `integration` if it has that mark, an engine outside this process as a parameter, or a fixture with
+processes. Any other test fails if it starts Python or forks, which keeps the quick suite quick.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ import pytest
 SOAK = os.environ.get("ROLECALL_SOAK", "") not in ("", "0")
 """Whether to take counts that need many minutes."""
 ENGINES_OF_PROCESSES = ("processes", "containers", "swarm")
+FIXTURES_WITH_PROCESSES = {"docker_engine", "adding"}
+"""Shared fixtures, which start their processes in whichever test comes first."""
 PROGRAMS = Path(sys.executable).parent
 
 started = []
@@ -44,7 +46,7 @@ def pytest_configure(config):
 def needs_processes(item):
     parameters = getattr(getattr(item, "callspec", None), "params", {})
     has_engine = any(isinstance(value, str) and value in ENGINES_OF_PROCESSES for value in parameters.values())
-    return has_engine or "docker_engine" in getattr(item, "fixturenames", ())
+    return has_engine or not FIXTURES_WITH_PROCESSES.isdisjoint(getattr(item, "fixturenames", ()))
 
 
 def find_unsampled(items):

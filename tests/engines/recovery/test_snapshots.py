@@ -20,9 +20,10 @@ def _roles(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def _one_thread():
+def _one_thread(monkeypatch):
     """The roles compute with plain torch, whose last bits depend on the threads that earlier tests have left it."""
     torch = pytest.importorskip("torch")
+    monkeypatch.setattr("rolecall.learn.pytorch.training._threads", [])  # or each run gives those back at its end
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield

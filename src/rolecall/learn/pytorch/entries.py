@@ -102,13 +102,13 @@ def _find_frozen_norms(module: nn.Module) -> list[str]:
     computing = (layer for layer in layers.values() if [*layer.parameters(recurse=False)] or not [*layer.children()])
     if not any(layer.training for layer in computing):
         return []
-
-    def is_frozen(name: str) -> bool:
-        flags = [parameter.requires_grad for parameter in layers[name].parameters()]
-        return not any(flags) if flags or not name else is_frozen(name.rpartition(".")[0])  # affine=False has none
-
     norms = (name for name, layer in layers.items() if isinstance(layer, NormBase) and layer.running_mean is not None)
-    return [name for name in norms if not layers[name].training and is_frozen(name)]
+    return [name for name in norms if not layers[name].training and _is_frozen(layers, name)]
+
+
+def _is_frozen(layers: dict[str, nn.Module], name: str) -> bool:
+    flags = [parameter.requires_grad for parameter in layers[name].parameters()]
+    return not any(flags) if flags or not name else _is_frozen(layers, name.rpartition(".")[0])  # affine=False has none
 
 
 def _masks(module: nn.Module) -> set[str]:
