@@ -114,7 +114,8 @@ def _packages() -> Iterator[Finding]:
                 needed = f"for {purpose}: {install}" if extra else install
                 yield Finding(name, "missing" if extra else "problem", needed)
             elif not package.specifier.contains(version, prereleases=True):
-                yield Finding(name, "problem", f"{version} is installed, {package.specifier} is needed: {install}")
+                bounds = ",".join(sorted(map(str, package.specifier), reverse=True))  # the lower one first
+                yield Finding(name, "problem", f"{version} is installed, {bounds} is needed: {install}")
             elif failure := _try_import(name):
                 yield Finding(name, "problem", f"{version} is installed, and does not load: {failure}")
             else:

@@ -172,7 +172,7 @@ class Alternating(Weighted):
 
     def training_step(self, batch, index):
         if index == 0:
-            group = {"params": self.parts[self.turn % 2].parameters()}
+            group = {"params": self.parts[int(self.turn) % 2].parameters()}
             self.optimizers().add_param_group(group)
             group["lr"] = 0.02
             self.turn += 1
