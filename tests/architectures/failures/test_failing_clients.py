@@ -275,10 +275,11 @@ def on_digits(role_class: str, *clients: str) -> rc.App:
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("roles")
-def test_a_client_whose_process_is_killed_is_left_out() -> None:
+def test_a_client_whose_process_is_killed_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
     history = rc.run_sync(on_digits("Killed", "client2"), engine="processes", workers="each")
     assert left_out(history) == [(2, "client2/trainer")]
-    assert "was killed by SIGKILL" in str(history.last("why"))
+    # The server's link may notice the end of the process before the conductor reports its cause.
+    assert "its process" in str(history.last("why")) and "was killed by SIGKILL" in caplog.text
     assert history.curve("clients") == [(1, 3), (2, 2), (3, 2)]
 
 
