@@ -26,12 +26,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
-from importlib import metadata
 from pathlib import Path
 from typing import Protocol, TextIO
 
 import msgspec
 
+from rolecall import __version__
 from rolecall.app.files import save
 from rolecall.app.population import compact
 from rolecall.app.spec import App
@@ -257,7 +257,7 @@ def read_metrics(directory: Path) -> list[Metric]:
 
 def versions() -> dict[str, str]:
     """Return the versions of Python, rolecall, numpy and torch, on which a result may depend."""
-    found = {"python": platform.python_version(), "rolecall": metadata.version("rolecall")}
+    found = {"python": platform.python_version(), "rolecall": __version__}
     found.update({name: str(sys.modules[name].__version__) for name in ("numpy", "torch") if name in sys.modules})
     return found
 

@@ -16,6 +16,7 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.changing_graphs import present_among
 from rolecall.architectures.base.host import may_return
 from rolecall.architectures.base.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.replicas import Replica
@@ -136,8 +137,7 @@ class RejoiningReplica(Replica):
         """Download, load and return a peer's model; return None if the peer fails or its model is incompatible."""
         peers = self.peer_replicas
         deadline_s = None if self.deadline_s is None else PATIENCE * self.deadline_s
-        asked = peers.only([source] if source in peers else [])
-        asked = asked.within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
+        asked = present_among(peers, [source]).within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
         replies = await asked.call(RejoiningReplica.provide_model)
         round = self.state.round + 1
         self.leave_out(replies.failures, round)

@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
+from rolecall.architectures.base.changing_graphs import present_among
 from rolecall.architectures.base.exchange import take_now
 from rolecall.architectures.base.host import record_wait
 from rolecall.architectures.base.tolerance import merging, without_waiting
@@ -114,8 +115,7 @@ class AllReduceAggregator(rc.Role):
         except rc.errors.RoleLost as error:
             self._summing = None
             if error.role not in self.members:  # the others may still reach it, and would wait for this member
-                others = self.members.others
-                told = without_waiting(others.only(who for who in ring if who in others))
+                told = without_waiting(present_among(self.members.others, ring))
                 await told.call(AllReduceAggregator.abort_sum, summing[0], step, rc.RoleId(error.role))
             raise
 

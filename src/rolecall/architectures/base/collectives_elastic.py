@@ -23,6 +23,7 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.changing_graphs import present_among
 from rolecall.architectures.base.collectives import check_weight
 from rolecall.architectures.base.collectives_parts import (
     PackedValues,
@@ -280,8 +281,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
 
     async def _announce_failure(self, roster: Roster, error: Exception) -> None:
         self._suspects.update(dict.fromkeys(self._list_lost(roster), anyio.current_time()))
-        others = self.survivors.others
-        others = others.only(who for who in roster.weights if who in others)
+        others = present_among(self.survivors.others, roster.weights)
         why = None if isinstance(error, TimeoutError) else summary_of(error)
         await without_waiting(others).call(ElasticAllReduce.abandon_group, roster.name, why)
 
@@ -309,7 +309,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         """Return the result of a failed attempt from a member that has completed it, if there is one."""
         others = self.survivors.others.within(quorum=0, deadline_s=self.deadline_s, wait_for_transfers=True)
         former = former.difference(self._list_unreachable())
-        steps = await others.only(who for who in former if who in others).call(ElasticAllReduce.tell_finished_step)
+        steps = await present_among(others, former).call(ElasticAllReduce.tell_finished_step)
         for who in [who for who, finished in steps.items() if finished == step]:
             average = (await others.only([who]).call(ElasticAllReduce.recall_average, step)).get(who)
             if average is not None and self.id in average.weights:

@@ -109,14 +109,14 @@ class PushWorker(Worker, LocalTester, ServerLink):
         if job.pull:
             self.training.version = job.version
         began_s = anyio.current_time()
-        before = structs.replace(self.training, codecs=dict(self.training.codecs))
+        before = structs.replace(self.training, codecs=dict(self.training.codecs)) if job.is_probe else None
         try:
             with self.busy():
                 push = await self.compute_push(params, job)
             push = structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
             return await self._send(push, job, params)
         finally:
-            if job.is_probe:
+            if before is not None:
                 self.training = before
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:

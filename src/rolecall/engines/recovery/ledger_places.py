@@ -16,7 +16,7 @@ import msgspec
 
 from rolecall.app.resolution import Deployment
 from rolecall.core.errors import ConfigError, DataError
-from rolecall.core.files import into_place, remove_unfinished
+from rolecall.core.files import remove_unfinished, write_whole
 from rolecall.core.ids import RoleId
 from rolecall.engines.recovery.checkpoint_file import Checkpoint
 from rolecall.engines.recovery.ledger import LEDGER_FILE, Ledger, LedgerCopy
@@ -104,9 +104,7 @@ def _write_account(directory: Path, account: str, origin: Path) -> None:
     file = directory / _ACCOUNT_FILE
     remove_unfinished(directory, [file.name])
     try:
-        with into_place(file) as unfinished, unfinished.open("w", encoding="ascii") as opened:
-            print(json.dumps({"account": account, "origin": str(origin)}), file=opened, flush=True)
-            os.fsync(opened.fileno())
+        write_whole(file, [json.dumps({"account": account, "origin": str(origin)}).encode(), b"\n"])
     except OSError as error:
         problem = f"the privacy account cannot be written ({error.strerror or error})"
         raise DataError(file, problem, "Fix that, or choose another directory for the checkpoints") from error
