@@ -6,7 +6,6 @@ import asyncio
 import ctypes
 import gc
 import inspect
-import logging
 import os
 import shutil
 import signal
@@ -36,9 +35,6 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("rolecall")
-
-# MLflow keeps retrying in a thread after the test of a server that does not answer; later tests would capture that.
-logging.getLogger("urllib3").propagate = False
 
 EVERY_LOOP = os.environ.get("ROLECALL_EVERY_LOOP", "") not in ("", "0")
 """Whether all coroutine tests run on both loops, and not only those marked `every_loop`."""
