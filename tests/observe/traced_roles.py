@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 
 import anyio
 import numpy as np
@@ -22,13 +23,18 @@ def labelled(node):
     return ArrayDataset(np.zeros((len(LABELS[node]), 1)), LABELS[node])
 
 
+def make_reply(size):
+    time.sleep(0.003)  # uvloop's clock counts milliseconds, and a wait without a duration is not recorded
+    return bytes(size)
+
+
 class Client(rc.Role):
     data: Dataset = rc.element()
     secure: str | None = rc.element(optional=True)
 
     @rc.task
     async def work(self, payload: bytes, round: int) -> bytes:
-        result = await self.compute(bytes, len(payload) // 2, cost=Flops(FLOPS))
+        result = await self.compute(make_reply, len(payload) // 2, cost=Flops(FLOPS))
         self.log(round=round, trained=len(self.data))
         return result
 
