@@ -211,6 +211,7 @@ class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     - `rejoin_s`: how long an attempt waits for a node that the run cannot start itself.
     - `hung_after_s`: a routine that passes no safe point for this long has failed.
     - `setup_timeout_s`: an attempt has failed if its roles are not loaded, restored and set up within this time.
+      It restarts whenever the transfer of their data or snapshots makes progress.
     - `targets`: the nodes, or patterns of nodes, to which "reassign" and automatic offloading may move roles.
     """
 

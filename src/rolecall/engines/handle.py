@@ -41,7 +41,7 @@ class Places(Protocol):
     def drained(self) -> set[str]:
         """The nodes that were emptied by hand."""
 
-    async def move(self, role: RoleId, to: str, source: str) -> MovedRole:
+    async def move(self, role: RoleId, to: str, source: str, limit_s: float | None = None) -> MovedRole:
         """Move a role; a node that joins later is started for it."""
 
 

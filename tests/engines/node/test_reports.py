@@ -40,6 +40,23 @@ async def test_records_go_in_order_and_in_batches() -> None:
         tasks.cancel_scope.cancel()
 
 
+async def test_endless_logging_does_not_prolong_the_wait() -> None:
+    outgoing, batches = ReportQueue(), list[list[Reported]]()
+
+    async def send(records: list[Reported]) -> None:
+        await anyio.lowlevel.checkpoint()
+        batches.append(records)
+        if len(batches) < 100:
+            outgoing.add(line(len(batches)))
+
+    outgoing.add(line(0))
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(outgoing.flow, send)
+        await outgoing.all_sent()
+        tasks.cancel_scope.cancel()
+    assert 2 <= len(batches) < 100
+
+
 async def test_too_many_are_dropped_and_counted() -> None:
     outgoing, batches = ReportQueue(limit=3), list[list[Reported]]()
 

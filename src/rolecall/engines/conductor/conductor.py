@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -33,12 +32,15 @@ from rolecall.engines.node.reports import (
     RoutineEnded,
     RoutineWaits,
 )
+from rolecall.engines.node.transfers import move_on_when_stalled
 from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.migration import RolePlaces
+from rolecall.runtime.hosting.waits import NAMED
 from rolecall.runtime.messaging.failures import from_wire
 
 Phase: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
+# Both count from the last progress of a transfer.
 FINISH_S: Final = 30.0  # how long nodes may take to stop their roles and report their last records
 RESCUE_S: Final = 10.0  # how long they may take to hand over the states of their roles when the run has failed
 
@@ -182,24 +184,17 @@ class Conductor:
 
     async def _rescue_states(self) -> None:
         """Keep the states of the roles that can still be reached, after the run has failed."""
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def extend() -> None:  # large states and slow lines take longer, and may as long as bytes keep arriving
-            nonlocal timer
-            scope.deadline = max(scope.deadline, self._run.transfer_s() + RESCUE_S)
-            timer = loop.call_later(1, extend)
-
-        timer = loop.call_later(1, extend)
         try:
-            with anyio.fail_after(RESCUE_S) as scope:
+            with move_on_when_stalled(RESCUE_S, partial(self._connections.find_transfer, self._nodes)) as scope:
                 await self._keep(with_failed=True)
                 if self._checkpointer is not None:
                     await self._checkpointer.rescue()
+            if scope.cancelled_caught:
+                _, silent = await self._call(Agent.ping, deadline_s=RESCUE_S / 2)
+                why = "".join(f"; node {node} does not answer" for node in list(silent)[:NAMED])
+                raise TimeoutError(f"nothing has arrived for {RESCUE_S:g} s{why}")
         except (RolecallError, TimeoutError) as error:
             self._run.log("warning", DEPLOYMENT, f"the states of the roles are lost: {error}")
-        finally:
-            timer.cancel()
 
     async def _keep_despite_losses(self) -> bool:
         """Keep the final states, and again if a role that the run needs is lost meanwhile; return whether it worked."""

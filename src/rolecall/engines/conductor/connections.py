@@ -43,8 +43,15 @@ class Connections(Protocol):
         """Call a service of some agents side by side; yield each answer as it comes.
 
         `plan` has the arguments for each node. Errors are added to `failures`; without that, the first is raised as
-        `AgentFailed`, and the calls that have not ended are cancelled.
+        `AgentFailed`, and the calls that have not ended are cancelled. `deadline_s` restarts whenever a transfer
+        between the conductor and a node that has not answered makes progress.
         """
+
+    async def find_transfer(self, nodes: Iterable[str]) -> float:
+        """Return when a transfer between the conductor and any of these nodes last made progress."""
+
+    async def find_delivery(self, node: str) -> float:
+        """Return when the transfer of a state or an object to a node last made progress; no other traffic counts."""
 
     def disconnect(self, node: str, why: str) -> None:
         """Give up a node that is lost, and tell the others."""

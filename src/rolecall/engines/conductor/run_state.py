@@ -86,8 +86,6 @@ class RunState:
         self.deployed, self.app, self.observers = deployed, deployed.app, list(observers)
         self.verify_messages, self.stop, self.states = verify_messages, stop, states
         self.checkpoints, self.is_script = checkpoints, is_script
-        self.transfer_s: Callable[[], float] = lambda: float("-inf")
-        """Returns when a transfer between the conductor and a node last made progress."""
         self.hold_at = None if checkpoints is None else checkpoints.every or 1
         """After how many rounds the routines of a node that gets its roles now wait for a checkpoint."""
         self.application: dict[str, Any] = {}

@@ -7,6 +7,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
@@ -20,6 +21,7 @@ from rolecall.engines.conductor.role_sizes import RoleSizes
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import HostedRole
+from rolecall.engines.node.transfers import move_on_when_stalled
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.hosting.pinning import is_pinned
 from rolecall.runtime.hosting.waits import NAMED
@@ -231,10 +233,11 @@ class Supervisor:
         task = asyncio.create_task(work, name=f"restart on {node}")
         task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody reads a late error
         try:
-            done, _ = await asyncio.wait([task], timeout=limit_s)
+            with move_on_when_stalled(limit_s, partial(self._members.connections.find_delivery, node)) as scope:
+                await asyncio.wait([task])
         finally:
             task.cancel()
-        if not done:
+        if scope.cancelled_caught:
             raise TimeoutError(f"node {node} has not set up its roles within {limit_s:g} s (recovery.setup_timeout_s)")
         return task.result()
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -28,7 +30,7 @@ from rolecall.engines.node.agent import Agent, ConductorApi
 from rolecall.engines.node.relaying import RelayedFrames
 from rolecall.engines.node.reports import RoleLocations, unpacked
 from rolecall.engines.node.stacks import blocked_at
-from rolecall.engines.node.transfers import CALLED_IN_PARTS, call_in_parts, set_link_limits
+from rolecall.engines.node.transfers import CALLED_IN_PARTS, call_in_parts, move_on_when_stalled, set_link_limits
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.group_calls import LocalGroupCall
 from rolecall.runtime.hosting.node import Node
@@ -58,6 +60,9 @@ class LinkedNodes(ConductorApi):
         self._run, self._links = run, links
         self._nodes: dict[RoleId, str] = {}
         self._incarnations: dict[str, int] = {}
+        self._deliveries = Counter[str]()
+        """How many parts of large arguments are in transit to each node."""
+        self._delivered_s: dict[str, float] = {}
         self._closed = False
         self._news: asyncio.Queue[tuple[Callable[..., Any], tuple[Any, ...], asyncio.Future[None]]] = asyncio.Queue()
 
@@ -68,7 +73,6 @@ class LinkedNodes(ConductorApi):
         wire = links.manager.limits.session.wire.with_message_limits(limits.message_bytes, limits.message_arrays)
         node.wire_limits = wire
         set_link_limits(links.manager, wire)
-        run.transfer_s = lambda: max(map(links.manager.transfer_s, links.manager.links), default=-inf)
         agents = Target(tuple(f"{name}/{NATIVE}" for name in run.app.nodes))
         node.relate_all(run.conductor.name, {"agents": agents})
         instance = node.host(ResolvedRole(id=run.conductor, role_class=cls, options={"run": run, "links": links}))
@@ -133,7 +137,9 @@ class LinkedNodes(ConductorApi):
         calls = {
             RoleId.of(node, NATIVE): bound.setdefault(id(args), channel.bind(*args)) for node, args in plan.items()
         }
-        group = self.agents.only(calls).within(quorum=0 if failures is not None else 1.0, deadline_s=deadline_s)
+        group = self.agents.only(calls).within(
+            quorum=0 if failures is not None else 1.0, deadline_s=deadline_s, wait_for_transfers=deadline_s is not None
+        )
         called = cast(LocalGroupCall[T], group.call_each(calls.__getitem__))
         try:
             async for agent, answer in called.as_completed():
@@ -158,13 +164,17 @@ class LinkedNodes(ConductorApi):
 
         async def ask(node: str) -> None:
             try:
-                answers[node] = await call_in_parts(self.agent(node), Agent, name, plan[node], limits)
+                sending = partial(self._delivering, node)
+                answers[node] = await call_in_parts(self.agent(node), Agent, name, plan[node], limits, sending)
             except Exception as error:
                 errors[node] = error
                 if failures is None:
                     tasks.cancel_scope.cancel()
 
-        with anyio.move_on_after(deadline_s):
+        async def find_progress() -> float:
+            return await self.find_transfer(plan.keys() - answers.keys() - errors.keys())
+
+        with nullcontext() if deadline_s is None else move_on_when_stalled(deadline_s, find_progress):
             async with anyio.create_task_group() as tasks:
                 for node in plan:
                     tasks.start_soon(ask, node)
@@ -177,6 +187,23 @@ class LinkedNodes(ConductorApi):
             node, error = next(iter(errors.items()))
             raise AgentFailed(node, error) from error
         return answers
+
+    @contextmanager
+    def _delivering(self, node: str) -> Iterator[None]:
+        self._deliveries[node] += 1
+        try:
+            yield
+            self._delivered_s[node] = anyio.current_time()
+        finally:
+            self._deliveries[node] -= 1
+
+    async def find_transfer(self, nodes: Iterable[str]) -> float:
+        """See `Connections`."""
+        return max(map(self._links.manager.transfer_s, nodes), default=-inf)
+
+    async def find_delivery(self, node: str) -> float:
+        """See `Connections`."""
+        return await self.find_transfer([node]) if self._deliveries[node] else self._delivered_s.get(node, -inf)
 
     async def prepare(self, nodes: Iterable[str]) -> None:
         """See `Connections`."""

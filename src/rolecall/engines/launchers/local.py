@@ -238,6 +238,14 @@ class LocalEngine:
         for node, error in errors.items() if failures is None else ():
             raise AgentFailed(node, error)
 
+    async def find_transfer(self, nodes: Iterable[str]) -> float:
+        """See `Connections`; values are passed by reference."""
+        return float("-inf")
+
+    async def find_delivery(self, node: str) -> float:
+        """See `Connections`; values are passed by reference."""
+        return float("-inf")
+
     async def _as_node(self, node: str, work: Coroutine[Any, Any, T]) -> T:
         """Await work that is code of a node."""
         return await work

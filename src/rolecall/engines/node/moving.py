@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import Any, cast
 
 import anyio
@@ -17,7 +18,7 @@ from rolecall.app.resolution import Deployment, one_more
 from rolecall.app.spec import App, RoleSpec
 from rolecall.app.structure import calls
 from rolecall.core.channels import service
-from rolecall.core.context import caller
+from rolecall.core.context import caller, deadline
 from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import ConfigError, NotAllowed, RolecallError, UnknownRole
 from rolecall.core.ids import RoleId
@@ -59,6 +60,18 @@ class LeftRole(msgspec.Struct, frozen=True):
     partners: list[str]
 
 
+class MoveProgress(msgspec.Struct, frozen=True):
+    """What a node knows of the progress of a move.
+
+    Attributes:
+        quiet_s: the time since a transfer on any of its links made progress.
+        working_s: for how long it has been in a step that waits for the role's own code, or 0.
+    """
+
+    quiet_s: float
+    working_s: float
+
+
 class _Arrival:
     """A role that comes from the node `source`."""
 
@@ -80,19 +93,38 @@ class MovingAgent(NodeRole):
         self._left: dict[RoleId, tuple[RoleInstance, QueuedMessages]] = {}
         self._former: dict[RoleId, list[str]] = {}
         """The nodes that roles were on before they came here, from which late answers may still come."""
+        self._working: dict[RoleId, float] = {}
+        """Since when the moves of roles have been waiting for the roles' own code."""
 
     def forget_moves(self) -> None:
         """Forget roles on their way: the application has ended."""
         for roles in (self._arrivals, self._withdrawn, self._left, self._former):
             roles.clear()
 
+    @service(allow="manager", concurrent=True)
+    async def measure_move(self, role: RoleId) -> MoveProgress:
+        """Return the progress of a move to or from this node, which the conductor cannot see on its own links."""
+        now_s, manager = anyio.current_time(), None if self.links is None else self.links.manager
+        transfer_s = -inf if manager is None else max(map(manager.transfer_s, manager.links), default=-inf)
+        return MoveProgress(now_s - transfer_s, now_s - self._working.get(role, now_s))
+
+    @contextlib.contextmanager
+    def _waiting_for(self, role: RoleId) -> Iterator[None]:
+        """Mark a step of a move that transfers nothing, so that the traffic of others does not extend its limit."""
+        self._working[role] = anyio.current_time()
+        try:
+            yield
+        finally:
+            self._working.pop(role, None)
+
     # ------------------------------------------------------------------------------------------ leaving
 
     @service(allow="manager", concurrent=True)
-    async def prepare_move(self, role: RoleId, to: str) -> str | None:
+    async def prepare_move(self, role: RoleId, to: str, wait_s: float | None = None) -> str | None:
         """End what a role does, and send its state to another node, which expects it.
 
         It waits then, until `commit_move` or `abort_move`. Returns `on_failure` of a role that this node alone knows.
+        `wait_s` is how long the role may take to end its work.
 
         Raises:
             RolecallError: it cannot leave, or the other node cannot have it; the role goes on here.
@@ -103,17 +135,20 @@ class MovingAgent(NodeRole):
         found = {name: target for name, target in targets.items() if target}
         if not type(instance.role).movable:
             raise ConfigError(str(role), "its class says `movable = False`, so it stays on its node")
-        await instance.activate()
-        if not self._is_local:
-            await self._node.computing.load(role, instance.elements.require_portable, ())
+        with self._waiting_for(role):
+            await instance.activate()
+            if not self._is_local:
+                await self._node.computing.load(role, instance.elements.require_portable, ())
         await target.prepare_role(role, self._spec_of(role), found)
         async with anyio.create_task_group() as tasks:
             for partner in self._partners(role):
                 tasks.start_soon(self._hear_of, partner)
-        paused_s = await instance.withdraw()
+        with self._waiting_for(role), deadline(inf if wait_s is None else wait_s):
+            paused_s = await instance.withdraw()
         try:
             shipment = self._shipment()
-            contents = await self._node.computing.load(role, instance.elements.capture_all, (self._is_local,))
+            with self._waiting_for(role):
+                contents = await self._node.computing.load(role, instance.elements.capture_all, (self._is_local,))
             with keeping_torch():
                 taken = instance.snapshot_with(contents)
                 snapshot = shipment.add(taken, snapshot_type(type(instance.role)), f"{role}: state")
@@ -246,7 +281,8 @@ class MovingAgent(NodeRole):
         self._node.relate_all(self._node.local_name(role), relationships)
         self._specs = {**(self._specs or {}), role: spec}
         arrival.instance = RoleInstance(self._node, hosting)
-        await load_elements(arrival.instance, hosting.elements, has_moved=True)
+        with self._waiting_for(role):
+            await load_elements(arrival.instance, hosting.elements, has_moved=True)
 
     @service(concurrent=True)
     async def take_part(self, role: RoleId, pieces: Pieces) -> None:
@@ -265,7 +301,8 @@ class MovingAgent(NodeRole):
             names, app = snapshot.elements.names, self._require_app()
             await self._admit_names(role, names)
             admitted = await anyio.to_thread.run_sync(_import_all, names, role, app.import_from) if names else {}
-        await instance.restore_moved(snapshot, admitted)
+        with self._waiting_for(role):
+            await instance.restore_moved(snapshot, admitted)
         instance.arrived, arrival.main_goes_on = True, state.main_goes_on
         self._former[role] = state.former
         if self._node.gate is not None:

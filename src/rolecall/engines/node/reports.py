@@ -207,8 +207,8 @@ class ReportQueue:
         self._waiting: deque[Reported] = deque()
         self._dropped = 0
         self._news = asyncio.Event()
-        self._none = asyncio.Event()
-        self._none.set()
+        self._added = self._sent = 0
+        self._batch_sent = asyncio.Event()
 
     def add(self, record: Reported) -> None:
         """Queue a record."""
@@ -216,7 +216,7 @@ class ReportQueue:
             self._dropped += 1
             return
         self._waiting.append(record)
-        self._none.clear()
+        self._added += 1
         self._news.set()
 
     async def flow(self, send: Callable[[list[Reported]], Coroutine[Any, Any, None]]) -> None:
@@ -227,11 +227,19 @@ class ReportQueue:
             while self._waiting:
                 batch = [self._waiting.popleft() for _ in range(min(len(self._waiting), BATCH_RECORDS))]
                 await send(batch)
-            self._none.set()
+                self._sent += len(batch)
+                self._batch_sent.set()
+                self._batch_sent.clear()
 
     async def all_sent(self) -> None:
-        """Wait until all queued records have arrived."""
-        await self._none.wait()
+        """Wait until the queued records have arrived, and those that were added meanwhile.
+
+        Later ones are not awaited, since a thread that outlives its role may log for ever.
+        """
+        for _ in range(2):
+            wanted = self._added
+            while self._sent < wanted:
+                await self._batch_sent.wait()
 
     def take_dropped(self) -> int:
         """Return how many records have been dropped since the last call."""

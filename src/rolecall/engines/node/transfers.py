@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import aclosing
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, aclosing, contextmanager
 from functools import cached_property
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
+import anyio
 from msgspec.structs import replace
 
 from rolecall.core.channels import service, stream
@@ -39,6 +41,8 @@ CALLED_IN_PARTS: Final = frozenset(
 """The services of agents that carry states, models or objects of the application."""
 _STREAMED_BYTES: Final = 8 << 20
 """Bytes of one part of a result; a stream has 16 of them in flight."""
+_SMALL_BYTES: Final = 16 << 10
+"""Arguments up to this size are sent with the call itself."""
 _numbers: Final = count()
 
 
@@ -71,18 +75,55 @@ class TransferAgent(Role):
 
 
 async def call_in_parts(
-    agent: TransferAgent, agent_class: type[Role], name: str, args: tuple[Any, ...], limits: WireLimits
+    agent: TransferAgent,
+    agent_class: type[Role],
+    name: str,
+    args: tuple[Any, ...],
+    limits: WireLimits,
+    sending: Callable[[], AbstractContextManager[None]],
 ) -> Any:
-    """Call a service of an agent on another node, in messages within `limits`."""
+    """Call a service of an agent on another node, in messages within `limits`; `sending` encloses large arguments."""
     signature, number = _signature(agent_class, name), next(_numbers)
     *parts, last = split_segments(ArgsCodec.of(signature).encode(args, {}), limits)
+    if sum(map(len, last)) > _SMALL_BYTES:  # or its transfer could not be told from the work of the service
+        parts, last = [*parts, last], []
     for part in parts:
-        await agent.take_arguments(number, part)
+        with sending():
+            await agent.take_arguments(number, part)
     arrived = SegmentCollector()
     async with aclosing(agent.answer_in_parts(name, number if parts else -1, last)) as answer:
         async for part in answer:
             arrived.add(part)
     return decode(arrived.take(), signature.result, limits=ANY_SIZE, where=f"{signature.channel}: result")
+
+
+@contextmanager
+def move_on_when_stalled(
+    limit_s: float, find_progress: Callable[[], Awaitable[float]], *, shield: bool = False
+) -> Iterator[anyio.CancelScope]:
+    """Cancel a block `limit_s` after its start or after the last progress of a transfer, whichever is later.
+
+    `find_progress` returns the time of that progress. The scope has no deadline, since calls would carry it to other
+    nodes, where it cannot be extended.
+    """
+
+    async def watch(end_s: float) -> None:
+        try:
+            while anyio.current_time() < end_s:
+                await anyio.sleep_until(end_s)
+                end_s = await find_progress() + limit_s
+        finally:
+            if not is_over:
+                scope.cancel()
+
+    is_over = False
+    with anyio.CancelScope(shield=shield) as scope:
+        watcher = asyncio.create_task(watch(anyio.current_time() + limit_s), name="limit of a transfer")
+        try:
+            yield scope
+        finally:
+            is_over = True
+            watcher.cancel()
 
 
 def _signature(agent_class: type[Role], name: str) -> Signature:

@@ -13,7 +13,6 @@ import msgspec
 
 from rolecall.app.spec import App
 from rolecall.app.structure import device_of
-from rolecall.core.context import deadline
 from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, MetricValue
@@ -116,8 +115,7 @@ class PlacementPlanner:
         log(self._handle, "warning", f"moving {role} from {source} to {to}: {reason}")
         self._handle.audit("move", who="placement", role=role, to=to, why=reason)
         try:
-            with deadline(self._settings.timeout_s):
-                moved = await self._places.move(role, to, source)
+            moved = await self._places.move(role, to, source, self._settings.timeout_s)
         except Exception as error:
             log(self._handle, "warning", f"could not move {role} to {to}: {summary_of(error)}")
             self._begin_cooldown(role, avoided=to)

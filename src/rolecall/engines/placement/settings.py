@@ -34,7 +34,7 @@ class Offloading:
             role does not return to a node that it has left for ten times as long.
         dry_run: log the moves without making them.
         interval_s: time between two samples. By default 2 s, or 0.05 s per node above 40 nodes.
-        timeout_s: how long a role may take to reach a safe point and move.
+        timeout_s: how long a role may take to reach a safe point, and how long its transfer may make no progress.
     """
 
     def __init__(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from math import inf
 from typing import Any, Final
 
 import anyio
@@ -18,11 +19,12 @@ from rolecall.core.errors import ConfigError, RolecallError, UnknownRole, neares
 from rolecall.core.ids import RoleId
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import DeployRequest, HostedRole
+from rolecall.engines.node.transfers import move_on_when_stalled
 from rolecall.engines.targets import TargetRule
 from rolecall.runtime.messaging.directory import NATIVE
 
 CHANGE_S: Final = 600.0
-"""How long all nodes may take to learn that a role has moved, and then the role to set itself up."""
+"""How long a move may make no progress once the role is released, and how long its `setup()` may take."""
 UNDO_S: Final = 10.0
 """How long two nodes may take to hear that a move has failed."""
 
@@ -118,13 +120,13 @@ class RolePlaces:
         """Return the node that a role is on, or would be on."""
         return next((node for node, roles in self.roles.items() if role in roles), role.home)
 
-    async def move(self, role: RoleId, to: str, source: str) -> MovedRole:
+    async def move(self, role: RoleId, to: str, source: str, limit_s: float | None = None) -> MovedRole:
         """Move a role from the node `source` to another one; one that joins later is started for it.
 
         `to` may also be an engine: then it is a node that joins later there, the first of those with the fewest roles.
 
         Up to the moment when its node releases it, a failure leaves the role where it was. After that it goes on on
-        the other node, or is lost with one of the two.
+        the other node, or is lost with one of the two. `limit_s` is how long the move may make no progress before that.
 
         Raises:
             ConfigError: there is no such node, or the role is a node's own.
@@ -139,11 +141,33 @@ class RolePlaces:
             self._warn(role, f"moving it to {to} weakens the privacy of the run: {why}")
         self._under_way[to] += 1
         try:
-            await self.require_node(to)
-            async with self._moving[role]:
-                return await self._move(role, to, source)
+            with contextlib.nullcontext() if limit_s is None else self._fail_when_stalled(role, source, to, limit_s):
+                await self.require_node(to)
+                async with self._moving[role]:
+                    return await self._move(role, to, source, limit_s)
         finally:
             self._under_way -= Counter([to])
+
+    @contextlib.contextmanager
+    def _fail_when_stalled(
+        self, role: RoleId, source: str, to: str, limit_s: float, *, shield: bool = False
+    ) -> Iterator[None]:
+        """Raise `TimeoutError` once a move has made no progress for `limit_s`, as its two nodes report it."""
+        silent: list[str] = []
+
+        async def find_progress() -> float:
+            asked_s = anyio.current_time()
+            found, failures = await self._tell(Agent.measure_move, role, nodes=[source, to], deadline_s=limit_s)
+            silent[:] = failures
+            if failures:
+                return -inf
+            return asked_s - float(max(found[source].quiet_s, found[source].working_s, found[to].working_s))
+
+        with move_on_when_stalled(limit_s, find_progress, shield=shield) as scope:
+            yield
+        if scope.cancelled_caught:
+            why = "".join(f"; node {node} does not answer" for node in silent)
+            raise TimeoutError(f"the move of {role} from {source} to {to} has made no progress for {limit_s:g} s{why}")
 
     def _choose_on_engine(self, role: RoleId, engine: str) -> str:
         reasons = {name: self.targets.why_exposed(role, name) for name, its in self.later.items() if its == engine}
@@ -173,7 +197,7 @@ class RolePlaces:
                 hint = f"Declare a spare node: `spare: {{engine: {to}, join: later}}`"
             raise ConfigError(f"node {to!r}", problem, hint=hint)
 
-    async def _move(self, role: RoleId, to: str, source: str) -> MovedRole:
+    async def _move(self, role: RoleId, to: str, source: str, limit_s: float | None) -> MovedRole:
         if role in self._followed:  # else a message could overtake another that is under way to where it was before
             await asyncio.wait([self._followed[role]])
         if (home := self.node_of(role)) != source:
@@ -183,13 +207,15 @@ class RolePlaces:
         left, policy = False, None
         try:
             await self._agent(to).expect_role(role, source)
-            policy = await self._agent(source).prepare_move(role, to)
+            policy = await self._agent(source).prepare_move(role, to, limit_s)
             async with self.changing:
                 target, left = self._agent(to), True  # from here on there is no way back
-                with anyio.fail_after(CHANGE_S, shield=True):  # who asked for it may have gone
+                with self._fail_when_stalled(role, source, to, CHANGE_S, shield=True):  # the caller may have gone
                     began_s = await self._change(role, source, to)
-            with anyio.fail_after(CHANGE_S, shield=True):
+            with anyio.move_on_after(CHANGE_S, shield=True) as scope:
                 await target.start_moved(role)
+            if scope.cancelled_caught:
+                raise TimeoutError(f"node {to} has not set up {role} within {CHANGE_S:g} s")
         except BaseException as error:
             with anyio.move_on_after(UNDO_S, shield=True):
                 await (self._lose(role, source, to, error, policy) if left else self._undo(role, source, to))
