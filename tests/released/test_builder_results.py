@@ -1,0 +1,23 @@
+"""Every builder gives the results on `sim` that `builder_results.py` recorded, alone and with each feature."""
+
+from __future__ import annotations
+
+import pytest
+
+from .builder_results import find_differences, read, run_case, run_demo, summarize
+
+RESULTS, DEMOS = read("results"), read("demos")
+
+
+@pytest.mark.sample(13)
+@pytest.mark.parametrize("case", RESULTS)
+def test_short_run(case):
+    differences = find_differences(summarize(run_case(case)), RESULTS[case])
+    assert not differences, "\n".join(f"{name}: {text}" for name, text in differences.items())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", DEMOS)
+def test_whole_demo(name):
+    differences = find_differences(summarize(run_demo(name)), DEMOS[name], tolerance=0.05)
+    assert not differences, "\n".join(f"{name}: {text}" for name, text in differences.items())
