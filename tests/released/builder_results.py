@@ -1,7 +1,7 @@
 """Short runs of every demo with each feature, and the numbers that are kept of a run.
 
-`python -m tests.released.builder_results [PATTERN]` records the cases whose names match, such as `'fedbuff+*'`, with
-the code on `PYTHONPATH`. Record a case again only to correct a wrong result.
+`python -m tests.released.builder_results [PATTERN]` records the cases whose names match, such as `'fedbuff+*'` or
+`'demo *'`, with the code on `PYTHONPATH`. Record a case again only to correct a wrong result.
 """
 
 from __future__ import annotations
@@ -235,10 +235,10 @@ def list_cases():
 
 
 def record(pattern="*+*"):
-    """Record the cases that match; a name without `+` is a whole demo."""
+    """Record the cases that match; `demo NAME` stands for a whole demo."""
     for file, cases, run in ("results", list_cases(), run_case), ("demos", CATALOGUE, run_demo):
         entries = read(file) if (RECORDED / f"{file}.json").exists() else {}
-        for case in (case for case in cases if fnmatchcase(case, pattern)):
+        for case in (case for case in cases if fnmatchcase(f"demo {case}" if file == "demos" else case, pattern)):
             try:
                 entries[case] = summarize(run(case))
             except (ApplicationFailed, ConfigError, TypeError) as error:
