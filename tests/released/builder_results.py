@@ -212,7 +212,7 @@ def find_differences(found, expected, *, tolerance=2e-3):
         expected = {
             "projections": pytest.approx(expected["projections"], abs=tolerance),
             "accuracy": pytest.approx(expected["accuracy"], abs=0.05),
-            "epsilon": pytest.approx(expected["epsilon"], rel=1e-3),
+            "epsilon": pytest.approx(expected["epsilon"], abs=1e-3),
             **{name: found.get(name, "a value") for name in expected if name.startswith("metric ")},
         }
     return {name: f"{found.get(name)}, was {value}" for name, value in expected.items() if found.get(name) != value}

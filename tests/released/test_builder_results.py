@@ -19,5 +19,5 @@ def test_short_run(case):
 @pytest.mark.soak
 @pytest.mark.parametrize("name", DEMOS)
 def test_whole_demo(name):
-    differences = find_differences(summarize(run_demo(name)), DEMOS[name], tolerance=0.05)
+    differences = find_differences(summarize(run_demo(name)), DEMOS[name], tolerance=0.01)
     assert not differences, "\n".join(f"{name}: {text}" for name, text in differences.items())
