@@ -19,6 +19,7 @@ from rolecall.core.endpoints import Replies
 from rolecall.core.errors import Refused
 from rolecall.core.groups import Group
 from rolecall.core.ids import RoleId
+from rolecall.core.options import option
 from rolecall.core.relationships import many, one
 from rolecall.core.role import Extension, Role, State
 from rolecall.core.topics import Topic, attribute, on
@@ -69,8 +70,8 @@ __all__ = (
     "App", "Batches", "Call", "ElementSpec", "Extension", "Flops", "Fresh", "Group", "History", "Inbox", "Lazy",
     "NodeRole", "NodeSpec", "Refused", "Replies", "Role", "RoleId", "RoleSpec", "State", "Tensors", "Topic", "Topology",
     "attribute", "caller", "compare", "config", "deadline", "element", "errors", "expand", "factory", "load", "many",
-    "on", "one", "progress", "replace", "run", "run_sync", "save", "service", "simulate", "simulation", "stream",
-    "task", "types", "validate", "with_policy",
+    "on", "one", "option", "progress", "replace", "run", "run_sync", "save", "service", "simulate", "simulation",
+    "stream", "task", "types", "validate", "with_policy",
 )  # fmt: skip
 
 _install_deprecated_names()

@@ -14,6 +14,7 @@ from rolecall.core.annotations import members_of, remember_scope, type_name
 from rolecall.core.channels import Channel
 from rolecall.core.errors import DeclarationError, LifecycleError, WrongType
 from rolecall.core.ids import RoleId
+from rolecall.core.options import Configurable
 from rolecall.core.randomness import generator, seed_for
 from rolecall.core.records import Loggable, MetricValue, metric_value
 
@@ -56,10 +57,11 @@ def _keep_channels(cls: type) -> None:
             setattr(cls, name, channel)
 
 
-class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave a channel open
+class Role(Configurable, metaclass=ABCMeta):
     """Base class of all roles. Declare channels, elements, relationships and state in the class body.
 
-    The role's options are the keyword arguments of `__init__`. Override `setup`, `main` and `teardown` as needed.
+    Declare the role's options with `rc.option`, or write an `__init__`, whose keyword arguments are then the options.
+    Override `setup`, `main` and `teardown` as needed.
     Handlers run on one event loop and interleave only at `await`, so attributes need no locks.
 
     `on_failure` is the policy for a role whose main routine fails or whose node is lost, unless the application sets
@@ -85,8 +87,8 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
     _host: Host = _Unhosted()
 
     def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
         remember_scope(cls)
+        super().__init_subclass__(**options)
         _keep_channels(cls)
 
     @property
@@ -99,20 +101,20 @@ class Role(metaclass=ABCMeta):  # noqa: B024 - abstract are the roles that leave
         """A logger that carries the role's name."""
         return self._host.logger
 
-    async def setup(self) -> None:  # noqa: B027 - the default does nothing
+    async def setup(self) -> None:
         """Initialize the role before it handles any message. An exception fails the role."""
 
-    async def main(self) -> None:  # noqa: B027
+    async def main(self) -> None:
         """The main routine, which runs concurrently with the handlers from the start of the run. Optional."""
 
-    async def teardown(self) -> None:  # noqa: B027
+    async def teardown(self) -> None:
         """Clean up; runs after the last handler has ended."""
 
     def snapshot(self) -> Any:
         """Return any serializable value to store with the role's `State` in checkpoints, restarts and moves."""
         return None
 
-    def restore(self, snapshot: Any) -> None:  # noqa: B027
+    def restore(self, snapshot: Any) -> None:
         """Load the value that `snapshot` returned. This runs before `setup`."""
 
     async def compute(self, function: Callable[[*Ts], T], *args: *Ts, cost: float | None = None) -> T:
@@ -176,6 +178,10 @@ class Extension(Role):
     `teardown` run in addition to the role's own, so they do not call `super()`. A plain role class also works as a
     mixin, with ordinary inheritance.
     """
+
+    @classmethod
+    def _adds_options(cls) -> bool:
+        return True
 
 
 # ------------------------------------------------------------------------------------------------------- declared state

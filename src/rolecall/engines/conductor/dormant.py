@@ -15,6 +15,8 @@ from rolecall.core.role import Role, State
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.node.reports import DeclaredState
 
+_CONSTRUCTORS = frozenset(("__init__", "__post_init__"))
+
 
 def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:
     """Return the nodes that need not be opened at the start, with the names of their roles.
@@ -49,9 +51,10 @@ def _may_set_state(role_class: type[Role]) -> bool:
 
     The state of such a role is known only once it has been constructed.
     """
-    constructors = (vars(base).get("__init__") for base in role_class.__mro__ if not is_packaged(base))
+    own = [base for base in role_class.__mro__ if not is_packaged(base)]
+    constructors = (vars(base).get(name) for base in own for name in _CONSTRUCTORS)
     names = {name for each in constructors for name in getattr(getattr(each, "__code__", None), "co_names", ())}
-    members = (getattr(role_class, name, None) for name in names - {"__init__"})
+    members = (getattr(role_class, name, None) for name in names - _CONSTRUCTORS)
     return any(isinstance(member, State | FunctionType) for member in members)
 
 

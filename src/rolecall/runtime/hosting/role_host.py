@@ -173,7 +173,7 @@ class RoleInstance(ElementOwner):
 
     def _drawing(self, cls: type[Role]) -> AbstractContextManager[None]:
         """Give a user's constructor generators of its own, without waiting for them: this is the event loop."""
-        if is_packaged(cls.__init__):
+        if is_packaged(cls.__init__) and is_packaged(cls.__post_init__):
             return nullcontext()
         return self.random("constructor").drawing(_CONSTRUCTOR_WAIT_S, once=True)
 

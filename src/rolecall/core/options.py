@@ -1,0 +1,265 @@
+"""Options that a class declares with `rc.option`, and the constructor that takes and checks them."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import math
+from collections.abc import Callable, Mapping
+from numbers import Real
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from rolecall.core.annotations import class_hints, parameter_hints, signature_of, type_name
+from rolecall.core.errors import ConfigError, DeclarationError, nearest
+
+REQUIRED: Final[Any] = inspect.Parameter.empty
+_OWN, _TAKES = "__rolecall_options__", "__rolecall_takes__"
+
+
+class Option(msgspec.Struct, frozen=True):
+    """The declaration of an option; see `option`. `owner` is the class whose annotation gives its type."""
+
+    default: Any = REQUIRED
+    doc: str = ""
+    minimum: float | None = None
+    above: float | None = None
+    maximum: float | None = None
+    below: float | None = None
+    choices: tuple[Any, ...] = ()
+    valid: Callable[[Any], bool] | None = None
+    hint: str = ""
+    owner: type | None = None
+
+    def check(self, who: object, name: str, value: Any) -> None:
+        """Raise `ConfigError` for a value that is out of range; `who` is a name, or the object that has the option.
+
+        The bounds apply to a number, and to each number of a list. Other values, such as None or a schedule, pass.
+        """
+        for each in value if isinstance(value, list | tuple) and not self.choices else (value,):
+            if self._is_valid(each):
+                continue
+            shown = repr(each) if isinstance(each, str) else each
+            advice = self.hint or f"Give {self.describe_range()}"
+            if self.choices:
+                advice += f".{nearest(str(each), map(str, self.choices))}"
+            raise ConfigError(who if isinstance(who, str) else type(who).__name__, f"{name} is {shown}", hint=advice)
+
+    def describe_range(self) -> str:
+        """Return the valid values in words, or an empty string if all are valid."""
+        if self.choices:
+            return f"one of {', '.join(map(str, self.choices))}"
+        texts = ("{:g} or more", "above {:g}", "at most {:g}", "below {:g}")
+        bounds = zip(texts, (self.minimum, self.above, self.maximum, self.below), strict=True)
+        words = " and ".join(text.format(bound) for text, bound in bounds if bound not in (None, math.inf))
+        return f"a number {words}" if words.startswith(("above", "at", "below")) else words
+
+    def _is_valid(self, value: Any) -> bool:
+        if self.choices:
+            return value is self.default or value in self.choices
+        if not isinstance(value, Real):
+            return True
+        number = float(value)
+        if (self.minimum, self.above, self.maximum, self.below) != (None,) * 4 and not (
+            (math.isfinite(number) or number == self.maximum)
+            and (self.minimum is None or number >= self.minimum)
+            and (self.above is None or number > self.above)
+            and (self.maximum is None or number <= self.maximum)
+            and (self.below is None or number < self.below)
+        ):
+            return False
+        return self.valid is None or self.valid(value)
+
+
+def option(
+    default: Any = REQUIRED,
+    doc: str = "",
+    *,
+    minimum: float | None = None,
+    above: float | None = None,
+    maximum: float | None = None,
+    below: float | None = None,
+    choices: tuple[Any, ...] = (),
+    valid: Callable[[Any], bool] | None = None,
+    hint: str = "",
+) -> Any:
+    """Declare an option of a role: `buffer_size: int = rc.option(10, "the updates in one step", minimum=1)`.
+
+    The role gets a constructor that takes its options and those of its bases, checks them, sets them as attributes,
+    and then calls `__post_init__`. Builders take them as keywords. A subclass changes a default by assigning a value.
+
+    Args:
+        default: the value if none is given; without a default, the option is required.
+        doc: what the option means, for `help()` and the manual.
+        minimum, above, maximum, below: bounds of a number, which must then also be finite, unless `maximum` is `inf`.
+        choices: all valid values.
+        valid: a further test of a number.
+        hint: the advice in the error for an invalid value; by default it states the bounds.
+    """
+    return Option(default, doc, minimum, above, maximum, below, choices, valid, hint)
+
+
+def with_default(declared: Option, default: Any, doc: str = "") -> Any:
+    """Return a declaration that several roles share with another default, and optionally another description."""
+    return msgspec.structs.replace(declared, default=default, doc=doc or declared.doc)
+
+
+def check_values(who: object, declared: Option, **values: Any) -> None:
+    """Check the arguments of a function against a declaration."""
+    for name, value in values.items():
+        declared.check(who, name, value)
+
+
+class Configurable:
+    """Base of classes that declare options.
+
+    `class Worker(Base, takes="rounds lr")` lists the constructor's first arguments in order. Inherited options that it
+    does not list are not accepted, and keep their defaults.
+    """
+
+    def __init_subclass__(cls, takes: str | None = None, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        _collect_options(cls)
+        if takes is not None:
+            setattr(cls, _TAKES, takes.split())
+        if "__init__" not in vars(cls):
+            _add_constructor(cls)
+
+    if TYPE_CHECKING:  # they cannot see the generated constructors
+
+        def __init__(self, *args: Any, **kwargs: Any) -> None: ...
+
+    def __post_init__(self) -> None:
+        """Finish construction after the declared options are set: check them together, and set other attributes.
+
+        An override calls `super().__post_init__()`.
+        """
+
+    @classmethod
+    def _adds_options(cls) -> bool:
+        """Return whether the class adds its options to the constructor of the class that follows it in the MRO."""
+        return False
+
+
+def declared_options(cls: type) -> dict[str, Option]:
+    """Return the options that a class declares or inherits, in the order of its constructor."""
+    found: dict[str, Option] = {}
+    for base in reversed(cls.__mro__):
+        own: Mapping[str, Option] = vars(base).get(_OWN, {})
+        # A method or a relationship of a subclass may have the name of an option that was added to its base later.
+        hidden = {name for name in found if name not in own and hasattr(vars(base).get(name), "__get__")}
+        found = {name: each for name, each in found.items() if name not in hidden} | dict(own)
+    ordering = next((base for base in cls.__mro__ if _TAKES in vars(base)), None)
+    if ordering is None:
+        return found
+    inherited = {name for base in ordering.__mro__[1:] for name in vars(base).get(_OWN, ())}
+    names = [*vars(ordering)[_TAKES], *(name for name in found if name not in inherited)]
+    return {name: found[name] for name in names if name in found}
+
+
+def constructor_options(cls: type) -> dict[str, Option]:
+    """Return what the constructor of a class takes by name, also if it is written by hand."""
+    declared = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).get(_OWN, {}).items()}
+    named = (p for p in signature_of(cls).parameters.values() if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY))
+    current = (p for p in named if p.default is not msgspec.UNSET)  # the others are deprecated
+    return {p.name: with_default(declared.get(p.name, Option()), p.default) for p in current}
+
+
+def _collect_options(cls: type) -> None:
+    """Record the options in the body of a class, and leave their defaults as its attributes."""
+    inherited = {name: each for base in cls.__mro__[:0:-1] for name, each in vars(base).get(_OWN, {}).items()}
+    own: dict[str, Option] = {}
+    for name, value in list(vars(cls).items()):
+        if isinstance(value, Option):
+            own[name] = msgspec.structs.replace(value, owner=cls)
+            if value.default is REQUIRED:
+                delattr(cls, name)
+            else:
+                setattr(cls, name, value.default)
+        elif name in inherited and not hasattr(value, "__get__"):
+            own[name] = with_default(inherited[name], value)
+    if unknown := [name for name in own if name.startswith("_")]:
+        raise DeclarationError(f"{type_name(cls)}.{unknown[0]}", "the name of an option must be public")
+    setattr(cls, _OWN, own)
+
+
+def _add_constructor(cls: type) -> None:
+    """Give a class a constructor for its options, which passes other arguments to one that is written by hand."""
+    inner = _find_written_constructor(cls)
+    options = declared_options(cls)
+    if inner is not None:  # it decides about the options of its own class
+        taken = {
+            *signature_of(inner).parameters,
+            *(name for base in inner.__mro__ for name in vars(base).get(_OWN, ())),
+        }
+        options = {name: each for name, each in options.items() if name not in taken}
+    inherited = inspect.getattr_static(cls, "__init__")
+    wanted = inner, list(options.items())
+    if _describe_generated(inherited) == wanted or (not options and inherited is (inner or object).__init__):
+        return
+    signature = _make_signature(options, inner)
+    is_outermost = inner is None or not any(_describe_generated(vars(base).get("__init__")) for base in inner.__mro__)
+
+    def __init__(self: Configurable, *args: Any, **kwargs: Any) -> None:
+        try:
+            bound = signature.bind(self, *args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"{cls.__name__}(): {error}") from None
+        for name, declared in options.items():
+            value = bound.arguments.pop(name) if name in bound.arguments else _copy_default(declared.default)
+            declared.check(self, name, value)
+            setattr(self, name, value)
+        if inner is not None:
+            inner.__init__(*bound.args, **bound.kwargs)  # type: ignore[misc]
+        if is_outermost:
+            self.__post_init__()
+
+    __init__.__module__, __init__.__qualname__ = cls.__module__, f"{cls.__qualname__}.__init__"
+    vars(__init__).update(__signature__=signature, generated=(__init__, wanted))
+    cast(Any, cls).__init__ = __init__
+
+
+def _copy_default(value: Any) -> Any:
+    return copy.copy(value) if isinstance(value, list | dict) else value
+
+
+def _describe_generated(function: Any) -> tuple[type | None, list[tuple[str, Option]]] | None:
+    """Return the inner constructor's class and the options of a generated constructor; None for any other."""
+    made, description = getattr(function, "generated", (None, None))
+    return description if made is function else None  # a wrapper has a copy of the attributes
+
+
+def _find_written_constructor(cls: type) -> type | None:
+    """Return the class of the hand-written constructor that `cls` would inherit, if there is one."""
+    for base in cls.__mro__[1:-1]:
+        if "__init__" in vars(base):
+            generated = _describe_generated(vars(base)["__init__"])
+            if generated is None:
+                return base
+            if generated[0] is not None or not cast(type[Configurable], base)._adds_options():
+                return generated[0]
+    return None
+
+
+def _make_signature(options: Mapping[str, Option], inner: type | None) -> inspect.Signature:
+    parameters = [inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)]
+    if inner is not None:
+        hints = parameter_hints(inner)
+        parameters += [
+            p.replace(annotation=hints.get(p.name, p.empty)) for p in signature_of(inner).parameters.values()
+        ]
+    is_positional = inner is None
+    for name, declared in options.items():
+        is_positional &= declared.default is not REQUIRED or parameters[-1].default is REQUIRED
+        kind = inspect.Parameter.POSITIONAL_OR_KEYWORD if is_positional else inspect.Parameter.KEYWORD_ONLY
+        parameters.append(inspect.Parameter(name, kind, default=declared.default, annotation=type_of(name, declared)))
+    return inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind))
+
+
+def type_of(name: str, declared: Option) -> Any:
+    """Return the annotation of an option, or `inspect.Parameter.empty` if it has none that can be resolved."""
+    try:
+        return next(iter(class_hints(declared.owner or object, name)), inspect.Parameter.empty)
+    except NameError:
+        return inspect.Parameter.empty
