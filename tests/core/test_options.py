@@ -1,4 +1,5 @@
 """Options that a role declares with `rc.option`."""
+
 from __future__ import annotations
 
 import inspect

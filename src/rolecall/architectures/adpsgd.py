@@ -12,13 +12,13 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.catching_up import CommonModel, RejoiningReplica
-from rolecall.architectures.base.changing_graphs import present_among
-from rolecall.architectures.base.exchange import PeerCaller
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, carried, neighbours, peers_app
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
+from rolecall.architectures.base.peers.changing_graphs import present_among
+from rolecall.architectures.base.peers.exchange import PeerCaller
+from rolecall.architectures.base.peers.peer import Common, carried, neighbours, peers_app
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 
 __all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")
@@ -200,7 +200,7 @@ def app(
         bipartite: nodes are alternately active and passive, as in the paper; edges should connect the two kinds.
         tries: how many neighbours are tried in turn when some refuse.
         deadline_s: how long an exchange waits for a neighbour, which replies immediately unless overloaded or lost.
-        common: see `base.peers.Common`. A round is `local_steps` steps on each node.
+        common: see `base.peers.peer.Common`. A round is `local_steps` steps on each node.
     """
     mode = {"mode": {"$cycle": ["active", "passive"]}} if bipartite else {}
     parameters = BuilderParameters("adpsgd", rounds=200, lr=0.3)

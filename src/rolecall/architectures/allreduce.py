@@ -21,15 +21,15 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.catching_up import RejoiningReplica, wait_for_majority
-from rolecall.architectures.base.collectives import AllReduceAggregator, Vector
-from rolecall.architectures.base.collectives_elastic import ATTEMPTS
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel, role_class
+from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator, Vector
+from rolecall.architectures.base.collectives.elastic import ATTEMPTS
+from rolecall.architectures.base.collectives.matchmaking import PATIENCE, choose_cut_off
 from rolecall.architectures.base.host import may_return, tolerates_losses
-from rolecall.architectures.base.matchmaking import PATIENCE, choose_cut_off
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, peers_app
+from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority
+from rolecall.architectures.base.peers.peer import Common, peers_app
 from rolecall.architectures.base.tolerance import Tolerant, merging, overrides
-from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.core.errors import summary_of
 from rolecall.core.groups import Late
 from rolecall.learn import Gradient, apply_gradient, lr_at
@@ -468,7 +468,7 @@ def app(
         kind: the all-reduce algorithm.
         deadline_s: how long a step waits for late workers, or None for no limit. With a deadline, the run
             also continues without workers that are lost.
-        common: see `base.peers.Common`. A round is one step; `local_steps` other than 1 is refused.
+        common: see `base.peers.peer.Common`. A round is one step; `local_steps` other than 1 is refused.
     """
     kinds = {"ring": RingAllReduce, "butterfly": ButterflyAllReduce, "tree": TreeAllReduce}
     if kind not in kinds:

@@ -24,15 +24,15 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.changing_graphs import AnyTopology
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, Peer, refer_to_training
-from rolecall.architectures.base.ranges import warn_of_long_period
-from rolecall.architectures.base.replicas import LocalTraining
-from rolecall.architectures.base.sharing import AnySharing
-from rolecall.architectures.base.stoppers import PeerEarlyStopper
-from rolecall.architectures.base.testers import Tester
-from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.ranges import warn_of_long_period
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel, role_class
+from rolecall.architectures.base.peers.changing_graphs import AnyTopology
+from rolecall.architectures.base.peers.peer import Common, Peer, refer_to_training
+from rolecall.architectures.base.peers.replicas import LocalTraining
+from rolecall.architectures.base.peers.sharing import AnySharing
+from rolecall.architectures.base.training.stoppers import PeerEarlyStopper
+from rolecall.architectures.base.training.testers import Tester
 from rolecall.architectures.dpsgd import AdaptThenCombine, mixing_app
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range

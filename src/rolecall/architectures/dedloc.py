@@ -20,14 +20,14 @@ import msgspec
 
 import rolecall as rc
 from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.collectives_gradients import SharedStepPeer, refuse_local_steps
-from rolecall.architectures.base.collectives_parts import PartReducer, refer_to_codec
-from rolecall.architectures.base.matchmaking import NEAR_S, JoinRequest
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, peers_app
-from rolecall.architectures.base.ranges import check_at_least, warn_of_no_effect
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.ranges import check_at_least, warn_of_no_effect
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.collectives.gradients import SharedStepPeer, refuse_local_steps
+from rolecall.architectures.base.collectives.matchmaking import NEAR_S, JoinRequest
+from rolecall.architectures.base.collectives.parts import PartReducer, refer_to_codec
+from rolecall.architectures.base.peers.peer import Common, peers_app
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.ids import expand_range
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
@@ -189,7 +189,7 @@ def app(
         helpers: the bandwidths of additional nodes, `helper1` and so on, that only reduce gradients.
         codec: a dense codec for the gradients, such as `"half"`.
         deadline_s: how long a step waits for late workers, or None for no limit.
-        common: see `rolecall.architectures.base.peers.Common`. A round is one step, and `batch_size` is the size of one
+        common: see `dpsgd.app`. A round is one step, and `batch_size` is the size of one
             local batch; `local_steps` other than 1 is refused.
     """
     _check_options("dedloc", target_batch_size, bandwidths, helpers)

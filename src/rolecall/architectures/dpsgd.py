@@ -14,16 +14,16 @@ from typing import Any, Unpack, cast
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.changing_graphs import AnyTopology, ChangingGraph, refer_to_graph
-from rolecall.architectures.base.exchange import take_now
-from rolecall.architectures.base.graphs import GraphPeer
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, PeerState, carried, peers_app, refer_to_training
-from rolecall.architectures.base.private_apps import AnySecure, with_secure_mixing
-from rolecall.architectures.base.secure_peers import NeighbourSummation
-from rolecall.architectures.base.sharing import AnySharing, SharingPeer, refer_to_sharing
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel, role_class
+from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, refer_to_graph
+from rolecall.architectures.base.peers.exchange import take_now
+from rolecall.architectures.base.peers.graphs import GraphPeer
+from rolecall.architectures.base.peers.peer import Common, PeerState, carried, peers_app, refer_to_training
+from rolecall.architectures.base.peers.sharing import AnySharing, SharingPeer, refer_to_sharing
+from rolecall.architectures.base.privacy.building import AnySecure, with_secure_mixing
+from rolecall.architectures.base.privacy.secure_peers import NeighbourSummation
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel, role_class
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.model import NO_TENSORS
@@ -205,7 +205,7 @@ def app(
         keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
         adapt_first: mix the models after the local steps of a round instead of before them.
         deadline_s: how long a round waits for the models of neighbours, or None for no limit.
-        common: see `rolecall.architectures.base.peers.Common`.
+        common: see `rolecall.architectures.base.peers.peer.Common`.
     """
     if adapt_first and not issubclass(role_class(common.get("trainer") or AdaptThenCombine), AdaptThenCombine):
         hint = "Derive the trainer from AdaptThenCombine, or remove adapt_first"

@@ -13,12 +13,12 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import cosgd
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common
-from rolecall.architectures.base.replicas import LocalTraining
-from rolecall.architectures.base.sharing import AnySharing
-from rolecall.architectures.base.testers import Tester
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.peers.peer import Common
+from rolecall.architectures.base.peers.replicas import LocalTraining
+from rolecall.architectures.base.peers.sharing import AnySharing
+from rolecall.architectures.base.training.testers import Tester
 from rolecall.core.errors import ConfigError
 from rolecall.core.records import Loggable
 from rolecall.core.scores import RUN_MODEL

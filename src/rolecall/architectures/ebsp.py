@@ -16,12 +16,12 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
-from rolecall.architectures.base.parameter_server_clocks import Clocks
-from rolecall.architectures.base.parameter_server_gradients import GradientServer
-from rolecall.architectures.base.parameter_server_worker import Job, Push
-from rolecall.architectures.base.ranges import check_count
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.server.clocks import Clocks
+from rolecall.architectures.base.server.family import ServerSettings, parameter_server_app
+from rolecall.architectures.base.server.gradients import GradientServer
+from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
 __all__ = ("ElasticServer", "app", "zipline")

@@ -24,12 +24,12 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
-from rolecall.architectures.base.changing_graphs import AnyTopology, refer_to_graph
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, peers_app
-from rolecall.architectures.base.ranges import check_at_least, check_positive
-from rolecall.architectures.base.sharing import AnySharing, refer_to_sharing
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.ranges import check_at_least, check_positive
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.peers.changing_graphs import AnyTopology, refer_to_graph
+from rolecall.architectures.base.peers.peer import Common, peers_app
+from rolecall.architectures.base.peers.sharing import AnySharing, refer_to_sharing
 from rolecall.architectures.gossip import GossipNode, GossipState, PushAggregator
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.tensors import Tensors
@@ -176,7 +176,7 @@ def app(
         period_s: the minimum round duration. Set it to about `budget_s` if some nodes finish an epoch much sooner:
             otherwise they end early, and the others drift toward their own data.
         topology, sharing, fanout, deadline_s: as for `gossip.app`.
-        common: see `rolecall.architectures.base.peers.Common`. `local_steps` other than 1 is refused.
+        common: see `rolecall.architectures.base.peers.peer.Common`. `local_steps` other than 1 is refused.
     """
     _check_options("edgegossip", budget_s, groups)
     if (local_steps := common.get("local_steps", 1)) != 1:

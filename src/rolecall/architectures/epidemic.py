@@ -15,12 +15,12 @@ import anyio
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.changing_graphs import ChangingGraph, name_members
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, peers_app, refer_to_training
-from rolecall.architectures.base.sharing import AnySharing, refer_to_sharing
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, name_members
+from rolecall.architectures.base.peers.peer import Common, peers_app, refer_to_training
+from rolecall.architectures.base.peers.sharing import AnySharing, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.architectures.dpsgd import AdaptThenCombine
 from rolecall.architectures.gossip import AgedModel, GossipNode, PushAggregator
 from rolecall.core.errors import ConfigError
@@ -142,7 +142,7 @@ def app(
         listen_s: how long a node listens in the mode `timeout`, 0.1 s by default.
         deadline_s: how long a round waits for its senders, or None for no limit. In the mode `timeout`, how
             long a node waits for a receiver to accept its model, 5 s by default.
-        common: see `rolecall.architectures.base.peers.Common`.
+        common: see `rolecall.architectures.base.peers.peer.Common`.
     """
     if mode not in get_args(Mode):
         raise ConfigError("epidemic", f"mode is {mode!r}", hint=f"Give one of {', '.join(get_args(Mode))}")

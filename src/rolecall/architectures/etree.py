@@ -26,12 +26,8 @@ from rolecall.architectures.base import (
     RoundCoordinator,
     Trainer,
 )
-from rolecall.architectures.base.compression import AnyCodec, CompressingClient, CompressingRelay, with_codecs
-from rolecall.architectures.base.min_clients import LeafMinimumGuard, with_min_clients
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.tolerance import answered
-from rolecall.architectures.base.trees import TreeKeeper, derive_deadline
-from rolecall.architectures.base.workloads import (
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.workloads import (
     AnyData,
     AnyModel,
     Federated,
@@ -44,6 +40,10 @@ from rolecall.architectures.base.workloads import (
     with_test_limits,
     with_validation,
 )
+from rolecall.architectures.base.rounds.compression import AnyCodec, CompressingClient, CompressingRelay, with_codecs
+from rolecall.architectures.base.rounds.min_clients import LeafMinimumGuard, with_min_clients
+from rolecall.architectures.base.rounds.trees import TreeKeeper, derive_deadline
+from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE

@@ -12,13 +12,13 @@ from typing import Unpack, get_args
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.options import check_ranges
-from rolecall.architectures.base.parameter_server import ParameterServer
-from rolecall.architectures.base.parameter_server_app import ServerSettings, choose_job_length, parameter_server_app
-from rolecall.architectures.base.parameter_server_worker import Push
-from rolecall.architectures.base.ranges import check_at_least, warn_of_no_effect
+from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.building.ranges import check_at_least, warn_of_no_effect
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.server.family import ServerSettings, choose_job_length, parameter_server_app
+from rolecall.architectures.base.server.parameter_server import ParameterServer
+from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE

@@ -50,10 +50,8 @@ from rolecall.architectures.base import (
     WorkerStatus,
     invert,
 )
-from rolecall.architectures.base.compression import AnyCodec, with_codecs
-from rolecall.architectures.base.options import BuilderParameters, require_kept_optimizer
-from rolecall.architectures.base.private_apps import AnyPrivacy, AnySecure, with_privacy
-from rolecall.architectures.base.workloads import (
+from rolecall.architectures.base.building.parameters import BuilderParameters, require_kept_optimizer
+from rolecall.architectures.base.building.workloads import (
     AnyData,
     AnyModel,
     AnyRole,
@@ -69,6 +67,8 @@ from rolecall.architectures.base.workloads import (
     refer_to_batch_size,
     server_optimizer,
 )
+from rolecall.architectures.base.privacy.building import AnyPrivacy, AnySecure, with_privacy
+from rolecall.architectures.base.rounds.compression import AnyCodec, with_codecs
 from rolecall.learn import DEFAULT_BATCH_SIZE, EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
 
 __all__ = (

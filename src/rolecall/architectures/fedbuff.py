@@ -13,12 +13,12 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.parameter_server_app import ServerSettings, choose_job_length, parameter_server_app
-from rolecall.architectures.base.parameter_server_clocks import Clocks
-from rolecall.architectures.base.parameter_server_worker import Push
-from rolecall.architectures.base.ranges import check_positive
+from rolecall.architectures.base.building.ranges import check_positive
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel, server_optimizer
+from rolecall.architectures.base.server.clocks import Clocks
+from rolecall.architectures.base.server.family import ServerSettings, choose_job_length, parameter_server_app
+from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel, server_optimizer
 from rolecall.architectures.fedasync import DiscountingServer, check_staleness, refuse_fraction
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, OptimizerState, ServerOptimizer

@@ -11,10 +11,8 @@ from typing import Unpack
 
 import rolecall as rc
 from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer, RandomSelector
-from rolecall.architectures.base.compression import AnyCodec, with_codecs
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, ask_optional, overrides
-from rolecall.architectures.base.workloads import (
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.workloads import (
     AnyData,
     AnyModel,
     Federated,
@@ -24,6 +22,8 @@ from rolecall.architectures.base.workloads import (
     model_element,
     refer_to_batch_size,
 )
+from rolecall.architectures.base.rounds.compression import AnyCodec, with_codecs
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, ask_optional, overrides
 from rolecall.core.tensors import Tensors
 from rolecall.learn import FULL_BATCH_SIZE, Gradient
 

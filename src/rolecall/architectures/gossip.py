@@ -14,14 +14,14 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.catching_up import CommonModel
-from rolecall.architectures.base.changing_graphs import AnyTopology, ChangingGraph, present_among, refer_to_graph
-from rolecall.architectures.base.exchange import PeerCaller
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, PeerState, peers_app, refer_to_training
-from rolecall.architectures.base.sharing import AnySharing, SharingPeer, refer_to_sharing
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.peers.catching_up import CommonModel
+from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, present_among, refer_to_graph
+from rolecall.architectures.base.peers.exchange import PeerCaller
+from rolecall.architectures.base.peers.peer import Common, PeerState, peers_app, refer_to_training
+from rolecall.architectures.base.peers.sharing import AnySharing, SharingPeer, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 from rolecall.learn.codecs import Encoded
@@ -180,7 +180,7 @@ def app(
         fanout: the number of neighbours that each model is pushed to.
         period_s: the minimum time between two pushes of a node.
         deadline_s: how long a push waits for a neighbour, not counting the transfer of the model.
-        common: see `rolecall.architectures.base.peers.Common`.
+        common: see `rolecall.architectures.base.peers.peer.Common`.
     """
     parameters = BuilderParameters("gossip", rounds=150, lr=0.3)
     graph = refer_to_graph(topology, "aggregator", parameters, is_open=True, has_labels=False)

@@ -27,19 +27,8 @@ from rolecall.architectures.base import (
     RoundCoordinator,
     TrainingReport,
 )
-from rolecall.architectures.base.aggregators import STEP_HOOKS, GradientStepper
-from rolecall.architectures.base.compression import (
-    AnyCodec,
-    CompressingClient,
-    CompressingRelay,
-    CompressingServer,
-    with_codecs,
-)
-from rolecall.architectures.base.min_clients import LeafMinimumGuard, with_min_clients
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
-from rolecall.architectures.base.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
-from rolecall.architectures.base.workloads import (
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.workloads import (
     AnyData,
     AnyModel,
     Federated,
@@ -53,6 +42,17 @@ from rolecall.architectures.base.workloads import (
     with_test_limits,
     with_validation,
 )
+from rolecall.architectures.base.rounds.aggregators import STEP_HOOKS, GradientStepper
+from rolecall.architectures.base.rounds.compression import (
+    AnyCodec,
+    CompressingClient,
+    CompressingRelay,
+    CompressingServer,
+    with_codecs,
+)
+from rolecall.architectures.base.rounds.min_clients import LeafMinimumGuard, with_min_clients
+from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Gradient, LearningRate, Update, WeightedMean, lr_at

@@ -15,13 +15,13 @@ from typing import Unpack
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.changing_graphs import name_members
-from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
-from rolecall.architectures.base.collectives_parts import refer_to_codec
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, PeerState, peers_app, refer_to_training
-from rolecall.architectures.base.ranges import check_at_least
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.ranges import check_at_least
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
+from rolecall.architectures.base.collectives.parts import refer_to_codec
+from rolecall.architectures.base.peers.changing_graphs import name_members
+from rolecall.architectures.base.peers.peer import Common, PeerState, peers_app, refer_to_training
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
@@ -143,7 +143,7 @@ def app(
         averages: the number of group averages after the local steps of a round. With d, a full grid is in sync.
         codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
         deadline_s: how long a group waits for late members, or None for no limit.
-        common: see `rolecall.architectures.base.peers.Common`.
+        common: see `rolecall.architectures.base.peers.peer.Common`.
     """
     _check_options("moshpit", group_size, averages)
     parameters = BuilderParameters("moshpit", rounds=100, lr=0.3)

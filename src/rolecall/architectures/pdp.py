@@ -17,15 +17,15 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.options import check_ranges
-from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
-from rolecall.architectures.base.parameter_server_clocks import Clocks
-from rolecall.architectures.base.parameter_server_gradients import GradientMean, GradientServer
-from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
-from rolecall.architectures.base.ranges import check_count
+from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.server.clocks import Clocks
+from rolecall.architectures.base.server.family import ServerSettings, parameter_server_app
+from rolecall.architectures.base.server.gradients import GradientMean, GradientServer
+from rolecall.architectures.base.server.worker import Job, Push, PushWorker
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.trainers import TrainingReport, Worker
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.training.trainers import TrainingReport, Worker
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update
 from rolecall.learn.metrics import mean_metrics

@@ -10,13 +10,13 @@ from __future__ import annotations
 from typing import Unpack
 
 import rolecall as rc
-from rolecall.architectures.base.budget import steps_within
-from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
-from rolecall.architectures.base.collectives_parts import refer_to_codec
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, PeerState, peers_app, refer_to_training
-from rolecall.architectures.base.ranges import check_positive
-from rolecall.architectures.base.workloads import AnyData, AnyModel
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.ranges import check_positive
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
+from rolecall.architectures.base.collectives.parts import refer_to_codec
+from rolecall.architectures.base.peers.peer import Common, PeerState, peers_app, refer_to_training
+from rolecall.architectures.base.training.budget import steps_within
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -106,7 +106,7 @@ def app(
             steps. Simulated nodes need `devices`, without which a step takes no time.
         codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
         deadline_s: how long an average waits for late workers, or None for no limit.
-        common: see `rolecall.architectures.base.peers.Common`. `local_steps` is the number of steps between two
+        common: see `rolecall.architectures.base.peers.peer.Common`. `local_steps` is the number of steps between two
             averages (8 by default); with a budget it is their maximum (1000 by default).
     """
     _check_budget("prsgd", budget_s, epochs)

@@ -23,15 +23,15 @@ from typing import Unpack
 import anyio
 
 import rolecall as rc
-from rolecall.architectures.base.catching_up import CommonModel
-from rolecall.architectures.base.collectives_gradients import SharedStepPeer, SharedStepState, refuse_local_steps
-from rolecall.architectures.base.collectives_parts import refer_to_codec
-from rolecall.architectures.base.matchmaking import POLL_S
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, peers_app
-from rolecall.architectures.base.ranges import check_at_least
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.ranges import check_at_least
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.collectives.gradients import SharedStepPeer, SharedStepState, refuse_local_steps
+from rolecall.architectures.base.collectives.matchmaking import POLL_S
+from rolecall.architectures.base.collectives.parts import refer_to_codec
+from rolecall.architectures.base.peers.catching_up import CommonModel
+from rolecall.architectures.base.peers.peer import Common, peers_app
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 from rolecall.learn.codecs import Codec
@@ -160,7 +160,7 @@ def app(
             fewer gradients.
         codec: a dense codec for the gradients, such as `"half"`.
         deadline_s: how long a round waits for the probed workers, and for workers that do not answer.
-        common: see `rolecall.architectures.base.peers.Common`. A round is one step; `local_steps` other than 1 is
+        common: see `rolecall.architectures.base.peers.peer.Common`. A round is one step; `local_steps` other than 1 is
             refused.
     """
     check_at_least("rna", 1, probes=probes)

@@ -22,14 +22,14 @@ import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
-from rolecall.architectures.base.collectives_parts import refer_to_codec
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.ranges import check_at_least, check_positive, warn_of_no_effect
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
+from rolecall.architectures.base.collectives.parts import refer_to_codec
 from rolecall.architectures.base.host import derive_data_seed
-from rolecall.architectures.base.options import BuilderParameters
-from rolecall.architectures.base.peers import Common, PeerState, peers_app
-from rolecall.architectures.base.ranges import check_at_least, check_positive, warn_of_no_effect
+from rolecall.architectures.base.peers.peer import Common, PeerState, peers_app
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, apply_gradient, lr_at
@@ -230,7 +230,7 @@ def app(
             reads only its own.
         codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
         deadline_s: how long a step waits for late workers, or None for no limit.
-        common: see `rolecall.architectures.base.peers.Common`. Workers vote every `local_steps` steps (default 1).
+        common: see `rolecall.architectures.base.peers.peer.Common`. Workers vote every `local_steps` steps (default 1).
     """
     _check_threshold(delta, window, smoothing)
     if window == 1 and smoothing is not None:

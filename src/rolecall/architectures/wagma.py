@@ -22,16 +22,16 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.allreduce import ButterflyAllReduce
-from rolecall.architectures.base.catching_up import CommonModel
-from rolecall.architectures.base.changing_graphs import present_among
-from rolecall.architectures.base.collectives import AllReduceAggregator
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.ranges import warn_of_long_period
+from rolecall.architectures.base.building.workloads import AnyData, AnyModel
+from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator
+from rolecall.architectures.base.collectives.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.host import is_lost, tolerates_losses
-from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
-from rolecall.architectures.base.options import BuilderParameters, check_ranges
-from rolecall.architectures.base.peers import Common, Peer, peers_app
-from rolecall.architectures.base.ranges import warn_of_long_period
+from rolecall.architectures.base.peers.catching_up import CommonModel
+from rolecall.architectures.base.peers.changing_graphs import present_among
+from rolecall.architectures.base.peers.peer import Common, Peer, peers_app
 from rolecall.architectures.base.tolerance import Tolerant, merging
-from rolecall.architectures.base.workloads import AnyData, AnyModel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, validate_updates
@@ -252,7 +252,7 @@ def app(
         tau: the number of steps between two global averages.
         deadline_s: how long a group waits for a member that does not answer; the global average waits `tau` times as
             long for late workers. With a deadline, the run also continues without workers that are lost.
-        common: see `rolecall.architectures.base.peers.Common`.
+        common: see `rolecall.architectures.base.peers.peer.Common`.
     """
     if tau != _DEFAULT_TAU:
         warn_of_long_period("wagma", common.get("rounds", 150), "global average", tau=tau)

@@ -18,7 +18,7 @@ import numpy as np
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
 from rolecall.architectures.base import Worker
-from rolecall.architectures.base.parameter_server import ParameterServer
+from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
@@ -10,8 +11,10 @@ from typing import Any
 
 from rolecall.compat.members import resolve
 from rolecall.compat.star_imports import StarNames, quiet
-from rolecall.compat.table import MEMBERS, MODULES_WITHOUT_ALL, NAMES, REMOVED_PACKAGES, STAR_MODULES
+from rolecall.compat.table import MEMBERS, MODULES_WITHOUT_ALL, MOVED_MODULES, NAMES, REMOVED_PACKAGES, STAR_MODULES
 from rolecall.core.deprecation import warn_deprecated
+
+_ALIASED = {*NAMES, *MEMBERS, *REMOVED_PACKAGES, *STAR_MODULES, *MODULES_WITHOUT_ALL, *MOVED_MODULES}
 
 
 def install() -> None:
@@ -19,14 +22,14 @@ def install() -> None:
     if _Finder in sys.meta_path:
         return
     sys.meta_path.insert(0, _Finder)
-    for name in (NAMES.keys() | MEMBERS.keys() | STAR_MODULES.keys() | MODULES_WITHOUT_ALL) & sys.modules.keys():
+    for name in _ALIASED & sys.modules.keys():
         _add_aliases(sys.modules[name])
 
 
 class _Finder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not any(name in table for table in (NAMES, MEMBERS, REMOVED_PACKAGES, STAR_MODULES, MODULES_WITHOUT_ALL)):
+        if name not in _ALIASED:
             return None
         for finder in sys.meta_path:
             spec = None if finder is _Finder else finder.find_spec(name, path, target)
@@ -84,7 +87,8 @@ def _add_aliases(module: ModuleType) -> None:
     binds_all = module.__name__ in MODULES_WITHOUT_ALL
     if (names or submodules or binds_all) and not isinstance(module.__loader__, _RemovedModuleLoader):
         vars(module)["__all__"] = StarNames.of(module, names, submodules, binds_all)
-    if not names:
+    successors = MOVED_MODULES.get(module.__name__, ())
+    if not names and not successors:
         return
     fallback = vars(module).get("__getattr__")
 
@@ -96,6 +100,11 @@ def _add_aliases(module: ModuleType) -> None:
             else:
                 warn_deprecated(f"{module.__name__}.{name}", f"use {replacement.replace(':', '.')}")
             return resolve(target)
+        for successor in () if name.startswith("__") else successors:
+            found = vars(importlib.import_module(successor)).get(name)
+            if found is not None and not isinstance(found, ModuleType):
+                warn_deprecated(f"{module.__name__}.{name}", f"use {successor}.{name}")
+                return found
         if fallback is None:
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
         return fallback(name)

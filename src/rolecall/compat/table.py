@@ -123,7 +123,6 @@ NAMES: Final[dict[str, Names]] = {
         | moved("testing", "Simulation")
     ),
     # Architectures
-    "rolecall.architectures.base.aggregators": moved(_BASE, "Tolerant"),
     "rolecall.architectures.allreduce": (
         moved(_BASE, "AllReduceAggregator", Part="PartialSum")
         | adapted("allreduce_app", "builders:allreduce_app", "rolecall.architectures.allreduce:app(aggregator=...)")
@@ -218,6 +217,36 @@ NAMES: Final[dict[str, Names]] = {
 }
 """Names by the module that they were in, which may no longer exist."""
 
+_REGROUPED: Final = {
+    "building": "workloads ranges",
+    "training": "trainers testers stoppers budget",
+    "rounds": "coordinators aggregators selectors trees min_clients deferred compression",
+    "server": "parameter_server",
+    "peers": "replicas exchange graphs changing_graphs overlays catching_up sharing",
+    "collectives": "matchmaking",
+    "privacy": "secure_peers",
+}
+_RENAMED: Final = {
+    "options": "building.parameters",
+    "parameter_server_app": "server.family",
+    "peers": "peers.peer",
+    "collectives": "collectives.all_reduce",
+    "private": "privacy.rounds",
+    "private_apps": "privacy.building",
+    "secure": "privacy.secure_sum",
+    **{name: f"{package}.{name}" for package, names in _REGROUPED.items() for name in names.split()},
+    **{f"collectives_{name}": f"collectives.{name}" for name in ("catch_up", "elastic", "gradients", "parts")},
+    **{
+        f"parameter_server_{name}": f"server.{name}"
+        for name in ("clocks", "gradients", "links", "shards", "testers", "worker")
+    },
+}
+MOVED_MODULES: Final = {
+    f"rolecall.{_BASE}.{old}": (f"rolecall.{_BASE}", *(f"rolecall.{_BASE}.{name}" for name in new.split()))
+    for old, new in _RENAMED.items()
+}
+"""The modules that have the names of an old one today. Saved applications refer to roles by these paths."""
+
 STAR_MODULES: Final = {
     "rolecall.architectures": (
         "adpsgd butterfly_allreduce dpsgd etree fedavg fedprox fedsgd gossip hfl ring_allreduce tree_allreduce wagma"
@@ -278,7 +307,7 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         ),
     ],
     "rolecall.architectures.allreduce": [RolesByNode()],
-    "rolecall.architectures.base.aggregators": [
+    "rolecall.architectures.base.rounds.aggregators": [
         Keyword("CollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
         Keyword("LayeredCollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
         Keyword("GradientAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),

@@ -7,7 +7,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures.base import CumulativeAggregator, LayeredCollectiveAggregator, Learner
-from rolecall.architectures.base.aggregators import Versioned
+from rolecall.architectures.base.rounds.aggregators import Versioned
 from rolecall.learn import InvalidUpdate, Update
 
 START = rc.Tensors({"w": np.zeros(3)})

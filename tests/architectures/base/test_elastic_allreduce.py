@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce
-from rolecall.architectures.base.collectives_parts import PackedValues, TensorPart
+from rolecall.architectures.base.collectives.elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives.parts import PackedValues, TensorPart
 from rolecall.core.tensor_buffers import TensorSpec
 
 STEPS = 4

@@ -28,7 +28,7 @@ from rolecall.architectures.base import (
     Trainer,
     TrainingTimeProber,
 )
-from rolecall.architectures.base.selectors import balanced
+from rolecall.architectures.base.rounds.selectors import balanced
 from rolecall.core.errors import ConfigError
 from rolecall.learn import MLP, ArrayDataset, Update, load
 

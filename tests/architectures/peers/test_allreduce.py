@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import rolecall as rc
 from rolecall.architectures.allreduce import AllReduceWorker, ButterflyAllReduce, RingAllReduce, TreeAllReduce
-from rolecall.architectures.base.collectives import AllReduceAggregator
+from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator
 from rolecall.learn import ArrayDataset
 from tests.architectures.kinds import Kind, butterfly_allreduce, ring_allreduce, tree_allreduce
 from tests.architectures.references import serial

@@ -14,7 +14,7 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import dedloc, edgegossip, moshpit, rna
-from rolecall.architectures.base.collectives_parts import PackedValues, TensorPart
+from rolecall.architectures.base.collectives.parts import PackedValues, TensorPart
 from rolecall.core.records import Metric
 from rolecall.learn import TorchModel
 from tests.architectures.references import serial, serial_groups

@@ -15,7 +15,7 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import allreduce, cosgd, diloco, dpsgd, easgd, fedavg, gossip_pga, prsgd, selsync
-from rolecall.architectures.base.budget import steps_within
+from rolecall.architectures.base.training.budget import steps_within
 from rolecall.architectures.catalogue import asynchronous, periodic
 from rolecall.comparing.workload import packaged
 from rolecall.errors import ApplicationFailed, ConfigError

@@ -9,7 +9,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import fedavg
-from rolecall.architectures.base.secure import SecureReply, SecureTraining
+from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureTraining
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.errors import ConfigError
 from rolecall.learn import ArrayDataset, Update, WeightedMean

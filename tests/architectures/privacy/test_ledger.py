@@ -19,7 +19,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import fedavg
-from rolecall.architectures.base.private import ClippingState
+from rolecall.architectures.base.privacy.rounds import ClippingState
 from rolecall.errors import ApplicationFailed, ConfigError, DataError
 from rolecall.learn import ArrayDataset, Update
 from rolecall.learn.privacy import CentralDP, LocalDP

@@ -17,7 +17,7 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import fedavg, fedprox
 from rolecall.architectures.base import CyclicSelector, LossSelector, Trainer
-from rolecall.architectures.base.secure import SecureReply, SecureTraining
+from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureTraining
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import ArrayDataset, FedAdam, LogisticRegression, Median, TorchModel, Update, WeightedMean, hold_out
 from rolecall.learn.privacy import CentralDP, LocalDP, MaskingClient, SecureSum

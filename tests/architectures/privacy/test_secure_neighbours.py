@@ -8,7 +8,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import dpsgd
-from rolecall.architectures.base.secure_peers import MaskedModel
+from rolecall.architectures.base.privacy.secure_peers import MaskedModel
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn.privacy import SecureSum
 from tests.architectures.failures.test_moved_roles import wander

@@ -12,7 +12,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import fedasync, fedat, fedavg, fedbuff
-from rolecall.architectures.base.parameter_server_worker import PushWorker
+from rolecall.architectures.base.server.worker import PushWorker
 from rolecall.errors import ApplicationFailed, CallerError, ConfigError
 from rolecall.learn import FedAvgM, WeightedMean
 from rolecall.learn.codecs import Encoded, MalformedUpdate, Polyline

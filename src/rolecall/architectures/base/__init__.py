@@ -3,46 +3,50 @@
 from __future__ import annotations
 
 from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.aggregators import (
+from rolecall.architectures.base.building.workloads import made_model, own_data, validated_shard
+from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator, PartialSum
+from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
+from rolecall.architectures.base.collectives.elastic import ElasticAllReduce, GroupAverage
+from rolecall.architectures.base.collectives.gradients import SharedStepPeer
+from rolecall.architectures.base.collectives.matchmaking import JoinRequest, Matchmaker, Roster
+from rolecall.architectures.base.collectives.parts import PackedValues, PartReducer, TensorPart, make_dense_codec
+from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
+from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, make_graph
+from rolecall.architectures.base.peers.exchange import PeerCaller, RoundExchange
+from rolecall.architectures.base.peers.graphs import GraphPeer
+from rolecall.architectures.base.peers.peer import Peer, peers_app
+from rolecall.architectures.base.peers.replicas import LocalTraining, PeerState, Replica
+from rolecall.architectures.base.peers.sharing import SharingPeer, make_optional_sharing
+from rolecall.architectures.base.privacy.building import with_privacy
+from rolecall.architectures.base.privacy.rounds import PrivateRounds, PrivateTraining, SecretSampling
+from rolecall.architectures.base.privacy.secure_sum import SecureTraining
+from rolecall.architectures.base.rounds.aggregators import (
     CollectiveAggregator,
     CumulativeAggregator,
     GradientAggregator,
     LayeredCollectiveAggregator,
     UpdateAggregator,
 )
-from rolecall.architectures.base.budget import steps_within
-from rolecall.architectures.base.catching_up import CommonModel, RejoiningReplica
-from rolecall.architectures.base.changing_graphs import ChangingGraph, make_graph
-from rolecall.architectures.base.collectives import AllReduceAggregator, PartialSum
-from rolecall.architectures.base.collectives_catch_up import CatchUpPeer
-from rolecall.architectures.base.collectives_elastic import ElasticAllReduce, GroupAverage
-from rolecall.architectures.base.collectives_gradients import SharedStepPeer
-from rolecall.architectures.base.collectives_parts import PackedValues, PartReducer, TensorPart, make_dense_codec
-from rolecall.architectures.base.compression import (
+from rolecall.architectures.base.rounds.compression import (
     CompressingClient,
     CompressingRelay,
     CompressingServer,
     make_model_codec,
     with_codecs,
 )
-from rolecall.architectures.base.coordinators import ClientCoordinator, Coordinator, FederationState, RoundCoordinator
-from rolecall.architectures.base.exchange import PeerCaller, RoundExchange
-from rolecall.architectures.base.graphs import GraphPeer
-from rolecall.architectures.base.matchmaking import JoinRequest, Matchmaker, Roster
-from rolecall.architectures.base.min_clients import ClientMinimum, LeafMinimumGuard, MinimumGuard, make_client_minimum
-from rolecall.architectures.base.parameter_server import ParameterServer, blend_statistics
-from rolecall.architectures.base.parameter_server_app import ServerSettings, parameter_server_app
-from rolecall.architectures.base.parameter_server_clocks import Clocks
-from rolecall.architectures.base.parameter_server_gradients import GradientServer
-from rolecall.architectures.base.parameter_server_shards import ParameterShard, ShardClient, ShardCoordinator
-from rolecall.architectures.base.parameter_server_testers import BackgroundClientTester
-from rolecall.architectures.base.parameter_server_worker import Job, Push, PushWorker
-from rolecall.architectures.base.peers import Peer, peers_app
-from rolecall.architectures.base.private import PrivateRounds, PrivateTraining, SecretSampling
-from rolecall.architectures.base.private_apps import with_privacy
-from rolecall.architectures.base.replicas import LocalTraining, PeerState, Replica
-from rolecall.architectures.base.secure import SecureTraining
-from rolecall.architectures.base.selectors import (
+from rolecall.architectures.base.rounds.coordinators import (
+    ClientCoordinator,
+    Coordinator,
+    FederationState,
+    RoundCoordinator,
+)
+from rolecall.architectures.base.rounds.min_clients import (
+    ClientMinimum,
+    LeafMinimumGuard,
+    MinimumGuard,
+    make_client_minimum,
+)
+from rolecall.architectures.base.rounds.selectors import (
     ClientConfigurator,
     ClientSelector,
     CyclicSelector,
@@ -55,9 +59,18 @@ from rolecall.architectures.base.selectors import (
     TrainingTimeProber,
     balanced,
 )
-from rolecall.architectures.base.sharing import SharingPeer, make_optional_sharing
-from rolecall.architectures.base.stoppers import EarlyStopper, PeerEarlyStopper
-from rolecall.architectures.base.testers import (
+from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
+from rolecall.architectures.base.server.clocks import Clocks
+from rolecall.architectures.base.server.family import ServerSettings, parameter_server_app
+from rolecall.architectures.base.server.gradients import GradientServer
+from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
+from rolecall.architectures.base.server.shards import ParameterShard, ShardClient, ShardCoordinator
+from rolecall.architectures.base.server.testers import BackgroundClientTester
+from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.tolerance import RoundHooks, Tolerant
+from rolecall.architectures.base.training.budget import steps_within
+from rolecall.architectures.base.training.stoppers import EarlyStopper, PeerEarlyStopper
+from rolecall.architectures.base.training.testers import (
     Attacker,
     ClientTester,
     ClientValidator,
@@ -75,8 +88,7 @@ from rolecall.architectures.base.testers import (
     limit_tests,
     make_test_interval,
 )
-from rolecall.architectures.base.tolerance import RoundHooks, Tolerant
-from rolecall.architectures.base.trainers import (
+from rolecall.architectures.base.training.trainers import (
     ContinuousTrainer,
     GradientTrainer,
     LayeredPlannedTrainer,
@@ -88,8 +100,6 @@ from rolecall.architectures.base.trainers import (
     Worker,
     WorkerStatus,
 )
-from rolecall.architectures.base.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
-from rolecall.architectures.base.workloads import made_model, own_data, validated_shard
 
 __all__ = (
     "AllReduceAggregator",

@@ -11,8 +11,8 @@ from typing import Any, Final, TypeVar, TypeVarTuple, cast
 import anyio
 
 import rolecall as rc
-from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import explain_silence, record_wait
+from rolecall.architectures.base.rounds.deferred import DeferredWork
 from rolecall.core.channels import Unbound
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import GroupCall

@@ -11,7 +11,7 @@ from typing import cast
 import msgspec
 import numpy as np
 
-from rolecall.architectures.base.ranges import check_count
+from rolecall.architectures.base.building.ranges import check_count
 from rolecall.core.errors import ConfigError
 
 

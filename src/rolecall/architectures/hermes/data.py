@@ -9,8 +9,8 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.building.workloads import own_data
 from rolecall.architectures.base.host import derive_data_seed
-from rolecall.architectures.base.workloads import own_data
 from rolecall.architectures.hermes.shards import ArrayShard, ItemShard, pack, unpack
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom

@@ -9,7 +9,7 @@ from statistics import mean, pstdev
 
 import msgspec
 
-from rolecall.architectures.base.ranges import check_count
+from rolecall.architectures.base.building.ranges import check_count
 from rolecall.core.errors import ConfigError
 
 

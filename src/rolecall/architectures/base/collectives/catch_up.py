@@ -1,0 +1,75 @@
+"""Peers that average their models by all-reduce, and catch up when they have missed one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import rolecall as rc
+from rolecall.architectures.base.collectives.elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives.matchmaking import Matchmaker
+from rolecall.architectures.base.peers.catching_up import RejoiningReplica
+from rolecall.architectures.base.peers.peer import Peer
+from rolecall.architectures.base.tolerance import merging
+from rolecall.core.tensors import Tensors
+
+__all__ = ("CatchUpPeer",)
+
+
+class CatchUpPeer(ElasticAllReduce, Peer):
+    """A peer that calls `catch_up` when it has missed an all-reduce.
+
+    Even a peer that is always late therefore ends with the common model, at most one of its rounds after the others.
+    """
+
+    peer_replicas: rc.Group[RejoiningReplica] = rc.many("members")
+    _reachable: tuple[rc.RoleId, ...] = ()
+    _checked_round: int | None = None
+    _has_warned_of_rounding = False
+
+    async def average_or_catch_up(self, params: Tensors, round: int) -> Tensors:
+        """Return the mean of all peers' models in a round (counted from 0); if too late for it, call `catch_up`."""
+        mean = await self.average_models(params, round)
+        return await self.catch_up(params, round) if mean is None else mean
+
+    async def average_models(
+        self, params: Tensors, step: int, among: Iterable[rc.RoleId] | None = None
+    ) -> Tensors | None:
+        """Return the mean of a group's models in the current round, or None if this peer is too late."""
+        round = self.state.round + 1
+        average = await self.average_with_group(params, step, among=among, round=round)
+        if self.codec is not None and not self._has_warned_of_rounding:
+            await self._warn_of_rounding(params, round)
+        return None if average is None else average.values
+
+    async def _warn_of_rounding(self, params: Tensors, round: int) -> None:
+        """Compare the codec's error with the change of the model, in the first average and then in tested rounds."""
+        if self._checked_round == round or not (self._checked_round is None or self.is_test_round(round)):
+            return
+        self._checked_round = round
+        trained, before, rng = params.only("trained"), self.params.only("trained"), self.rng("rounding", round)
+
+        def is_rounded_away() -> bool:
+            return 0 < trained.distance(before) < trained.distance(self.unpack(self.pack(trained, rng)))
+
+        if await merging(self, params, is_rounded_away):
+            self._has_warned_of_rounding = True
+            text = "the codec's rounding error is larger than the model's change in round %d, so training may stall. %s"
+            self.logger.warning(text, round, "Remove codec, or use more local steps")
+
+    async def _is_group_averaging(self) -> bool:
+        others = self.members.others.within(quorum=0, deadline_s=self.deadline_s, wait_for_transfers=True)
+        return any(status.is_held_up for status in (await others.call(Matchmaker.tell_status, 0)).values())
+
+    async def report_round(self, round: int, params: Tensors) -> None:
+        await self._note_lost_peers(round)
+        await super().report_round(round, params)
+
+    async def _note_lost_peers(self, round: int) -> None:
+        """Count the peers that are left, by which the run's model is chosen; the first of them reports the lost."""
+        replicas = self.peer_replicas
+        if replicas.ids[0] == self.id:
+            before = self._reachable or sorted(self._absences.missing)  # some may have left in the first round
+            for who in [who for who in before if who not in replicas]:
+                await self.report_loss(rc.errors.RoleLost(who, "it has left the group", "unknown"), round)
+        self._reachable = tuple(replicas.ids)
+        self.state.reachable_peers = len(replicas)

@@ -1,0 +1,269 @@
+"""Nodes that train a model of their own, in architectures without a server."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Any, ClassVar
+
+import anyio
+import msgspec
+
+import rolecall as rc
+from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.tolerance import RoundHooks, merging
+from rolecall.architectures.base.training.trainers import Worker
+from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import (
+    DEFAULT_BATCH_SIZE,
+    Dataset,
+    Differentiable,
+    Gradient,
+    LearningRate,
+    Update,
+    gradient_at,
+    lr_at,
+    mean_metrics,
+    personal,
+)
+from rolecall.learn.model import NO_TENSORS, computation, resolve_batch_size, training
+from rolecall.learn.sharing import SharingState
+from rolecall.learn.stopping import StoppingState
+
+
+class NotFinite(CallerError):
+    """A model or a gradient holds NaN or infinite values."""
+
+
+class _KeywordFields(msgspec.Struct, kw_only=True):
+    # By keyword, so that these come after the fields of subclasses.
+    stopping: StoppingState | None = None
+    rejoined: dict[rc.RoleId, int] = {}
+    overlay: dict[rc.RoleId, list[rc.RoleId]] | None = None
+    sharing_state: SharingState | None = None
+    sharing_name: str = ""
+    downloaded_round: int = 0
+    reachable_peers: int = 0
+    is_cut_off: bool = False
+
+
+class PeerState(_KeywordFields):
+    """The completed rounds, the node's own model after them, and its training state.
+
+    Attributes:
+        rejoined: for each neighbour that was lost and has returned, the round from which the two exchange again.
+        overlay: the neighbours of every node in the topology `knn`.
+        sharing_state: the state of the sharing method, which `sharing_name` names.
+        downloaded_round: the round that the node skips to after downloading the model of a peer that was ahead.
+        reachable_peers: how many peers, including itself, it could average with in its last round; 0 if not tracked.
+        is_cut_off: whether it ran its last round without most of its peers.
+    """
+
+    round: int = 0
+    params: Tensors | None = None
+    memory: Tensors | None = None
+
+
+class LocalTraining(msgspec.Struct, frozen=True):
+    """How a node trains in a round.
+
+    Attributes:
+        epochs: full passes over its data, instead of `local_steps` batches.
+        keep_optimizer: the optimizer keeps its state, such as momentum, from round to round.
+    """
+
+    epochs: int | None = None
+    keep_optimizer: bool = True
+
+
+class Replica(RoundHooks, Worker):
+    """Holds a model and its optimizer state, and trains it on the local data.
+
+    A node's batches form one endless sequence, determined by its seed; a round uses `local_steps` of them. Every
+    `test_every` rounds and after the last one, it reports and calls `after_round`, which testers extend.
+    """
+
+    model: Differentiable = rc.element()
+    data: Dataset = rc.element()
+    local_training: LocalTraining = rc.element(default=LocalTraining)
+    # Builders fill these three for the subclasses that use them. They are here so that any worker can replace those.
+    sharing_method: Any = rc.element(optional=True)
+    changing_graph: Any = rc.element(optional=True)
+    peer_replicas: rc.Group[rc.Role] = rc.many(optional=True)
+    uses_sharing: ClassVar[bool] = False
+    uses_changing_graph: ClassVar[bool] = False
+    state = rc.State(PeerState)
+    left_out: int | None = None  # the last round whose steps were discarded
+    _bad_gradients = 0  # in a row
+
+    def __init__(
+        self,
+        rounds: int = 100,
+        local_steps: int = 1,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        lr: LearningRate = 0.1,
+        test_every: int = 10,
+        deadline_s: float | None = None,
+    ) -> None:
+        check_ranges(self, rounds=rounds, local_steps=local_steps, test_every=test_every)
+        check_ranges(self, batch_size=batch_size, lr=lr, deadline_s=deadline_s)
+        self.rounds, self.local_steps, self.test_every = rounds, local_steps, test_every
+        self.batch_size, self.lr, self.deadline_s = batch_size, lr, deadline_s
+        self.unreported: list[Update] = []  # what was measured since the last report, without parameters
+        self.since_s: float | None = None
+
+    async def setup(self) -> None:
+        """Raise `ConfigError` for settings that would have no effect."""
+        await super().setup()
+        name = type(self).__name__
+        check_local_training(name, self.local_training, self.local_steps)
+        if self.sharing_method is not None and not self.uses_sharing:
+            raise ConfigError(name, "it does not take sharing", hint="Derive it from the architecture's own worker")
+        if self.changing_graph is not None and not self.uses_changing_graph:
+            raise ConfigError(name, "it takes only a fixed topology", hint="Derive it from GraphPeer")
+
+    async def teardown(self) -> None:
+        """Load the node's parameters into the element `model`, so that they are saved."""
+        if self.state.params is not None:
+            self.model.load(self.personal(self.state.params))
+
+    def personal(self, params: Tensors) -> Tensors:
+        return personal(params, self.state.memory)
+
+    def snapshot(self) -> Any:
+        """Return what was measured since the last report."""
+        measured = [(each.samples, each.loss, each.metrics) for each in self.unreported]
+        return msgspec.to_builtins(measured, enc_hook=float) or None
+
+    def restore(self, snapshot: Any) -> None:
+        self.unreported = [Update(NO_TENSORS, *measured) for measured in snapshot or ()]
+
+    @property
+    def params(self) -> Tensors:
+        """The node's current model; all nodes start from the same one."""
+        if self.state.params is None:
+            self.state.params = self.model.parameters()
+        return self.state.params
+
+    async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
+        """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data."""
+        data = self.data if data is None else data
+        batch = partial(gradient_at, self.model, params, data, step=step, **self._batch_settings(data, step))
+        size = self._batch_samples(data)
+        with self.busy():
+            found = await self.compute(computation(batch, self.model, data), cost=rc.Batches(size, size))
+        self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
+        await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
+        return found
+
+    async def try_gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient | None:
+        """Like `gradient`, but report a non-finite gradient, such as that of a bad batch, and return None.
+
+        Raises `CallerError` for the third in a row. Two are allowed, since one bad sample can end an epoch and begin
+        the next.
+        """
+        try:
+            found = await self.gradient(params, step, data)
+        except NotFinite as error:
+            self._bad_gradients += 1
+            if self._bad_gradients == 3:
+                raise
+            self.leave_out({self.id: error}, self.state.round + 1)
+            return None
+        self._bad_gradients = 0
+        return found
+
+    @property
+    def steps_per_round(self) -> int:
+        """How many batches `run_local_steps` trains on."""
+        if (epochs := self.local_training.epochs) is None:
+            return self.local_steps
+        return epochs * math.ceil(len(self.data) / resolve_batch_size(self.data, self.batch_size))
+
+    async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
+        """Return `params` after the local steps or epochs of a round (counted from 0); see `run_steps`."""
+        if (epochs := self.local_training.epochs) is not None:
+            seed = self.seed("epochs", round)
+            return await self._run_training(params, round, self.data, epochs * len(self.data), epochs=epochs, seed=seed)
+        return await self.run_steps(params, round, range(round * self.local_steps, (round + 1) * self.local_steps))
+
+    async def run_steps(self, params: Tensors, round: int, steps: range, data: Dataset | None = None) -> Tensors:
+        """Return `params` after one step on each batch with an index in `steps`, from `data` or the node's own data.
+
+        Steps that end in NaN or infinite values, as after a bad batch, are discarded: the node keeps its earlier model.
+        Raises `CallerError` if this happens again in the next round.
+        """
+        data = self.data if data is None else data
+        return await self._run_training(params, round, data, self._batch_samples(data) * len(steps), steps=steps)
+
+    async def _run_training(self, params: Tensors, round: int, data: Dataset, samples: int, **extent: Any) -> Tensors:
+        settings = self._batch_settings(data, round) | extent
+        keep = self.local_training.keep_optimizer
+        train = training(self.model, params, data, keep_optimizer=keep, memory=self.state.memory, **settings)
+        with self.busy():
+            found = await self.compute(train, cost=rc.Batches(samples, self._batch_samples(data)))
+        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
+        what = f"{self.id}: the model after the steps of round {round}"
+        try:
+            trained = await merging(self, params, require_finite, found.update.params, what, found.memory)
+        except CallerError as error:
+            if self.left_out == round - 1:
+                raise
+            self.left_out = round
+            self.leave_out({self.id: error}, round + 1)
+            return params
+        self.state.memory = found.memory
+        return trained
+
+    def _batch_settings(self, data: Dataset, round: int) -> dict[str, Any]:
+        return {
+            "batch_size": resolve_batch_size(data, self.batch_size),
+            "lr": lr_at(self.lr, round + 1),
+            "seed": self.seed("batches"),
+            "round": round + 1,
+        }
+
+    def _batch_samples(self, data: Dataset) -> int:
+        return min(resolve_batch_size(data, self.batch_size), len(data))
+
+    async def finish_round(self, params: Tensors) -> None:
+        """Store `params` as the node's model, and advance to the next round."""
+        self.state.params = params
+        self.state.round += 1
+        await self.report_round(self.state.round, params)
+
+    def trains_with(self, who: rc.RoleId) -> bool:
+        """Return whether a peer takes part in the current round, as far as this node knows."""
+        return True
+
+    def is_test_round(self, round: int) -> bool:
+        """Return whether the node reports and is tested after a round (counted from 1)."""
+        return round % self.test_every == 0 or round == self.rounds
+
+    async def report_round(self, round: int, params: Tensors) -> None:
+        """Report the work up to a round (counted from 1), and test the model, if a test is due."""
+        if self.is_test_round(round):
+            samples, means = sum(update.samples for update in self.unreported), mean_metrics(self.unreported)
+            self.unreported = []
+            now_s = anyio.current_time()
+            began_s = now_s if self.since_s is None else self.since_s
+            await self.report(round, samples, means.pop("loss", None), began_s, means)
+            self.since_s = now_s
+            await self.after_round(round, params)
+
+
+def check_local_training(where: str, settings: LocalTraining, local_steps: int) -> None:
+    """Raise `ConfigError` for a number of epochs that is out of range, or that is given beside `local_steps`."""
+    check_ranges(where, epochs=settings.epochs)
+    if settings.epochs is not None and local_steps != 1:
+        raise ConfigError(
+            where, f"epochs={settings.epochs} contradicts local_steps={local_steps}", hint="Give one of them"
+        )
+
+
+def require_finite(params: Tensors, what: str, memory: Tensors | None = None) -> Tensors:
+    """Return `params`; raise `CallerError`, which names `what`, where they or `memory` hold NaN or infinite values."""
+    if params.isfinite() and (memory is None or memory.isfinite()):
+        return params
+    raise NotFinite(f"{what} is not finite. The step size may be too large, or the data may contain NaN.")

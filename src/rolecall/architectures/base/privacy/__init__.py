@@ -1,0 +1,3 @@
+"""Secure aggregation and differential privacy."""
+
+from __future__ import annotations

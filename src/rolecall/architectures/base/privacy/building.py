@@ -1,0 +1,120 @@
+"""Add `secure=` and `privacy=` to the application that a builder has made."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.app.spec import with_fields
+from rolecall.app.structure import graph_of
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.workloads import role_class
+from rolecall.architectures.base.privacy.rounds import (
+    PrivateRounds,
+    PrivateTraining,
+    SecretSampling,
+    check_selector,
+    refuse_codecs,
+)
+from rolecall.architectures.base.privacy.secure_peers import check_mixing
+from rolecall.architectures.base.privacy.secure_sum import SecureTraining
+from rolecall.core.errors import ConfigError
+from rolecall.learn import WeightedMean
+from rolecall.learn.codecs import make_codec
+from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum, make_privacy, make_secure
+from rolecall.learn.privacy.names import to_text
+from rolecall.learn.sharing import make_sharing
+
+AnySecure: TypeAlias = SecureSum | str | None
+AnyPrivacy: TypeAlias = CentralDP | LocalDP | str | None
+
+
+def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy = None) -> rc.App:
+    """Return an application of `fedavg.app` with secure aggregation, differential privacy, or both.
+
+    If either is given, even as "none", both become parameters. Raises `ConfigError` for a wrong combination.
+    """
+    if secure is None and privacy is None:
+        return app
+    secure, privacy = make_secure(secure), make_privacy(privacy)
+    server = dict(app.roles["server"])
+    _check_server(server, secure, privacy)
+    if secure is not None:
+        codecs = (_get_given(app, server["coordinator"], f"{name}_codec", name) for name in ("upload", "download"))
+        refuse_codecs(*map(make_codec, codecs))
+    parameters = BuilderParameters(app.name)
+    elements = {
+        "secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure)),
+        "privacy": rc.ElementSpec(factory=make_privacy, options=_refer(parameters, "privacy", privacy)),
+    }
+    server["coordinator"] = _extend(server["coordinator"], elements, PrivateRounds)
+    server["selector"] = _extend(server["selector"], elements, SecretSampling)
+    roles = {**app.roles, "server": server}
+    for node, specs in app.roles.items():
+        if "trainer" in specs:
+            roles[node] = {**specs, "trainer": _extend(specs["trainer"], elements, SecureTraining, PrivateTraining)}
+    return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+
+
+def with_secure_mixing(app: rc.App, secure: AnySecure, base: type[rc.Role], extension: type[rc.Role]) -> rc.App:
+    """Return an application whose workers, of the class `base`, have the extension that masks what they share."""
+    if secure is None:
+        return app
+    secure = make_secure(secure)
+    worker = next(iter(app.roles.values()))["worker"]
+    for name in ("share", "received", "collected", "mixing_weights"):
+        if getattr(role_class(worker), name, None) is not getattr(base, name):
+            problem = f"{role_class(worker).__name__} lacks or overrides `{name}`, which secure aggregation replaces"
+            raise ConfigError("secure", problem, hint=f"Derive the trainer from {base.__name__}, and keep `{name}`")
+    check_mixing(secure, make_sharing(_get_given(app, worker, "sharing_method", "sharing")))
+    parameters = BuilderParameters(app.name)
+    elements = {"secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure))}
+    roles = {
+        node: {**specs, "worker": _extend(specs["worker"], elements, extension)} for node, specs in app.roles.items()
+    }
+    app = with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+    if secure is not None:
+        _require_two_neighbours(app)
+    return app
+
+
+def _require_two_neighbours(app: rc.App) -> None:
+    whole = rc.expand(app, seed=app.seed or 0)
+    target = whole.relationships["node*/worker"]["neighbours"]
+    for role, neighbours in graph_of(whole, target).items() if isinstance(target, rc.Topology) else ():
+        if len(neighbours) < 2:
+            problem = f"{role} has fewer than two neighbours, so their sum would hide nothing"
+            raise ConfigError("secure", problem, hint="Choose a topology such as ring or regular(4)")
+
+
+def _check_server(
+    server: Mapping[str, rc.RoleSpec], secure: SecureSum | None, privacy: CentralDP | LocalDP | None
+) -> None:
+    element = server["aggregator"].elements.get("rule")
+    rule = element.value if element is not None and element.class_ is None and element.factory is None else None
+    if rule is not None and type(rule) is not WeightedMean and (secure or isinstance(privacy, CentralDP)):
+        name = f"rule={rule!r}" if isinstance(rule, str) else type(rule).__name__
+        problem = f"{name} needs each client's update, and gets only their sum"
+        raise ConfigError("secure" if secure else "privacy", problem, hint="Remove rule=, or use LocalDP alone")
+    if privacy and isinstance(rule, WeightedMean) and rule.weighting != "equal":
+        problem = f"weights by {rule.weighting} would let one client's data exceed the clipping bound"
+        raise ConfigError("privacy", problem, hint="Remove rule=; all clients then have the same weight")
+    check_selector(role_class(server["selector"]), secure, privacy)
+
+
+def _get_given(app: rc.App, role: rc.RoleSpec, element: str, option: str) -> Any:
+    """Return what the builder was given for an option that became an element of a role."""
+    return app.parameters.get(option, role.elements[element].options["given"]) if element in role.elements else None
+
+
+def _refer(
+    parameters: BuilderParameters, name: str, given: SecureSum | CentralDP | LocalDP | None
+) -> dict[str, object]:
+    return {"given": parameters.refer(**{name: to_text(given)})[name]}
+
+
+def _extend(role: rc.RoleSpec, elements: Mapping[str, rc.ElementSpec], *extensions: type[rc.Role]) -> rc.RoleSpec:
+    return structs.replace(role, elements={**role.elements, **elements}, extensions=[*role.extensions, *extensions])

@@ -1,0 +1,251 @@
+"""Secure aggregation at a server: the messages of SecAgg+ between a coordinator and its trainers.
+
+A client's side of a sum is one stream, whose local variables hold its secrets. So they are in no state or checkpoint,
+and a client that is told to migrate finishes the sum first.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, Final
+
+import anyio
+import msgspec
+import numpy.typing as npt
+
+import rolecall as rc
+from rolecall.architectures.base.tolerance import Tolerant, merging
+from rolecall.architectures.base.training.trainers import Learner
+from rolecall.core.endpoints import ItemStream
+from rolecall.core.groups import Within
+from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensors import Tensors
+from rolecall.learn import Update
+from rolecall.learn.merging import InvalidUpdate, validate_updates
+from rolecall.learn.metrics import MOST_METRICS, metrics_fault
+from rolecall.learn.privacy import MaskingClient, Neighbourhood, PublicKeys, SecureSum, SecureSumFailed, UnmaskingServer
+from rolecall.learn.privacy.fixed_point import FixedPointOverflow
+from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
+
+_TOKEN_BYTES: Final = 16
+
+
+class SecureOrder(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the server sends to start the next stage of the sum `token`; each stage reads its own fields."""
+
+    token: bytes
+    neighbourhood: Neighbourhood | None = None
+    shares: dict[str, bytes] = {}
+    metrics: list[str] = []
+    uploaded: list[str] = []
+    weight_scale: float = 1.0
+
+
+class SecureReply(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a client sends at the end of a stage."""
+
+    keys: PublicKeys | None = None
+    metrics: list[str] = []
+    shares: dict[str, bytes] = {}
+    vectors: list[npt.NDArray[Any]] = []
+    overflow: str | None = None
+
+
+class SecureTraining(rc.Extension, Learner):
+    """Extends a trainer: contributes its update to a secure sum, and logs no loss or sample count of its own."""
+
+    secure: SecureSum | None = rc.element(optional=True)
+    secure_orders = rc.Inbox(SecureOrder, key=lambda order: order.token)
+    _unreported = 0
+
+    @rc.stream
+    async def train_securely(
+        self, params: Tensors, round: int, token: bytes, format: SummandFormat
+    ) -> AsyncIterator[SecureReply]:
+        """Train, then take part in the stages of a secure sum. Training comes first, as most failures happen there."""
+        self.secure_orders.drain()  # of sums that this client dropped out of
+        self._unreported = 0
+        update = await self.train(params, round)
+        update = (await merging(self, params, validate_updates, {self.id: update}, params))[self.id]
+        if format.needs_scale:
+            magnitude = format.encode_magnitude(update)
+            async for reply in self._take_part(token, [], lambda metrics: magnitude):
+                yield reply
+            format = msgspec.structs.replace(format, weight_scale=(await self.secure_orders.take(token)).weight_scale)
+        try:
+            summand = await merging(self, params, format.encode, update, params, self._unreported)
+        except FixedPointOverflow as error:
+            yield SecureReply(overflow=str(error))
+            return
+        for name in summand.omitted:
+            self.logger.warning("its metric %r is not finite, or too large for a secure sum; not averaged", name)
+        replies = self._take_part(token, list(summand.metrics), partial(format.to_vectors, summand))
+        del update, summand
+        async for reply in replies:
+            yield reply
+
+    async def _take_part(
+        self, token: bytes, metrics: list[str], get_vectors: Callable[[list[str]], list[Array]]
+    ) -> AsyncIterator[SecureReply]:
+        """Yield the replies of one sum; `get_vectors` is called with the names of the metrics of all clients."""
+        client = MaskingClient(str(self.id))
+        yield SecureReply(keys=client.public_keys, metrics=metrics)
+
+        order = await self.secure_orders.take(token)
+        neighbourhood = order.neighbourhood or Neighbourhood({}, 0)
+        yield SecureReply(shares=await self.compute(client.share_secrets, neighbourhood, cost=0))
+
+        order = await self.secure_orders.take(token)
+        vectors = get_vectors(order.metrics)
+        del get_vectors
+        yield SecureReply(vectors=await self.compute(client.mask, vectors, order.shares, cost=0))
+        del vectors
+
+        order = await self.secure_orders.take(token)
+        yield SecureReply(shares=client.reveal(set(order.uploaded)))
+
+    async def report(
+        self, round: int, samples: int, loss: float | None, began_s: float, metrics: Mapping[str, float] | None = None
+    ) -> None:
+        """Keep the samples for the secure sum; the coordinator logs their total."""
+        if self.secure is None:
+            await super().report(round, samples, loss, began_s, metrics)
+        else:
+            self._unreported += samples
+
+
+class SecureSummation(Tolerant):
+    """Base of coordinators that learn only the sum of their trainers' updates."""
+
+    secure_trainers: rc.Group[SecureTraining] = rc.many("trainers")
+
+    async def sum_securely(
+        self, chosen: list[rc.RoleId], round: int, params: Tensors, settings: SecureSum, format: SummandFormat
+    ) -> UpdateSum:
+        """Have clients train, and return the sum of the updates of those that upload. Each stage has `deadline_s`.
+
+        Raises:
+            QuorumMissed: fewer clients than the quorum have uploaded.
+            SecureSumFailed: so many have dropped out that the masks cannot be removed.
+            FixedPointOverflow: a client's weighted change is beyond the range of the sum.
+        """
+        token, clients = os.urandom(_TOKEN_BYTES), self.secure_trainers
+        async with AsyncExitStack() as stack:
+            stages = _Stages(self, params, round, {who: clients[who] for who in chosen if who in clients})
+            for who, client in stages.clients.items():
+                stream = client.train_securely(params, round, token, format)
+                stages.streams[who] = await stack.enter_async_context(stream)
+            try:
+                orders = await self._find_scale(stages, round, token, settings, format) if format.needs_scale else {}
+                layout = partial(format.describe_vectors, params)
+                server, metrics = await self._collect_masked(stages, round, token, settings, layout, orders)
+            except SecureSumFailed:
+                self.leave_out(stages.failures, round)
+                raise
+            self._close_round(dict.fromkeys(stages.clients, Update(params, 1)), stages.failures, round)
+            stages.failures = {}
+            await stages.reveal(server, token)
+        for who, error in stages.failures.items():
+            self.logger.info("%s dropped out of round %d after its upload, which counts: %s", who, round, error)
+        return await self.compute(lambda: format.decode(server.unmask(), metrics), cost=0)
+
+    async def _find_scale(
+        self, stages: _Stages, round: int, token: bytes, settings: SecureSum, format: SummandFormat
+    ) -> dict[str, SecureOrder]:
+        """Sum the magnitudes of the weights; return the orders that start the sum of the updates at that scale."""
+        server, _ = await self._collect_masked(stages, round, token, settings, lambda _: format.encode_magnitude(), {})
+        await stages.reveal(server, token)
+        scale = format.decode_scale(await self.compute(server.unmask, cost=0))
+        return dict.fromkeys(stages.clients, SecureOrder(token, weight_scale=scale))
+
+    async def _collect_masked(
+        self,
+        stages: _Stages,
+        round: int,
+        token: bytes,
+        settings: SecureSum,
+        layout: Callable[[list[str]], list[Array]],
+        orders: Mapping[str, SecureOrder],
+    ) -> tuple[UnmaskingServer, list[str]]:
+        """Run the stages up to the upload; return the server's side of the sum, and the names of the metrics in it."""
+        keys, names = dict[str, PublicKeys](), set[str]()
+        overflows: dict[rc.RoleId, str] = {}
+
+        def add_keys(who: rc.RoleId, reply: SecureReply) -> None:
+            if reply.overflow is not None:
+                overflows[who] = reply.overflow
+                return
+            if reply.keys is None or not reply.keys.is_valid():
+                raise InvalidUpdate(who, "its public keys are invalid")
+            if (problem := metrics_fault(dict.fromkeys(reply.metrics, 0.0))) is not None:
+                raise InvalidUpdate(who, problem)
+            keys[str(who)] = reply.keys
+            names.update(reply.metrics)
+
+        await stages.run(orders, add_keys)
+        if overflows:  # excluding them would bias the model against the clients with the most data
+            who = min(overflows)
+            cause = "Each change is multiplied by its client's weight, by default the number of samples."
+            raise FixedPointOverflow(f"{who} in round {round}: {overflows[who][:500]} {cause}")
+        if len(keys) < max(1, Within(quorum=self.quorum).least(len(keys) + len(stages.failures))):
+            self._close_round(dict.fromkeys(stages.clients, Update(stages.params, 1)), stages.failures, round)
+        metrics = sorted(names)[:MOST_METRICS]
+        server = await self.compute(UnmaskingServer, settings, keys, layout(metrics), cost=0)
+
+        orders = {name: SecureOrder(token, neighbourhood=own) for name, own in server.get_neighbourhoods().items()}
+        await stages.run(orders, lambda who, reply: server.add_shares(str(who), reply.shares))
+        routed = server.route_shares()
+        orders = {name: SecureOrder(token, shares=shares, metrics=metrics) for name, shares in routed.items()}
+        await stages.run(orders, lambda who, reply: server.add_masked(str(who), reply.vectors))
+        return server, metrics
+
+
+class _Stages:
+    """The clients that remain in a sum, with their streams, and the errors of those that have dropped out."""
+
+    def __init__(self, role: Tolerant, params: Tensors, round: int, clients: dict[rc.RoleId, SecureTraining]) -> None:
+        self._role = role
+        self._round = round
+        self.params = params
+        self.clients = clients
+        self.streams: dict[rc.RoleId, ItemStream[SecureReply]] = {}
+        self.failures: dict[rc.RoleId, Exception] = {}
+
+    async def run(self, orders: Mapping[str, SecureOrder], accept: Callable[[rc.RoleId, SecureReply], None]) -> None:
+        """Send each client its order, if it has one, and pass the replies to `accept`, one at a time."""
+        lock, errors = anyio.Lock(), dict[rc.RoleId, Exception]()
+        missing = dict.fromkeys(self.clients)
+
+        async def ask(who: rc.RoleId) -> None:
+            try:
+                reply = await self._receive(who, orders.get(who))
+                async with lock:
+                    await merging(self._role, self.params, accept, who, reply)
+            except Exception as error:
+                errors[who] = error
+                await self.streams[who].aclose()
+            del missing[who]
+
+        with self._role.waiting_for(missing.keys, self._round, "secure sum"):
+            async with anyio.create_task_group() as tasks:
+                for who in self.clients:
+                    tasks.start_soon(ask, who)
+        self.failures |= {who: errors[who] for who in self.clients if who in errors}
+        self.clients = {who: client for who, client in self.clients.items() if who not in errors}
+
+    async def reveal(self, server: UnmaskingServer, token: bytes) -> None:
+        """Run the last stage of a sum, after which the server can remove the masks."""
+        orders = {name: SecureOrder(token, uploaded=names) for name, names in server.list_uploaded().items()}
+        await self.run(orders, lambda who, reply: server.add_revealed(who, reply.shares))
+
+    async def _receive(self, who: rc.RoleId, order: SecureOrder | None) -> SecureReply:
+        with anyio.move_on_after(self._role.deadline_s):
+            if order is not None:
+                await self.clients[who].secure_orders.put(order)
+            if (reply := await anext(self.streams[who], None)) is None:
+                raise SecureSumFailed(f"{who} ended its part of a secure sum early.")
+            return reply
+        raise rc.errors.DeadlineExceeded(f"{who}.train_securely", self._role.deadline_s or 0)

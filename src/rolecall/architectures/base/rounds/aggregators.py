@@ -1,0 +1,287 @@
+"""Aggregators: of all at once, of a layer of a tree, of each as it comes, and of gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, merging, overrides
+from rolecall.architectures.base.training.trainers import Learner
+from rolecall.core.tensors import Tensors
+from rolecall.learn.merging import (
+    InvalidUpdate,
+    Weighting,
+    adapt_rule,
+    count_needed_updates,
+    count_tolerated,
+    update_fault,
+)
+from rolecall.learn.metrics import mean_metrics
+
+__all__ = (
+    "CollectiveAggregator", "CumulativeAggregator", "GradientAggregator", "LayeredCollectiveAggregator",
+    "UpdateAggregator",
+)  # fmt: skip
+
+
+class MergingState(msgspec.Struct):
+    """What an aggregator remembers: its server optimizer's state, and how many updates a round without failures has."""
+
+    optimizer: learn.OptimizerState = learn.OptimizerState()
+    expected: int = 0
+
+
+class UpdateAggregator(rc.Role):
+    """Merges updates with an aggregation rule, and applies the server optimizer.
+
+    The updates must be valid, as `Tolerant.usable` returns them.
+    """
+
+    rule: learn.Rule = rc.element(default=learn.WeightedMean)
+    optimizer: learn.ServerOptimizer | None = rc.element(optional=True)
+    state = rc.State(MergingState)
+    _warned_tolerances: frozenset[int] = frozenset()
+
+    async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
+        """Return the next model, given the updates of a round that began with `params`."""
+        merged, optimizer = await self.compute(self._merged, list(updates.values()), params, cost=0)
+        if not await merging(self, merged, merged.isfinite):  # a coordinator of the user's may not have validated them
+            await self.compute(learn.validate_updates, updates, params, cost=0)
+        self.state.optimizer = optimizer
+        return merged
+
+    def _streamed_rule(self) -> learn.WeightedMean | None:
+        """Return the rule if updates may be averaged one at a time before they are merged, else None."""
+        if type(self.rule) is learn.WeightedMean and not overrides(self, UpdateAggregator, ("merged", "_merged")):
+            return self.rule
+        return None
+
+    def _merged(self, updates: list[learn.Update], params: Tensors) -> tuple[Tensors, learn.OptimizerState]:
+        mean = self._choose_rule(len(updates))(updates)
+        if self.optimizer is None:
+            return mean, self.state.optimizer
+        mean = mean.of_spec(params.spec, f"{self.id}: the merged model")
+        trained = params.only("trained"), mean.only("trained")  # also for an optimizer that does not look at parts
+        moved, state = self.optimizer.step(*trained, self.state.optimizer)
+        return mean.replace(moved), state
+
+    def _choose_rule(self, count: int) -> learn.Rule:
+        """Return the rule for `count` updates; raise `QuorumMissed` if more are missing than it tolerates."""
+        needed, expected, name = count_needed_updates(self.rule), self.state.expected, type(self.rule).__name__
+        if not 0 < count < expected or expected < needed:
+            return self.rule
+        rule = adapt_rule(self.rule, count, expected)
+        if rule is None:
+            where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
+            hint = "Select more clients in each round, or set quorum=0 to skip such rounds"
+            raise rc.errors.QuorumMissed(where, needed, count, {}, hint=hint)
+        before, now = count_tolerated(self.rule, expected), count_tolerated(rule, count)
+        if now < before and now not in self._warned_tolerances:
+            self._warned_tolerances |= {now}
+            text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
+            self.logger.warning(text, name, count, expected, before, now or "none", "Select more clients in each round")
+        return rule
+
+
+class CollectiveAggregator(UpdateAggregator):
+    """Merges the updates of a round into the next model."""
+
+    @rc.service
+    async def aggregate(self, updates: dict[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
+        """Merge the updates of a round that began with `params`, in the order of `updates`."""
+        return await self.merged(updates, params)
+
+    @rc.service
+    async def expect_updates(self, count: int) -> None:
+        """Set the number of updates in a round without failures, which decides how many a robust rule tolerates."""
+        self.state.expected = max(self.state.expected, count)
+
+    @rc.service
+    async def streamed_weighting(self) -> Weighting | None:
+        """Return the weighting that a caller may use to average the updates itself before calling `aggregate`.
+
+        Returns None if the aggregator needs the individual updates, because of its rule or an overridden method.
+        """
+        rule = None if overrides(self, CollectiveAggregator, ("aggregate",)) else self._streamed_rule()
+        return None if rule is None else rule.weighting
+
+
+class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
+    """An inner node of a tree: merges its children's updates into one, and acts as a learner toward its parent.
+
+    Args:
+        steps: the number of the children's rounds in one of its own.
+        layer: its layer in the tree; the leaves are layer 0.
+        quorum: how many of its children a round needs.
+        deadline_s: how long a round waits for them, or None for no limit; see `Tolerant`.
+    """
+
+    children: rc.Group[Learner] = rc.many()
+
+    def __init__(
+        self, steps: int = 1, layer: int = 1, quorum: int | float = 0.5, deadline_s: float | None = None
+    ) -> None:
+        check_ranges(self, steps=steps, quorum=quorum, deadline_s=deadline_s)
+        self.steps, self.layer, self.quorum, self.deadline_s = steps, layer, quorum, deadline_s
+
+    @rc.task
+    async def train(self, params: Tensors, round: int) -> learn.Update:
+        """Run `steps` rounds on the children, each starting from the mean of the previous one."""
+        samples, means = 0, dict[str, float]()
+        with self.busy():
+            for step in range(self.steps):
+                child_round = (round - 1) * self.steps + step + 1
+                params = await self.prepare_download(params, child_round)
+                with self._skipping_empty_round(child_round):
+                    updates = await self._collect_updates(params, child_round)
+                    self.state.expected = max(self.state.expected, self._most_called)
+                    params = await self.merged(updates, params)
+                    samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
+        return learn.Update(params, samples, means.pop("loss", None), means)
+
+    async def _collect_updates(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
+        """Return the updates of the children, or their running mean alone where nothing needs them all."""
+        rule = self._streamed_rule()
+        if rule is None or overrides(self, LayeredCollectiveAggregator, ("gathered", *UPDATE_HOOKS)):
+            return await self.gathered(params, round)
+        call = self.call_round(self._current_children(), Learner.train, params, round)
+        mean, _ = await self.average_updates(call, params, round, rule)
+        return {self.id: mean}
+
+    async def gathered(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
+        """Return the updates of the children, excluding those that fail."""
+        return await self.usable(self.call_round(self._current_children(), Learner.train, params, round), params, round)
+
+    def describe_head(self) -> HeadReport:
+        try:
+            return HeadReport(self.layer, list(self.own))
+        except rc.errors.RelationshipError:  # all of them are lost
+            return HeadReport(self.layer, [])
+
+    def _current_children(self) -> rc.Group[Learner]:
+        return self.with_assigned(self.children) if self._assigned else self.own
+
+    @property
+    def own(self) -> rc.Group[Learner]:
+        """Return the current children."""
+        return self.children
+
+
+class Versioned(msgspec.Struct, frozen=True):
+    """A model and its version: how many updates have gone into it."""
+
+    params: Tensors
+    version: int
+
+
+class CumulativeState(msgspec.Struct):
+    """The model so far, its version, and the version from which each source started last."""
+
+    params: Tensors | None = None
+    version: int = 0
+    started: dict[str, int] = {}
+
+
+class CumulativeAggregator(rc.Role):
+    """Merges each update on arrival, with the weight `mixing` times a staleness discount (Xie et al. 2019).
+
+    A second update from the same source and model version is refused, so no work counts twice.
+    """
+
+    model: learn.Parametric = rc.element()
+    state = rc.State(CumulativeState)
+    merged = rc.Topic(Versioned)
+
+    def __init__(self, mixing: float = 0.6, staleness: str = "polynomial") -> None:
+        check_ranges(self, mixing=mixing)
+        self.mixing, self.staleness = mixing, staleness
+
+    async def teardown(self) -> None:
+        """Load the merged parameters into the element `model`, so that they are saved."""
+        if self.state.params is not None:
+            self.model.load(self.state.params)
+
+    @rc.service
+    async def current(self) -> Versioned:
+        """Return the current model."""
+        return Versioned(self.state.params or self.model.parameters(), self.state.version)
+
+    @rc.service
+    async def add(self, update: learn.Update, version: int) -> Versioned:
+        """Merge an update that was trained from version `version` of the model, and return the new model.
+
+        Raises `InvalidUpdate` if it cannot be averaged, and `Refused` if it was already merged.
+        """
+        source, now = rc.caller(), await self.current()
+        await merging(self, now.params, self._judge, source, update, version, now)
+        share = self.mixing * learn.discount(now.version - version, self.staleness)
+        mean = await merging(self, now.params, Tensors.mean, [now.params, update.params], [1 - share, share])
+        merged = Versioned(mean, now.version + 1)
+        self.state.params, self.state.version = merged.params, merged.version
+        self.state.started[source] = version
+        await self.merged.emit(merged)
+        return merged
+
+    def _judge(self, source: rc.RoleId, update: learn.Update, version: int, now: Versioned) -> None:
+        problem = update_fault(update, now.params)
+        if problem is None and version > now.version:
+            problem = f"it is based on version {version}, but the latest is {now.version}"
+        if problem is not None:
+            raise InvalidUpdate(source, problem)
+        if version <= self.state.started.get(source, -1):
+            raise rc.Refused(f"{source} has already sent an update based on version {version} or later.")
+
+
+STEP_HOOKS: Final = ("stepped", "_step")
+"""The methods of `GradientStepper` that receive gradients. A role that overrides one gets them all."""
+
+
+class SteppingState(msgspec.Struct):
+    """The memory of the optimizer of the model."""
+
+    memory: Tensors | None = None
+
+
+class GradientStepper(rc.Role):
+    """Makes steps of the model's optimizer, whose state goes on from step to step, along the mean of gradients."""
+
+    model: learn.Differentiable = rc.element()
+    state = rc.State(SteppingState)
+    lr: learn.LearningRate = 0.1
+
+    async def stepped(
+        self, gradients: Mapping[rc.RoleId, learn.Gradient], params: Tensors, round: int, *, equal: bool = False
+    ) -> Tensors:
+        """Return `params` after a step in a round (from 1); gradients are weighted by their samples, or all `equal`."""
+        lr = learn.lr_at(self.lr, round)
+        found = await self.compute(self._step, list(gradients.values()), params, lr, equal, cost=0)
+        self.state.memory = found.memory
+        return found.update.params
+
+    def _step(self, gradients: list[learn.Gradient], params: Tensors, lr: float, equal: bool) -> learn.Trained:
+        mean = learn.mean_gradient(gradients, equal=equal)
+        return learn.apply_gradient(self.model, params, mean, lr=lr, memory=self.state.memory)
+
+
+class GradientAggregator(GradientStepper):
+    """Takes one optimizer step per round, along the mean gradient weighted by samples."""
+
+    def __init__(self, lr: learn.LearningRate = 0.1) -> None:
+        check_ranges(self, lr=lr)
+        self.lr = lr
+
+    @rc.service
+    async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
+        """Return `params` after the optimizer step of a round (counted from 1)."""
+        return await self.stepped(gradients, params, round)
+
+    @rc.service
+    async def accepts_mean(self) -> bool:
+        """Return whether `apply` accepts pre-averaged gradients; False if a subclass overrides a method."""
+        return not overrides(self, GradientAggregator, ("apply", *STEP_HOOKS))

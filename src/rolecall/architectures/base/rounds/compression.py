@@ -1,0 +1,287 @@
+"""Extensions that compress what a server and its clients send each other: the options `upload` and `download`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
+from contextlib import contextmanager
+from typing import Any, Literal, TypeAlias, TypeVar, cast
+
+import msgspec
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.app.spec import with_fields
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.encoding import (
+    EncodedModel,
+    EncodedResult,
+    decode_model,
+    decode_result,
+    encode_model,
+    encode_result,
+    encodes_models,
+    require_model_codec,
+)
+from rolecall.architectures.base.tolerance import Sent, Tolerant, merging, regroup
+from rolecall.architectures.base.training.trainers import Worker
+from rolecall.core.channels import Unbound
+from rolecall.core.endpoints import GroupCall
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed, decode_update, make_codec
+from rolecall.learn.model import NO_TENSORS
+
+__all__ = ("AnyCodec", "CompressingClient", "CompressingRelay", "CompressingServer", "make_model_codec", "with_codecs")
+
+AnyCodec: TypeAlias = Codec | str
+T = TypeVar("T")
+_Work: TypeAlias = Literal["train", "gradient", "train_controlled"]
+_MOST_CHANGES = 1_000
+
+
+class Download(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A model on its way to a client: whole, encoded, or as the encoded changes that lead to its `version`.
+
+    With changes, `params` are only the running statistics and counters. Without a version the client keeps nothing.
+    """
+
+    params: Tensors = NO_TENSORS
+    model: EncodedModel | None = None
+    changes: list[Encoded] | None = None
+    version: int | None = None
+
+
+class UplinkState(msgspec.Struct):
+    """The state of a client's upload codec, and its copy of the server's model; `params` says that it is no model."""
+
+    params: None = None
+    codec: Tensors | None = None
+    copy: Tensors | None = None
+    version: int = 0
+
+
+class DownlinkState(msgspec.Struct):
+    """The model that clients hold, the latest changes that led to it, and the version that each client has."""
+
+    params: None = None
+    codec: Tensors | None = None
+    published: Tensors | None = None
+    version: int = 0
+    changes: list[Encoded] = []
+    versions: dict[rc.RoleId, int] = {}
+
+
+class _Codecs(rc.Role):
+    upload_codec: Codec | None = rc.element(optional=True)
+    download_codec: Codec | None = rc.element(optional=True)
+
+    def _is_compressing(self) -> bool:
+        return self.upload_codec is not None or self.download_codec is not None
+
+
+class CompressingClient(Worker, _Codecs):
+    """Extends a worker: decodes the model that it receives, and encodes the change or gradient that it returns."""
+
+    uplink = rc.State(UplinkState)
+    _decoded_calls = 0
+
+    @rc.task
+    async def work_compressed(self, work: _Work, download: Download, round: int, extra: list[Tensors]) -> EncodedResult:
+        """Run the channel `work` on the decoded model, and return its result encoded."""
+        params = await self.compute(self._decode_download, download, cost=0)
+        if download.version is not None:
+            self.uplink.copy, self.uplink.version = params, download.version
+        self._decoded_calls += 1
+        try:
+            result = await getattr(self, work)(params, round, *extra)
+        finally:
+            self._decoded_calls -= 1
+        codec, rng = self.upload_codec or Uncompressed(), self.rng("upload", round)
+        sent, self.uplink.codec = await merging(
+            self, params, encode_result, codec, result, params, self.uplink.codec, rng
+        )
+        return sent
+
+    def _decode_download(self, download: Download) -> Tensors:
+        codec = self.download_codec or Uncompressed()
+        if download.model is not None:
+            return decode_model(codec, download.model)
+        if download.changes is None or download.version is None:
+            return download.params
+        missing = download.version - self.uplink.version
+        if self.uplink.copy is None or not 0 <= missing <= len(download.changes):
+            raise rc.Refused(f"{self.id} lacks the model that the changes apply to. It gets a whole model next time.")
+        trained = self.uplink.copy.only("trained")
+        for change in download.changes[len(download.changes) - missing :]:
+            trained = trained + decode_update(codec, change, trained)
+        return self.uplink.copy.replace(trained).replace(download.params)
+
+    @contextmanager
+    def busy(self) -> Generator[None]:
+        """Refuse work that bypasses the codecs, which would otherwise have no effect."""
+        if self._is_compressing() and not self._decoded_calls and not isinstance(self, CompressingRelay):
+            problem = "its coordinator calls it directly, so upload= and download= would have no effect"
+            raise ConfigError(str(self.id), problem, hint="Call the clients with `call_round`, or remove the codecs")
+        with super().busy():
+            yield
+
+
+class CompressingServer(Tolerant, _Codecs):
+    """Extends a role that calls workers: encodes the model, and decodes their results before they are validated.
+
+    If the download codec can encode a whole model, the encoded model is sent, and the workers' changes are added to the
+    exact one. Any other codec encodes the model's change since the last round, and the round starts from the model that
+    the clients decode. A client receives the changes that it has missed, or the whole model if that is smaller.
+    """
+
+    compressing_clients: rc.Group[CompressingClient] = rc.many("trainers")
+    downlink = rc.State(DownlinkState)
+    _published: Tensors | None = None
+    _encoded_model: EncodedModel | None = None
+
+    async def prepare_download(self, params: Tensors, round: int) -> Tensors:
+        codec = self.download_codec
+        if codec is not None and encodes_models(codec):
+            self._encoded_model = await merging(self, params, encode_model, codec, params, self.rng("download", round))
+        elif codec is not None:
+            self.downlink = await merging(self, params, self._advance, codec, params, round)
+            params = self.downlink.published or params
+        self._published = params
+        return await super().prepare_download(params, round)
+
+    def _advance(self, codec: Codec, params: Tensors, round: int) -> DownlinkState:
+        state = self.downlink
+        if state.published is None:
+            return DownlinkState(published=params)
+        before = state.published.only("trained")
+        change, kept = codec.encode(params.only("trained") - before, state.codec, self.rng("download", round))
+        changes = [*state.changes, change][-_MOST_CHANGES:]
+        while changes and sum(each.nbytes for each in changes) >= before.nbytes:
+            del changes[0]
+        published = params.replace(before + decode_update(codec, change, before))
+        return structs.replace(state, codec=kept, published=published, version=state.version + 1, changes=changes)
+
+    def call_round(
+        self,
+        members: rc.Group[Any],
+        channel: Unbound[Any, ..., Sent],
+        params: Tensors,
+        round: int,
+        extra: Mapping[rc.RoleId, Tensors] | None = None,
+    ) -> GroupCall[Sent]:
+        if not self._is_compressing():
+            return super().call_round(members, channel, params, round, extra)
+        if self.download_codec is not None and params is not self._published:
+            problem = "it sends a model that `prepare_download` did not return, so download= would have no effect"
+            raise ConfigError(str(self.id), problem, hint="Pass the model through `prepare_download` first")
+        work, buffers = cast(_Work, channel.name), params.only("statistics", "counter")
+
+        version = self.downlink.version
+
+        def bind(who: rc.RoleId) -> Any:
+            download = self._plan_download(who, params, buffers)
+            return CompressingClient.work_compressed.bind(work, download, round, [] if extra is None else [extra[who]])
+
+        async def decode(who: rc.RoleId, sent: EncodedResult) -> Sent:
+            if self.downlink.published is not None:
+                self.downlink.versions[who] = version
+            return cast(
+                Sent, await merging(self, params, decode_result, self.upload_codec or Uncompressed(), sent, params)
+            )
+
+        return _DecodedCall(self.patient(regroup(self.compressing_clients, members)).call_each(bind), decode)
+
+    def _plan_download(self, who: rc.RoleId, params: Tensors, buffers: Tensors) -> Download:
+        state = self.downlink
+        if self.download_codec is None:
+            return Download(params)
+        if encodes_models(self.download_codec):
+            return Download(model=self._encoded_model)
+        held = state.versions.pop(who, None)  # known again only when the client has answered
+        if held is None or state.version - held > len(state.changes):
+            return Download(params, version=state.version)
+        missed = state.changes[len(state.changes) - (state.version - held) :]
+        return Download(buffers, changes=missed, version=state.version)
+
+
+class CompressingRelay(CompressingClient, CompressingServer):
+    """Extends an inner node of a tree, which is a client of its parent and the server of its children."""
+
+    compressing_clients: rc.Group[CompressingClient] = rc.many("children")
+
+
+class _DecodedCall(GroupCall[Sent]):
+    """A call of a group whose answers are decoded; a member whose answer is malformed has failed."""
+
+    def __init__(
+        self, call: GroupCall[EncodedResult], decode: Callable[[rc.RoleId, EncodedResult], Awaitable[Sent]]
+    ) -> None:
+        self._call = call
+        self._decode: Callable[[rc.RoleId, EncodedResult], Awaitable[Sent]] = decode
+
+    def __await__(self) -> Generator[Any, Any, rc.Replies[Sent]]:
+        async def keep(who: rc.RoleId, sent: Sent) -> Sent:
+            return sent
+
+        return self.fold(keep).__await__()
+
+    async def as_completed(self) -> AsyncIterator[tuple[rc.RoleId, Sent]]:
+        async for who, sent in self._call.as_completed():
+            yield who, await self._decode(who, sent)
+
+    async def fold(self, function: Callable[[rc.RoleId, Sent], Awaitable[T]]) -> rc.Replies[T]:
+        results: dict[rc.RoleId, T] = {}
+        malformed: dict[rc.RoleId, Exception] = {}
+
+        async def receive(who: rc.RoleId, sent: EncodedResult) -> None:
+            try:
+                decoded = await self._decode(who, sent)
+            except MalformedUpdate as error:
+                malformed[who] = error
+            else:
+                results[who] = await function(who, decoded)
+
+        replies = await self._call.fold(receive)
+        return rc.Replies[T](results, {**replies.failures, **malformed}, {})
+
+
+def with_codecs(
+    app: rc.App,
+    upload: AnyCodec | None,
+    download: AnyCodec | None,
+    *,
+    extensions: Mapping[str, type[rc.Role]] | None = None,
+) -> rc.App:
+    """Return an application that compresses its messages. If either codec is given, both become parameters.
+
+    `extensions` maps prefixes of role names to the extension that those roles get. By default, `coordinator` is the
+    server and `trainer` the client.
+    """
+    if upload is None and download is None:
+        return app
+    make_codec(upload)  # fail before the run
+    kinds = extensions or {"coordinator": CompressingServer, "trainer": CompressingClient}
+    is_tree = any(issubclass(kind, CompressingRelay) for kind in kinds.values())
+    make_download = make_model_codec if is_tree else make_codec
+    make_download(download)
+    parameters = BuilderParameters(app.name)
+    given = parameters.refer(upload=upload, download=download)
+    elements = {
+        "upload_codec": rc.ElementSpec(factory=make_codec, options={"given": given["upload"]}),
+        "download_codec": rc.ElementSpec(factory=make_download, options={"given": given["download"]}),
+    }
+
+    def extend(name: str, spec: rc.RoleSpec) -> rc.RoleSpec:
+        added = [kind for prefix, kind in kinds.items() if name.startswith(prefix)]
+        if not added:
+            return spec
+        return structs.replace(spec, elements={**spec.elements, **elements}, extensions=[*spec.extensions, *added])
+
+    roles = {key: {name: extend(name, spec) for name, spec in specs.items()} for key, specs in app.roles.items()}
+    return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
+
+
+def make_model_codec(given: AnyCodec | None = None) -> Codec | None:
+    """Like `make_codec`, for downloads of whole models; raise `ConfigError` for a codec that encodes only changes."""
+    problem = "encodes changes, and here the workers hold no common model to add them to"
+    return require_model_codec(make_codec(given), "download", problem)

@@ -1,0 +1,103 @@
+"""The option `min_clients`: a run ends when it has lost too many of its clients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from numbers import Integral
+from typing import Any
+
+import anyio
+import msgspec
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
+from rolecall.core.errors import ConfigError, TooFewClients
+from rolecall.core.groups import Within
+from rolecall.core.tensors import Tensors
+
+__all__ = ("ClientMinimum", "LeafMinimumGuard", "MinimumGuard", "make_client_minimum")
+
+_NAMED = 5
+
+
+class ClientMinimum(msgspec.Struct, frozen=True):
+    """How many clients a round needs to begin, and how long it waits for missing ones to return or join."""
+
+    clients: int
+    wait_s: float = 0.0
+
+
+def make_client_minimum(min_clients: int | float | None, of: int, wait_s: float = 0.0) -> ClientMinimum | None:
+    """Return the element `client_minimum` of a `MinimumGuard`; a float is a fraction of the `of` clients."""
+    if min_clients is None:
+        return None
+    given: object = min_clients
+    is_count = type(given) is not bool and isinstance(given, Integral) and 1 <= min_clients <= of
+    if not is_count and not (isinstance(given, float) and 0 < given <= 1):
+        hint = f"Give a number of clients from 1 to {of}, or a float above 0 and at most 1 for a fraction of them"
+        raise ConfigError("min_clients", f"it is {min_clients!r}", hint=hint)
+    check_ranges("min_clients", min_clients_wait_s=wait_s)
+    return ClientMinimum(Within(quorum=min_clients).least(of), wait_s)
+
+
+class MinimumGuard(rc.Extension, RoundCoordinator):
+    """Extends a coordinator: raises `TooFewClients` instead of starting a round with too few live clients."""
+
+    client_minimum: ClientMinimum | None = rc.element(optional=True)
+    counted_clients: rc.Group[rc.Role] = rc.many("trainers")
+    _seen_clients: Mapping[rc.RoleId, None] = {}
+    _last_counted: tuple[rc.RoleId, ...] = ()
+
+    async def _run_round(self, round: int, params: Tensors) -> Tensors:
+        if self.client_minimum is not None:
+            await self._require_clients(self.client_minimum, round)
+        return await super()._run_round(round, params)
+
+    async def _require_clients(self, minimum: ClientMinimum, round: int) -> None:
+        if self.counted_clients.ids is not self._last_counted:
+            self._last_counted = self.counted_clients.ids
+            self._seen_clients = {**self._seen_clients, **dict.fromkeys(self._last_counted)}
+        if len(self.counted_clients) < minimum.clients and minimum.wait_s:
+            text = "round %d waits up to %g s for more clients: %d are available, and min_clients is %d"
+            self.logger.warning(text, round, minimum.wait_s, len(self.counted_clients), minimum.clients)
+            with anyio.move_on_after(minimum.wait_s):
+                await self.counted_clients.wait(minimum.clients)
+        clients = self.counted_clients
+        if len(clients) < minimum.clients:
+            lost = [who for who in self._seen_clients if who not in clients]
+            more = f" and {len(lost) - _NAMED} more" if len(lost) > _NAMED else ""
+            named = f" Lost: {', '.join(lost[:_NAMED])}{more}." if lost else ""
+            raise TooFewClients(
+                f"round {round} has {len(clients)} clients, and min_clients is {minimum.clients}.{named} The model and "
+                f"the metrics of {round - 1} rounds are kept. Lower min_clients, or restart lost clients with "
+                'on_failure="rerun" and give them time with min_clients_wait_s.'
+            )
+
+
+class LeafMinimumGuard(MinimumGuard):
+    """A `MinimumGuard` for a tree, which counts the members of the relationship `leaves`."""
+
+    counted_clients: rc.Group[rc.Role] = rc.many("leaves")
+
+
+def with_min_clients(
+    role: rc.RoleSpec,
+    common: Mapping[str, Any],
+    clients: int,
+    parameters: BuilderParameters,
+    guard: type[rc.Role] = MinimumGuard,
+) -> rc.RoleSpec:
+    """Return a coordinator with the extension `guard`, if its builder was given `min_clients`."""
+    least, wait_s = common.get("min_clients"), common.get("min_clients_wait_s", 0.0)
+    if least is None:
+        if wait_s:
+            raise ConfigError("min_clients_wait_s", "it has no effect without min_clients", hint="Give both")
+        return role
+    make_client_minimum(least, clients, wait_s)  # fail before the run
+    given = parameters.refer(min_clients=least, min_clients_wait_s=wait_s)
+    options = {"min_clients": given["min_clients"], "of": clients, "wait_s": given["min_clients_wait_s"]}
+    element = rc.ElementSpec(factory=make_client_minimum, options=options)
+    elements = {**role.elements, "client_minimum": element}
+    return structs.replace(role, elements=elements, extensions=[*role.extensions, guard])

@@ -1,0 +1,281 @@
+"""Who trains in a round, with which settings, and in which group."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Literal
+
+import anyio
+import numpy as np
+import numpy.typing as npt
+
+import rolecall as rc
+from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.tolerance import Tolerant, answered
+from rolecall.architectures.base.training.testers import DataReport, DataReporter
+from rolecall.architectures.base.training.trainers import Trainer, TrainingReport, Worker
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
+from rolecall.learn.model import resolve_batch_size
+
+__all__ = (
+    "ClientConfigurator", "ClientSelector", "CyclicSelector", "EpochsByData", "FastestSelector", "LossSelector",
+    "Organizer", "PerClientSettings", "RandomSelector", "TrainingTimeProber",
+)  # fmt: skip
+
+
+class ClientSelector(rc.Role):
+    """Base class of roles that select the clients of a round."""
+
+    @rc.service
+    @abstractmethod
+    async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]: ...
+
+
+class _ShareSelector(ClientSelector):
+    """Chooses a share of the clients, at least one."""
+
+    def __init__(self, fraction: float = 1.0) -> None:
+        check_ranges(self, fraction=fraction)
+        self.fraction = fraction
+
+    def count(self, clients: list[rc.RoleId]) -> int:
+        return min(len(clients), max(1, round_half_up(self.fraction * len(clients))))
+
+
+class RandomSelector(_ShareSelector):
+    """Selects a random fraction of the clients, at least one."""
+
+    @rc.service
+    async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
+        chosen = self.rng("select", round).choice(len(clients), self.count(clients), replace=False)
+        return [clients[i] for i in sorted(chosen)]
+
+
+class CyclicSelector(_ShareSelector):
+    """Selects a fraction of the clients in round-robin order, so that all train equally often."""
+
+    @rc.service
+    async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
+        count = self.count(clients)
+        first = (round - 1) * count
+        return [clients[(first + i) % len(clients)] for i in range(count)]
+
+
+class LossSelector(_ShareSelector):
+    """Selects the fraction of the clients with the highest latest training loss.
+
+    Clients that have not trained yet come first. This is Power-of-Choice with previously reported losses (Cho et al.
+    2020). The losses come from the topic `trained` of the relationship `trainers`.
+    """
+
+    trainers: rc.Group[Worker] = rc.many()
+
+    _losses: Mapping[rc.RoleId, float | None] = {}
+    _events: rc.types.Subscription[TrainingReport] | None = None
+
+    async def setup(self) -> None:
+        self._stack = AsyncExitStack()
+
+    async def teardown(self) -> None:
+        await self._stack.aclose()
+
+    @rc.service
+    async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
+        if self._events is None:  # not in `setup`, which does not wait for the trainers'
+            self._events = self.trainers.subscribe(Worker.trained, overflow="latest")
+            await self._stack.enter_async_context(self._events)
+        losses: dict[rc.RoleId, float] = {}
+        for source, loss in self._read_losses().items():
+            if loss is None:
+                hint = "Make the trainer report a loss, or use another selector"
+                raise rc.errors.ConfigError(f"{self.id}: LossSelector", f"{source} reports no loss", hint=hint)
+            losses[source] = loss
+        order = sorted(range(len(clients)), key=lambda at: (-losses.get(clients[at], float("inf")), at))
+        return [clients[at] for at in sorted(order[: self.count(clients)])]
+
+    def snapshot(self) -> dict[rc.RoleId, float | None] | None:
+        return dict(self._read_losses())
+
+    def restore(self, snapshot: dict[rc.RoleId, float | None]) -> None:
+        self._read_losses()  # discards the reports of a round that is rolled back
+        self._losses = snapshot
+
+    def _read_losses(self) -> Mapping[rc.RoleId, float | None]:
+        """Return the latest loss of each client, with the reports that have arrived since the last call."""
+        if self._events is not None:
+            self._losses = {**self._losses, **{source: report.loss for source, report in self._events.drain()}}
+        return self._losses
+
+
+class TrainingTimeProber(rc.Extension):
+    """Extends a trainer: measures how long an epoch over its data takes."""
+
+    model: Model = rc.element()
+    data: Dataset = rc.element()
+
+    @rc.task
+    async def probe(self) -> float:
+        """Train for one epoch, discard the result, and return the duration in seconds on the role's clock."""
+        began_s = anyio.current_time()
+        size = resolve_batch_size(self.data, getattr(self, "batch_size", None) or DEFAULT_BATCH_SIZE)
+        fit = partial(self.model.fit, epochs=1, batch_size=size, seed=self.seed("probe"))
+        await self.compute(
+            fit, self.model.parameters(), self.data, cost=rc.Batches(len(self.data), min(size, len(self.data)))
+        )
+        return anyio.current_time() - began_s
+
+
+class FastestSelector(_ShareSelector):
+    """Selects the fraction of the clients that were fastest in a probe before the first round.
+
+    A client whose probe fails, or takes longer than `deadline_s`, counts as the slowest.
+    """
+
+    probers: rc.Group[TrainingTimeProber] = rc.many("trainers")
+
+    def __init__(self, fraction: float = 1.0, deadline_s: float | None = None) -> None:
+        super().__init__(fraction)
+        check_ranges(self, deadline_s=deadline_s)
+        self.deadline_s = deadline_s
+        self.seconds: dict[rc.RoleId, float] = {}
+
+    def snapshot(self) -> dict[rc.RoleId, float] | None:
+        return self.seconds
+
+    def restore(self, snapshot: dict[rc.RoleId, float]) -> None:
+        self.seconds = snapshot
+
+    @rc.service
+    async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
+        new = [client for client in clients if client not in self.seconds]
+        if new:
+            patient = self.probers.only(new).within(quorum=0, deadline_s=self.deadline_s)
+            replies = await answered(self, patient.call(TrainingTimeProber.probe))
+            self.seconds.update({client: replies.get(client, float("inf")) for client in new})
+        order = sorted(range(len(clients)), key=lambda at: (self.seconds[clients[at]], at))
+        return [clients[at] for at in sorted(order[: self.count(clients)])]
+
+
+def round_half_up(value: float) -> int:
+    """Return the nearest integer, halves up (Python rounds them to even)."""
+    return int(value + 0.5)
+
+
+# --------------------------------------------------------------------------------------------------------- configuring
+
+
+class ClientConfigurator(rc.Role):
+    """Gives every client of a round its settings."""
+
+    @rc.service
+    @abstractmethod
+    async def configure(self, round: int, clients: list[rc.RoleId]) -> dict[rc.RoleId, PlanStep]: ...
+
+
+class EpochsByData(ClientConfigurator):
+    """Gives clients with less data more epochs, so that each trains on about `samples` samples per round.
+
+    It asks each client once for the size of its data, which requires the extension `DataReporter`. A client that has
+    not replied trains for one epoch and is asked again. Without `batch_size` or `lr`, each trainer uses its own.
+    """
+
+    loaders: rc.Group[DataReporter] = rc.many("trainers")
+
+    def __init__(
+        self, samples: int, most: int = 20, batch_size: int | None = None, lr: LearningRate | None = None
+    ) -> None:
+        check_ranges(self, samples=samples, most=most, batch_size=batch_size, lr=lr)
+        self.samples, self.most, self.batch_size, self.lr = samples, most, batch_size, lr
+
+    async def setup(self) -> None:
+        self._sizes: dict[rc.RoleId, int] = {}
+
+    @rc.service
+    async def configure(self, round: int, clients: list[rc.RoleId]) -> dict[rc.RoleId, PlanStep]:
+        new = [client for client in clients if client not in self._sizes and client in self.loaders]
+        if new:
+            reports = await answered(self, self.loaders.only(new).within(quorum=0).call(DataReporter.describe))
+            self._sizes.update({client: report.samples for client, report in reports.items()})
+        names: tuple[Literal["batch_size", "lr"], ...] = ("batch_size", "lr")
+        inherits: tuple[Literal["batch_size", "lr"], ...] = tuple(name for name in names if getattr(self, name) is None)
+        lr = 0.1 if self.lr is None else lr_at(self.lr, round)
+        return {client: PlanStep(self._epochs(client), self.batch_size or 32, lr, inherits) for client in clients}
+
+    def _epochs(self, client: rc.RoleId) -> int:
+        if client not in self._sizes:
+            return 1
+        return min(self.most, max(1, round(self.samples / max(1, self._sizes[client]))))
+
+
+class PerClientSettings(Tolerant):
+    """Extends a coordinator: each client trains with the settings that the role `configurator` gives it."""
+
+    configurator: ClientConfigurator = rc.one()
+    configured: rc.Group[Trainer] = rc.many("trainers")
+
+    async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
+        """Fetch the settings of the round, and call each client with its own."""
+        steps = await self.configurator.configure(round, chosen)
+        there = self.patient(self.configured.only(who for who in chosen if who in self.configured))
+        return await there.call_each(lambda who: Trainer.train_as.bind(params, round, steps[who]))
+
+
+# ---------------------------------------------------------------------------------------------------------- organizing
+
+
+class Organizer(rc.Role):
+    """Groups the clients so that each group's label distribution is close to the global one.
+
+    The clients need the extension `DataReporter`; one that does not reply goes into any group with room. The result is
+    only a proposal, which a coordinator applies.
+    """
+
+    clients: rc.Group[DataReporter] = rc.many("trainers")
+
+    @rc.service
+    async def organize(self, groups: int) -> list[list[rc.RoleId]]:
+        """Return the clients in `groups` groups whose sizes differ by at most one."""
+        found = await answered(self, self.clients.within(quorum=0).call(DataReporter.describe))
+        roles = self.clients.ids  # without those that are lost
+        reports = [found.get(role, DataReport(0, [])) for role in roles]
+        return [[roles[at] for at in group] for group in balanced(reports, groups)]
+
+
+def balanced(reports: Sequence[DataReport], groups: int) -> list[list[int]]:
+    """Return the indices of `reports` in groups whose label distributions are close to the global one.
+
+    Reports are assigned greedily, largest first. Raises `ConfigError` if there are fewer clients than groups.
+    """
+    if not 1 <= groups <= len(reports):
+        raise ConfigError("Organizer", f"{groups} groups of {len(reports)} clients", hint="Each group needs a client")
+    counts = _counts(reports)
+    wanted = counts.sum(axis=0) / max(1.0, counts.sum())
+    room = [len(part) for part in np.array_split(np.arange(len(reports)), groups)]
+    members: list[list[int]] = [[] for _ in range(groups)]
+    for at in sorted(range(len(reports)), key=lambda at: (-counts[at].sum(), at)):
+        free = [group for group in range(groups) if len(members[group]) < room[group]]
+        members[min(free, key=lambda group: _gain(counts, members[group], at, wanted))].append(at)
+    return [sorted(group) for group in members]
+
+
+def _gain(counts: npt.NDArray[np.float64], group: list[int], at: int, wanted: npt.NDArray[np.float64]) -> float:
+    """Return by how much a client changes the distance of a group's mix from the wanted one."""
+    return _distance(counts[[*group, at]], wanted) - _distance(counts[group], wanted)
+
+
+def _distance(counts: npt.NDArray[np.float64], wanted: npt.NDArray[np.float64]) -> float:
+    total = counts.sum()
+    return float(np.abs(counts.sum(axis=0) / total - wanted).sum()) if total else 2.0
+
+
+def _counts(reports: Sequence[DataReport]) -> npt.NDArray[np.float64]:
+    classes = max((len(report.labels) for report in reports), default=0)
+    counts = np.zeros((len(reports), max(1, classes)))
+    for row, report in zip(counts, reports, strict=True):
+        row[: len(report.labels)] = report.labels or [report.samples]
+    return counts

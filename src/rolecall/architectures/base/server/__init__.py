@@ -1,0 +1,3 @@
+"""The parameter server, whose workers run at their own pace."""
+
+from __future__ import annotations

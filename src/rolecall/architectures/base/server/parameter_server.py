@@ -1,0 +1,359 @@
+"""The parameter server: one loop that starts workers, receives their pushes, and excludes those that fail."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import NamedTuple, TypeVar, TypeVarTuple
+
+import anyio
+import msgspec
+from anyio.abc import TaskGroup
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
+from rolecall.architectures.base.server.clocks import Clocks
+from rolecall.architectures.base.server.links import PulledModel, ServerLink
+from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.tolerance import merging
+from rolecall.core.errors import CallerError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
+from rolecall.core.groups import Within
+from rolecall.core.tensors import Tensors
+from rolecall.learn import Update
+from rolecall.learn.merging import InvalidUpdate
+from rolecall.learn.model import NO_TENSORS
+
+__all__ = ("ParameterServer", "blend_statistics")
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class Exclusion(msgspec.Struct, frozen=True):
+    """Why a worker was excluded, how often in a row it has failed, and the round in which it is tried again."""
+
+    why: str
+    failures: int
+    until: int
+
+
+class ServerProgress(msgspec.Struct):
+    """How often the model has changed, the clock of each worker, and the workers whose last job has failed."""
+
+    version: int = 0
+    clocks: dict[rc.RoleId, int] = {}
+    excluded: dict[rc.RoleId, Exclusion] = {}
+
+
+class _Arrival(NamedTuple):
+    worker: rc.RoleId
+    result: Push | Exception
+    pulled: Tensors | None = None  # a codec may have encoded the push as the difference from it
+
+
+class ParameterServer(RoundCoordinator, ServerLink):
+    """Base class of servers whose workers run at their own pace; subclasses define `on_update` and `may_start`.
+
+    The server gives a job and its model to each idle worker that may start, and handles pushes one at a time, in the
+    order of arrival. Hooks never run concurrently. Each push is logged with the metrics `pushed` (the worker), `clock`,
+    `version` (the model's, on arrival) and `staleness`, from which a run can be replayed.
+
+    **A round is as many jobs as there are workers**, from any of them. Between rounds the model is tested and
+    checkpoints are taken, while busy workers keep working. Jobs that are unfinished when a run is resumed, or when the
+    server migrates, start again from the current model.
+
+    A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
+    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds.
+
+    Args:
+        quorum: how many workers must remain: a count, or a float for a fraction of all workers seen so far. With
+            0, a round ends when no worker is left, and all are tried again in the next.
+        deadline_s: how long a job may take, None for no limit.
+
+    Attributes:
+        clocks: the clocks of the active workers, and which of them are busy.
+        jobs_done: how many jobs have ended in this round, failed ones included.
+    """
+
+    trainers: rc.Group[PushWorker] = rc.many()
+    progress = rc.State(ServerProgress)
+    clocks: Clocks
+    jobs_done = 0
+    _workers_in_round = 1
+    _tasks: TaskGroup
+
+    def __init__(self, rounds: int, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
+        super().__init__(rounds)
+        check_ranges(self, quorum=quorum, deadline_s=deadline_s)
+        self.quorum = quorum
+        self.deadline_s = deadline_s
+
+    # ------------------------------------------------------------------------------------------ hooks
+
+    def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
+        """Return whether an idle worker may start its next job now; called again after each job of any worker."""
+        return True
+
+    @abstractmethod
+    async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
+        """Handle a valid push that is `staleness` versions old. Call `set_model` to update the model."""
+
+    def candidates(self) -> Iterable[rc.RoleId]:
+        """Return the idle workers in the order in which `may_start` is called; a generator sees earlier starts."""
+        return list(self.clocks.idle)
+
+    def assign(self, worker: rc.RoleId) -> Job:
+        """Return the next job of a worker that is starting."""
+        return Job()
+
+    def on_exclude(self, worker: rc.RoleId) -> None:
+        """Forget a worker that has just been removed from `clocks`."""
+
+    async def after_job(self) -> None:
+        """Run after each push or failure, before any worker starts. Barriers are implemented here."""
+
+    def is_round_over(self) -> bool:
+        """Return whether the job that has just finished ends the round."""
+        return self.jobs_done >= self._workers_in_round
+
+    async def finish_round(self) -> None:
+        """Run at the end of a round, before its model is tested; `state.round` does not count the round yet."""
+
+    # ------------------------------------------------------------------------------------------ for subclasses
+
+    @property
+    def params(self) -> Tensors:
+        """The current model."""
+        if self.state.params is None:
+            self.state.params = self.model.parameters()
+        return self.state.params
+
+    @property
+    def version(self) -> int:
+        """The number of times the model has been updated."""
+        return self.progress.version
+
+    @property
+    def round_progress(self) -> float:
+        """The fraction of the current round's jobs that have ended."""
+        return min(1.0, self.jobs_done / self._workers_in_round)
+
+    def _count_model_updates(self, round: int) -> int:
+        # A later round without a new version counts: workers may stop pushing because they have converged.
+        return super()._count_model_updates(round) if self.version else 0
+
+    def set_model(self, params: Tensors) -> None:
+        """Make `params` the next version of the model."""
+        self.state.params = params
+        self.progress.version += 1
+
+    def run_in_background(self, function: Callable[[*Ts], Awaitable[None]], *args: *Ts) -> None:
+        """Run a function concurrently with the server's loop, until that loop ends. An error in it ends the run."""
+
+        async def run() -> None:
+            try:
+                await function(*args)
+            except Exception as error:  # the task group would wrap it
+                self._arrive.send_nowait(error)
+
+        self._tasks.start_soon(run)
+
+    async def compute(self, function: Callable[[*Ts], T], *args: *Ts, cost: float | None = None) -> T:
+        """Run a function in a worker thread; it takes no simulated time without a `cost`, so tests delay no worker."""
+        return await super().compute(function, *args, cost=cost or 0)
+
+    # ------------------------------------------------------------------------------------------ the loop
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        """Run the remaining rounds, then cancel the unfinished jobs."""
+        await self._prepare()
+        self._arrive, self._arrivals = anyio.create_memory_object_stream[_Arrival | Exception](math.inf)
+        ended: BaseException | None = None
+        with self._arrive, self._arrivals:
+            async with anyio.create_task_group() as self._tasks:
+                try:
+                    await super().run()
+                except (Exception, Parked) as error:  # the task group would wrap it
+                    ended = error
+                self._tasks.cancel_scope.cancel()
+        if ended is not None:
+            raise ended
+
+    async def _prepare(self) -> None:
+        self.clocks = Clocks(self.progress.clocks)
+        self._members: tuple[rc.RoleId, ...] = ()
+
+    async def round(self, round: int, params: Tensors) -> Tensors:
+        """Serve the workers until the round is over, and test the model."""
+        if params is not self.state.params:  # the first round, or an extension has changed the model
+            self._offered = None
+        self.state.params = params
+        await self._begin_round()
+        while True:
+            await self._start_workers()
+            await self._receive_next()
+            self._exclude_departed()
+            if is_deserted := not self.clocks:
+                await self._readmit_workers()  # hooks may rely on there being a worker
+            await self.after_job()
+            if is_deserted or self.is_round_over():
+                break
+        await self.finish_round()
+        if not self._measured and not self.quorum:
+            self._report_empty_round(round, "every job has failed")
+        self.log(round=round, failures=self._failures)
+        self._selected = list(dict.fromkeys(worker for worker, _ in self._measured))
+        self.name_odd_metrics(dict(self._measured), round)
+        self.log_means(round, "train", [update for _, update in self._measured], clients=len(self._selected))
+        await self.after_round(round, self.params)
+        return self.params
+
+    async def _begin_round(self) -> None:
+        self.jobs_done = 0
+        self._failures = 0
+        self._measured: list[tuple[rc.RoleId, Update]] = []
+        self._exclude_departed()
+        self._admit_workers()
+        self._require_quorum()
+        if not self.clocks:
+            await self._readmit_workers()
+        self._workers_in_round = len(self.clocks)
+
+    async def _start_workers(self) -> None:
+        started: dict[rc.RoleId, Job] = {}
+        for worker in self.candidates():
+            if worker in self.clocks.idle and self.may_start(worker, self.clocks):
+                self.clocks.start(worker)
+                started[worker] = self.assign(worker)
+        if started:
+            await self._send_jobs(started)
+        elif not self.clocks.busy:
+            problem = f"no worker is busy in round {self.state.round + 1}, and may_start() admits none"
+            raise CallerError(f"{self.id}: {problem}. Let it admit the slowest worker when all are idle.")
+
+    async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
+        pulled = await self._offer_model(jobs)
+        for worker, job in jobs.items():
+            job = structs.replace(job, round=self.state.round + 1, clock=self.clocks[worker], version=self.version)
+            exact = None if self.upload_codec is None else self._choose_reference(worker, job)
+            self.run_in_background(self._call_worker, worker, job, pulled if job.pull else None, exact)
+
+    def _choose_reference(self, worker: rc.RoleId, job: Job) -> Tensors | None:
+        """Return the exact model that an encoded difference from this job is added to; None if the push is whole."""
+        return self.params if job.pull else None
+
+    async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> PulledModel | None:
+        """Return the model as it is sent with these jobs."""
+        is_pulled = any(job.pull for job in jobs.values())
+        return await self._encode_model(self.params, self.version) if is_pulled else None
+
+    async def _call_worker(
+        self, worker: rc.RoleId, job: Job, pulled: PulledModel | None, exact: Tensors | None
+    ) -> None:
+        if worker not in self.trainers:
+            self._arrive.send_nowait(_Arrival(worker, _departure_of(worker)))
+            return
+        called = self.trainers.only([worker]).within(quorum=0, deadline_s=self.deadline_s)
+        replies = await called.call(PushWorker.work, pulled, job)
+        self._arrive.send_nowait(_Arrival(worker, replies[worker] if replies else replies.failures[worker], exact))
+
+    async def _receive_next(self) -> None:
+        arrival = await self._arrivals.receive()
+        if isinstance(arrival, Exception):
+            raise arrival
+        worker, result, pulled = arrival
+        if not isinstance(result, Exception):
+            result = await merging(self, self.params, self._validate, worker, result, pulled)
+        clock = self.clocks[worker]
+        self.clocks.finish(worker)  # after a failure too, so that a bad batch is not tried again
+        self.jobs_done += 1
+        if isinstance(result, Exception):
+            self._exclude(worker, result)
+            return
+        self.progress.excluded.pop(worker, None)
+        staleness = max(0, self.version - result.version)
+        self.log(round=self.state.round + 1, pushed=worker, clock=clock, version=self.version, staleness=staleness)
+        self._measured.append((worker, Update(NO_TENSORS, result.samples, result.loss, result.metrics)))
+        await self.on_update(worker, result, staleness)
+
+    def _validate(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
+        try:
+            push = self._accept_push(worker, push, self.params, pulled)
+        except InvalidUpdate as error:
+            return error
+        problem = self.fault(push, self.params)
+        return push if problem is None else InvalidUpdate(worker, problem)
+
+    # ------------------------------------------------------------------------------------------ membership
+
+    def _admit_workers(self) -> None:
+        """Add new and returning workers at the slowest clock, so that they hold nobody back."""
+        known, excluded = self.progress.clocks, self.progress.excluded
+        for worker, exclusion in excluded.items():
+            if worker not in self.trainers:  # a worker that has been restarted is tried at once
+                excluded[worker] = Exclusion(exclusion.why, 0, 0)
+        absent = [worker for worker in self.trainers if worker not in self.clocks]
+        for worker in absent:
+            if worker in known and worker not in excluded:  # the run has been resumed
+                self.clocks.admit(worker)
+        slowest = self.clocks.slowest
+        for worker in absent:
+            is_due = worker not in excluded or excluded[worker].until <= self.state.round + 1
+            if is_due and worker not in self.clocks:
+                self.clocks.admit(worker, slowest)
+
+    async def _readmit_workers(self) -> None:
+        """Try the excluded workers again at once, since no other is left; wait for one if all are lost."""
+        while not self.trainers:
+            await self._await_member(self.trainers, self.state.round + 1)
+        excluded = self.progress.excluded
+        excluded |= {worker: Exclusion(exclusion.why, 0, 0) for worker, exclusion in excluded.items()}
+        self._admit_workers()
+
+    def _exclude_departed(self) -> None:
+        """Exclude the idle workers that have left; the job of a busy one fails by itself."""
+        members = self.trainers
+        if members.ids is not self._members:
+            self._members = members.ids
+            for worker in [worker for worker in self.clocks.idle if worker not in members]:
+                self._exclude(worker, _departure_of(worker))
+
+    def _exclude(self, worker: rc.RoleId, error: Exception) -> None:
+        round, before = self.state.round + 1, self.progress.excluded.get(worker)
+        failures = 1 if before is None else before.failures + 1
+        self.progress.excluded[worker] = Exclusion(summary_of(error), failures, round + 2 ** (failures - 1))
+        self.clocks.remove(worker)
+        self._failures += 1
+        self.leave_out({worker: error}, round)
+        self.on_exclude(worker)
+        self._require_quorum({worker: error})
+
+    def _require_quorum(self, latest: dict[rc.RoleId, Exception] | None = None) -> None:
+        needed = max(1, Within(quorum=self.quorum).least(len(self.progress.clocks))) if self.quorum else 0
+        if len(self.clocks) >= needed:
+            return
+        earlier = {who: RolecallError(one.why) for who, one in self.progress.excluded.items() if who not in self.clocks}
+        where = f"{self.id}: round {self.state.round + 1}"
+        cause = next(iter((latest or {}).values()), None)
+        raise QuorumMissed(where, needed, len(self.clocks), {**earlier, **(latest or {})}) from cause
+
+
+def blend_statistics(params: Tensors, pushed: Tensors, staleness: int) -> Tensors:
+    """Return the running statistics and counters of `params` after a push, for `params.replace(...)`.
+
+    Statistics move toward those in `pushed` by `1 / (1 + staleness)`, and counters take the maximum. Adding a stale
+    difference could make a variance negative, and taking the pushed values would forget all other workers.
+    """
+    if not pushed:
+        return pushed
+    current = params.only("statistics", "counter")
+    theirs = current.replace(pushed.only("statistics", "counter"))
+    return Tensors.mean([current, theirs], [staleness, 1]) if staleness and current else theirs
+
+
+def _departure_of(worker: rc.RoleId) -> RoleLost:
+    return RoleLost(worker, "it has left the run", "none")

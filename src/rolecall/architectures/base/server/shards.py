@@ -1,0 +1,315 @@
+"""Sharding by key: several servers each hold some of the model's tensors, and make the optimizer's steps for them.
+
+Tensors go directly between workers and shards. The coordinator keeps the clocks and tells all shards the same sequence
+of additions and steps, so a worker pulls one version from all of them, and a push counts on all of them or on none.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Mapping
+from typing import Any, ClassVar
+
+import msgspec
+from msgspec import structs
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.app.spec import with_fields
+from rolecall.architectures.base.rounds.trees import derive_deadline
+from rolecall.architectures.base.server.gradients import GradientMean, GradientServer
+from rolecall.architectures.base.server.links import PulledModel, ServerLink, join_tensors
+from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.tolerance import merging
+from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
+from rolecall.core.tensor_buffers import Spec
+from rolecall.core.tensors import Tensors
+from rolecall.learn.model import NO_TENSORS
+
+__all__ = ("ParameterShard", "ShardClient", "ShardCoordinator")
+
+
+class ShardState(msgspec.Struct):
+    """The optimizer's state for a shard's tensors; `params` says that the model is in the coordinator's state.
+
+    `names` are those of the tensors that `memory` belongs to.
+    """
+
+    params: None = None
+    memory: Tensors | None = None
+    names: list[str] | None = None
+
+
+class _Reservation(msgspec.Struct):
+    """What a shard holds for a busy worker: the tensors that it pulls, and then the part of its push."""
+
+    clock: int
+    pulled: PulledModel
+    push: Push | None = None
+
+
+class ParameterShard(ServerLink):
+    """Holds some tensors of the model, and their optimizer state.
+
+    It cannot migrate. The run fails without it, unless a failure policy says otherwise; see `ShardCoordinator`.
+    """
+
+    model: learn.Differentiable = rc.element()
+    state = rc.State(ShardState)
+    movable: ClassVar[bool] = False
+
+    def __init__(self) -> None:
+        self._tensors = NO_TENSORS
+        self._mean = GradientMean()
+        self._reserved: dict[rc.RoleId, _Reservation] = {}
+        self._is_loaded = False
+
+    async def setup(self) -> None:
+        require_shardable(self.model)
+
+    @rc.service
+    async def load(self, tensors: Tensors) -> None:
+        """Load these tensors, and discard all unfinished jobs."""
+        if self.state.memory and self.state.names not in (None, list(tensors)):
+            self.logger.warning("it now holds different tensors, so its optimizer state is reset")
+            self.state.memory = None
+        self.state.names = list(tensors)
+        self._is_loaded = True
+        self._tensors = tensors
+        self._mean = GradientMean()
+        self._reserved.clear()
+        self._offered = None
+
+    @rc.service
+    async def read(self) -> Tensors:
+        """Return the current tensors."""
+        self._require_loaded()
+        return self._tensors
+
+    @rc.service
+    async def reserve(self, clocks: dict[rc.RoleId, int], version: int) -> None:
+        """Keep the current tensors for the jobs that these workers are about to start."""
+        self._require_loaded()
+        pulled = await self._encode_model(self._tensors, version)
+        self._reserved |= {worker: _Reservation(clock, pulled) for worker, clock in clocks.items()}
+
+    @rc.service
+    async def release(self, workers: list[rc.RoleId]) -> None:
+        """Discard the jobs of excluded workers."""
+        self._require_loaded()
+        for worker in workers:
+            self._reserved.pop(worker, None)
+
+    @rc.service
+    async def pull(self, clock: int) -> PulledModel:
+        """Return the tensors for the caller's job; empty if the shard has restarted and is not loaded yet."""
+        return self._find_reservation(clock).pulled if self._is_loaded else PulledModel()
+
+    @rc.service
+    async def push(self, clock: int, push: Push) -> None:
+        """Keep the caller's gradient until `add`; raise `InvalidUpdate` if it cannot be applied."""
+        if not self._is_loaded:
+            return
+        reservation = self._find_reservation(clock)
+        reservation.push = await merging(self, self._tensors, self._accept_push, rc.caller(), push, self._tensors)
+
+    @rc.service
+    async def add(self, worker: rc.RoleId, weight: float) -> None:
+        """Add the gradient of a worker to the running mean."""
+        self._require_loaded()
+        push = self._reserved.pop(worker).push
+        if push is None:
+            raise rc.Refused(f"{worker} has pushed nothing to {self.id}.")
+        await merging(self, self._tensors, self._mean.add, push.values, push.buffers, weight)
+
+    @rc.service
+    async def step(self, lr: float, staleness: int) -> None:
+        """Take an optimizer step along the running mean."""
+        self._require_loaded()
+        gradient = await merging(self, self._tensors, self._mean.gradient_for, self._tensors, staleness)
+        self._mean = GradientMean()
+        found = await self.compute(_step_part, self.model, self._tensors, gradient, lr, self.state.memory, cost=0)
+        self._tensors = found.update.params
+        self.state.memory = found.memory
+
+    def _require_loaded(self) -> None:
+        if not self._is_loaded:
+            raise RoleLost(self.id, "it has been restarted, and has no tensors", "none")
+
+    def _find_reservation(self, clock: int) -> _Reservation:
+        reservation = self._reserved.get(rc.caller())
+        if reservation is None or reservation.clock != clock:
+            raise rc.Refused(f"job {clock} of {rc.caller()} has been cancelled.")
+        return reservation
+
+
+class _ShardsChanged(Exception):
+    """Raised between two rounds when a shard has left or joined."""
+
+
+class ShardCoordinator(rc.Extension, GradientServer):
+    """Extends a `GradientServer`: the shards apply the gradients, and it collects the model after each round.
+
+    When a shard is lost, returns or joins, the model of the last round is redistributed among the live shards, and the
+    round restarts. A shard keeps its optimizer state only if it gets the same tensors as before.
+    """
+
+    shards: rc.Group[ParameterShard] = rc.many()
+    _excluded: tuple[rc.RoleId, ...] = ()
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        self._progress_before = copy.deepcopy(self.progress)
+        while True:
+            try:
+                return await super().run()
+            except _ShardsChanged:
+                why = "the shards have changed"
+            except QuorumMissed as missed:
+                failures = missed.failures.items()
+                lost = [error for who, error in failures if who in self._all_shards and isinstance(error, RoleLost)]
+                if not lost and self.shards.ids == self._all_shards.ids:
+                    raise
+                why = summary_of(lost[0]) if lost else "the shards have changed"
+                self._rewind_progress()
+            self.logger.warning("round %d starts again from the last model: %s", self.state.round + 1, why)
+            self._excluded = ()
+            self._stalenesses = []
+
+    async def round(self, round: int, params: Tensors) -> Tensors:
+        if self.shards.ids != self._all_shards.ids:
+            raise _ShardsChanged
+        params = await super().round(round, params)
+        self._progress_before = copy.deepcopy(self.progress)
+        return params
+
+    def _rewind_progress(self) -> None:
+        """Forget the jobs of the interrupted round, also those that have failed because of the shard."""
+        before = self._progress_before
+        self.progress.version = before.version
+        self.progress.clocks = dict(before.clocks)
+        self.progress.excluded = dict(before.excluded)
+
+    def fault(self, sent: Push, like: Tensors) -> str | None:
+        return None  # the shards have checked the gradient
+
+    def on_exclude(self, worker: rc.RoleId) -> None:
+        super().on_exclude(worker)
+        self._excluded += (worker,)
+
+    async def after_job(self) -> None:
+        if excluded := self._excluded:
+            self._excluded = ()
+            await self._all_shards.call(ParameterShard.release, list(excluded))
+        await super().after_job()
+
+    async def finish_round(self) -> None:
+        await super().finish_round()
+        parts = await self._all_shards.call(ParameterShard.read)
+        self.state.params = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
+
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        # A shard that is lost must fail the calls, not just leave the group.
+        self._all_shards = self.shards.within(quorum=1.0, deadline_s=derive_deadline(self.deadline_s, [1]))
+        if not self._all_shards:
+            raise RelationshipError(self.id, "shards", "has no member left", hint='Give them on_failure="rerun"')
+        names = assign_keys(self.params.spec, self._all_shards.ids)
+        if len(names) > len(self.params):
+            text = "only %d of the %d shards get a tensor, since tensors are not split. Lower shards."
+            self.logger.warning(text, len(self.params), len(names))
+        parts = await merging(self, self.params, split_tensors, self.params, names)
+        await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
+
+    async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> None:
+        clocks = {worker: self.clocks[worker] for worker in jobs}
+        await self._all_shards.call(ParameterShard.reserve, clocks, self.version)
+
+    async def _add_gradient(self, worker: rc.RoleId, update: Push) -> None:
+        await self._all_shards.call(ParameterShard.add, worker, self.weigh(update))
+
+    async def _step(self, lr: float, staleness: int) -> None:
+        await self._all_shards.call(ParameterShard.step, lr, staleness)
+        self.progress.version += 1
+
+
+class ShardClient(rc.Extension, PushWorker):
+    """Extends a `PushWorker`: pulls from the shards and pushes to them; the coordinator gets no tensors."""
+
+    shards: rc.Group[ParameterShard] = rc.many()
+    _spec: Spec | None = None
+
+    async def _pull(self, pulled: PulledModel | None, job: Job) -> Tensors:
+        if self._spec is None:
+            self._spec = (await self.compute(self.model.parameters, cost=0)).spec
+        replies = await self.shards.call(ParameterShard.pull, job.clock)
+        parts = {shard: await self._decode_model(reply) for shard, reply in replies.items()}
+        self._names = {shard: list(part) for shard, part in parts.items()}
+        largest = max(parts.values(), key=lambda part: part.nbytes)
+        return await merging(self, largest, join_tensors, parts.values(), self._spec)
+
+    async def _send(self, push: Push, job: Job, start: Tensors) -> Push:
+        gradient = push.values.of_spec(start.spec, "the gradient")
+        values = await merging(self, gradient, split_tensors, gradient, self._names)
+        buffers = split_tensors(push.buffers, self._names)
+        parts: dict[rc.RoleId, Push] = {}
+        for shard in values:
+            part = Push(values=values[shard], buffers=buffers[shard], samples=push.samples)
+            parts[shard] = await self._encode_push(part, job, shard)
+        await self.shards.only(parts).call_each(lambda shard: ParameterShard.push.bind(job.clock, parts[shard]))
+        return structs.replace(push, values=NO_TENSORS, buffers=NO_TENSORS)
+
+
+def assign_keys(spec: Spec, shards: Iterable[rc.RoleId]) -> dict[rc.RoleId, list[str]]:
+    """Return the names of each shard's tensors: the largest first, each to the shard that has the fewest values."""
+    names: dict[rc.RoleId, list[str]] = {shard: [] for shard in shards}
+    sizes = dict.fromkeys(names, 0)
+    for entry in sorted(spec, key=lambda entry: -entry.size):
+        emptiest = min(sizes, key=sizes.__getitem__)
+        names[emptiest].append(entry.name)
+        sizes[emptiest] += entry.size
+    return names
+
+
+def split_tensors(tensors: Tensors, names: Mapping[rc.RoleId, Iterable[str]]) -> dict[rc.RoleId, Tensors]:
+    """Return the tensors of each shard."""
+    return {shard: tensors.select({name: name for name in own}) for shard, own in names.items()}
+
+
+def _step_part(model: Any, part: Tensors, gradient: learn.Gradient, lr: float, memory: Tensors | None) -> learn.Trained:
+    """Step some tensors of a model; one that cannot do that steps all, the others along a gradient of zero."""
+    step = getattr(model, "apply_gradient_to_part", None)
+    found: learn.Trained | None = None if step is None else step(part, gradient, lr=lr, memory=memory)
+    if found is not None:
+        return found
+    whole: Tensors = model.parameters().replace(part)
+    buffers = gradient.buffers and whole.only("statistics", "counter").replace(gradient.buffers)
+    padded = structs.replace(gradient, values=(whole * 0).replace(gradient.values), buffers=buffers)
+    found = learn.apply_gradient(model, whole, padded, lr=lr, memory=memory)
+    moved = found.update.params.select({name: name for name in part})
+    return structs.replace(found, update=structs.replace(found.update, params=moved))
+
+
+def require_shardable(model: object) -> None:
+    """Raise `ConfigError` for a model whose steps need the whole gradient."""
+    if isinstance(getattr(model, "clip_norm", None), int | float):  # of a class, it is a property
+        problem = "the model's clip_norm needs the norm of the whole gradient, and a shard has only a part"
+        raise ConfigError("shards", problem, hint="Remove shards= or clip_norm=")
+
+
+def with_shards(app: rc.App, shards: int) -> rc.App:
+    """Return the application of `parameter_server_app` with the nodes `shard1`, `shard2`... as its servers."""
+
+    def extend(spec: rc.RoleSpec, extension: type[rc.Role]) -> rc.RoleSpec:
+        return structs.replace(spec, extensions=[*spec.extensions, extension])
+
+    nodes = f"shard[1-{shards}]"
+    coordinator = app.roles["server"]["coordinator"]
+    roles = {
+        key: {name: extend(spec, ShardCoordinator if key == "server" else ShardClient) for name, spec in specs.items()}
+        for key, specs in app.roles.items()
+    }
+    roles[nodes] = {"shard": rc.RoleSpec(ParameterShard, elements={"model": coordinator.elements["model"]})}
+    to_shards = {"shards": "shard*/shard"}
+    relationships = {**app.relationships, "server": {**app.relationships["server"], **to_shards}, "client*": to_shards}
+    return with_fields(app, nodes={**app.nodes, nodes: app.nodes["server"]}, roles=roles, relationships=relationships)

@@ -1,0 +1,214 @@
+"""The worker of a parameter server, and the messages between the two."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import ClassVar, Literal, TypeAlias, get_args
+
+import anyio
+import msgspec
+from msgspec import structs
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures.base.building.parameters import check_ranges, require_kept_optimizer
+from rolecall.architectures.base.encoding import require_model_codec
+from rolecall.architectures.base.server.links import PulledModel, Push, ServerLink, encode_push
+from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.training.trainers import LocalTester, Worker
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn.model import computation, resolve_batch_size, training
+
+__all__ = ("Job", "Push", "PushWorker")
+
+Pushed: TypeAlias = Literal["gradient", "model", "change"]
+
+
+class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One unit of work for a worker. Subclasses can add fields, and keep their type when they are sent.
+
+    Attributes:
+        pull: whether the server's model is sent with the job. If not, the worker starts from `training.local`, and an
+            upload codec rounds the whole model instead of its change, which can lose small updates.
+        epochs, local_steps, batch_size: override the worker's own settings for this job.
+        is_probe: the server discards the result, so the worker's optimizer, personal layers and codec forget the job.
+        round: the server's round, counted from 1. The server sets this and the following fields.
+        clock: the number of the worker's earlier jobs; it selects the batches.
+        version: the version of the server's model.
+    """
+
+    pull: bool = True
+    epochs: int | None = None
+    local_steps: int | None = None
+    batch_size: int | None = None
+    round: int = 1
+    clock: int = 0
+    version: int = 0
+    is_probe: bool = False
+
+
+class PushWorkerState(msgspec.Struct):
+    """What a worker keeps between jobs; `params` says that none of it is the model of the run.
+
+    `memory` has the optimizer's state and the personal layers. `local` is for subclasses that keep their own model.
+    `codecs` has the state of the upload codec for each receiver.
+    """
+
+    params: None = None
+    memory: Tensors | None = None
+    local: Tensors | None = None
+    version: int = 0
+    codecs: dict[str, Tensors] = {}
+
+
+class PushWorker(Worker, LocalTester, ServerLink):
+    """Receives the model of a `ParameterServer`, trains, and pushes the result; subclasses override `compute_push`.
+
+    Args:
+        pushes: "gradient" (of one batch), "model" (the model after training), or "change" (that model minus
+            the pulled one). A subclass that pushes models must set this, because the upload codec depends on it.
+        epochs: passes over the local data in a job, unless `local_steps` is given.
+        local_steps: batches in a job.
+        mu: the weight of the proximal term `mu / 2 * ||w - w_pulled||^2`.
+        keep_optimizer: the optimizer keeps its state from job to job.
+    """
+
+    model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
+    training = rc.State(PushWorkerState)
+    activate_on_call: ClassVar[bool] = True
+
+    def __init__(
+        self,
+        pushes: Pushed = "gradient",
+        epochs: int = 1,
+        local_steps: int | None = None,
+        batch_size: int = learn.DEFAULT_BATCH_SIZE,
+        lr: learn.LearningRate = 0.1,
+        mu: float = 0.0,
+        keep_optimizer: bool = False,
+    ) -> None:
+        check_ranges(self, epochs=epochs, local_steps=local_steps, batch_size=batch_size, lr=lr, mu=mu)
+        if pushes not in get_args(Pushed):
+            hint = f"Give one of {', '.join(get_args(Pushed))}"
+            raise ConfigError(type(self).__name__, f"pushes is {pushes!r}", hint=hint)
+        self.pushes = pushes
+        self.epochs = epochs
+        self.local_steps = local_steps
+        self.batch_size = batch_size
+        self.lr = lr
+        self.mu = mu
+        self.keep_optimizer = keep_optimizer
+
+    @rc.task
+    async def work(self, pulled: PulledModel | None, job: Job) -> Push:
+        """Run a job, starting from the server's model if it was sent, and otherwise from the worker's own."""
+        params = await self._pull(pulled, job) if job.pull else self.training.local
+        if params is None:
+            raise rc.Refused(f"{self.id} has no model of its own yet. Give its first job pull=True.")
+        if job.pull:
+            self.training.version = job.version
+        began_s = anyio.current_time()
+        before = structs.replace(self.training, codecs=dict(self.training.codecs)) if job.is_probe else None
+        try:
+            with self.busy():
+                push = await self.compute_push(params, job)
+            push = structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
+            return await self._send(push, job, params)
+        finally:
+            if before is not None:
+                self.training = before
+
+    async def compute_push(self, params: Tensors, job: Job) -> Push:
+        """Return the result of a job that starts from `params`."""
+        if self.pushes == "gradient":
+            began_s = anyio.current_time()
+            gradient = await self.compute_gradient(params, job, job.clock)
+            await self.report(job.round, gradient.samples, gradient.loss, began_s)
+            return Push(values=gradient.values, buffers=gradient.buffers, samples=gradient.samples, loss=gradient.loss)
+        update = await self.train_model(params, job)
+        push = Push(values=update.params, samples=update.samples, loss=update.loss, metrics=update.metrics)
+        return push if self.pushes == "model" else await merging(self, params, _subtract, push, params)
+
+    async def compute_gradient(self, params: Tensors, job: Job, batch: int) -> learn.Gradient:
+        """Return the gradient of the batch with this index; the caller reports the samples."""
+        size = min(self._batch_size(job), max(1, len(self.data)))
+        lr = learn.lr_at(self.lr, job.round)
+        seed = self.seed("batches")
+        gradient = partial(learn.gradient_at, step=batch, batch_size=size, lr=lr, seed=seed, round=job.round)
+        compute = computation(gradient, self.model, self.data)
+        return await self.compute(compute, self.model, params, self.data, cost=rc.Batches(size, size))
+
+    async def train_model(self, params: Tensors, job: Job, data: learn.Dataset | None = None) -> learn.Update:
+        """Train for the job's steps or epochs, on `data` or else the local data, and report the samples."""
+        if self.keep_optimizer:
+            require_kept_optimizer(self.model)
+        began_s = anyio.current_time()
+        data = self.data if data is None else data
+        batch_size = self._batch_size(job)
+        epochs = job.epochs or self.epochs
+        steps = job.local_steps or (None if job.epochs else self.local_steps)
+        train = training(
+            self.model,
+            params,
+            data,
+            epochs=epochs,
+            steps=range(job.clock * steps, (job.clock + 1) * steps) if steps else None,
+            batch_size=batch_size,
+            lr=learn.lr_at(self.lr, job.round),
+            mu=self.mu,
+            seed=self.seed("batches") if steps else self.seed("fit", job.clock + 1),
+            round=job.round,
+            keep_optimizer=self.keep_optimizer,
+            memory=self.training.memory,
+        )
+        cost = steps * min(batch_size, len(data)) if steps else epochs * len(data)
+        found = await self.compute(train, cost=rc.Batches(cost, min(batch_size, len(data))))
+        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later jobs
+            self.training.memory = found.memory or None
+        update = found.update
+        await self.report(job.round, update.samples if steps else cost, update.loss, began_s, update.metrics)
+        return update
+
+    def personal(self, params: Tensors) -> Tensors:
+        return learn.personal(params, self.training.memory)
+
+    async def _pull(self, pulled: PulledModel | None, job: Job) -> Tensors | None:
+        """Return the server's model."""
+        return None if pulled is None else await self._decode_model(pulled)
+
+    async def _send(self, push: Push, job: Job, start: Tensors) -> Push:
+        """Return the push of a job that began at `start` as it is sent to the server."""
+        if self.upload_codec is None or not push.values:
+            return push
+        reference = self._choose_reference(job, start) if self.pushes == "model" else None
+        if self.pushes == "model" and reference is None:
+            problem = "encodes changes, and this job did not start from the server's model"
+            require_model_codec(self.upload_codec, "upload", problem)
+        push = structs.replace(push, values=push.values.of_spec(start.spec, "the pushed tensors"))
+        return await self._encode_push(push, job, "server", reference)
+
+    def _choose_reference(self, job: Job, start: Tensors) -> Tensors | None:
+        """Return the model whose difference from the pushed one is encoded; the server must know it too."""
+        return start if job.pull else None
+
+    async def _encode_push(self, push: Push, job: Job, to: str, pulled: Tensors | None = None) -> Push:
+        if self.upload_codec is None or not push.values:
+            return push
+        states, rng = self.training.codecs, self.rng(f"upload {to}", job.clock)
+        push, state = await merging(
+            self, push.values, encode_push, self.upload_codec, push, pulled, states.get(to), rng
+        )
+        if state is not None:
+            states[to] = state
+        return push
+
+    def _batch_size(self, job: Job) -> int:
+        return resolve_batch_size(self.data, job.batch_size or self.batch_size)
+
+
+def _subtract(push: Push, pulled: Tensors) -> Push:
+    """Turn the push of a model into that of its change, which is zero for all that is not trained."""
+    model = push.values.of_spec(pulled.spec, "the trained model")
+    buffers = model.only("statistics", "counter")
+    return structs.replace(push, values=model - pulled.replace(buffers), buffers=buffers)

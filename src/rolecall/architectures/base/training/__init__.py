@@ -1,0 +1,3 @@
+"""Local training and testing, and the roles that do it."""
+
+from __future__ import annotations

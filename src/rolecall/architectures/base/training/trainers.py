@@ -1,0 +1,344 @@
+"""Trainers: of models, of gradients, and by a plan."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import ClassVar, Literal
+
+import anyio
+import msgspec
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures.base.building.parameters import check_ranges, require_kept_optimizer
+from rolecall.architectures.base.tolerance import merging
+from rolecall.core.tensors import Tensors
+from rolecall.learn.metrics import numbers
+from rolecall.learn.model import computation, resolve_batch_size, training
+
+__all__ = (
+    "ContinuousTrainer", "GradientTrainer", "LayeredPlannedTrainer", "Learner", "LocalTester", "PlannedTrainer",
+    "Trainer", "TrainingReport", "Worker", "WorkerStatus",
+)  # fmt: skip
+
+
+class TrainingReport(msgspec.Struct, frozen=True):
+    """One training job: its round, the number of samples, their mean loss, and its duration on the role's clock.
+
+    The loss is None if it was not measured.
+    """
+
+    round: int
+    samples: int
+    loss: float | None
+    seconds: float
+    layer: int = 0
+
+
+class WorkerStatus(msgspec.Struct, frozen=True):
+    """A worker's status: how many jobs it has completed, and how long the current one has been running."""
+
+    done: int = 0
+    working_s: float | None = None
+
+
+class Worker(rc.Role):
+    """Base class of roles that train: they report their work and whether they are busy.
+
+    An application continues when a worker is lost; roles that call it get the error.
+    """
+
+    on_failure: ClassVar[Literal["fail", "continue", "resign", "rerun", "reassign"]] = "continue"
+    trained = rc.Topic(TrainingReport)
+    layer = 0
+    _done = 0
+    _since: float | None = None
+
+    @rc.service(concurrent=True)
+    async def pulse(self) -> WorkerStatus:
+        """Return the worker's status immediately, even while it is busy."""
+        since = self._since
+        return WorkerStatus(self._done, None if since is None else anyio.current_time() - since)
+
+    @contextmanager
+    def busy(self) -> Generator[None]:
+        """Mark the worker as busy for `pulse`, and count the job when it completes."""
+        self._since = anyio.current_time()
+        try:
+            yield
+            self._done += 1
+        finally:
+            self._since = None
+
+    async def report(
+        self, round: int, samples: int, loss: float | None, began_s: float, metrics: Mapping[str, float] | None = None
+    ) -> None:
+        """Log the samples as the metric `trained`, and publish a report to the topic of that name.
+
+        The role also logs this client's own loss and metrics, as `train_loss` and so on.
+        """
+        measured = {**(metrics or {}), **({} if loss is None else {"loss": loss})}
+        self.log(**{f"train_{name}": value for name, value in measured.items()}, round=round, trained=samples)
+        seconds = anyio.current_time() - began_s
+        await self.trained.emit(TrainingReport(round, samples, loss, seconds, self.layer))
+
+
+class Learner(Worker):
+    """Base class of roles that train a model and return an update: trainers, and aggregators with learners below."""
+
+    @rc.task
+    @abstractmethod
+    async def train(self, params: Tensors, round: int) -> learn.Update: ...
+
+
+class LocalTester(rc.Role):
+    """Tests models on the part of the local data that is held out of training; see `rolecall.learn.hold_out`."""
+
+    model: learn.Scorable = rc.element()
+    data: learn.Dataset = rc.element()
+
+    @rc.service(concurrent=True)
+    async def has_held_out(self) -> bool:
+        """Return whether a part of the local data is held out."""
+        return getattr(self.data, "held_out", None) is not None
+
+    @rc.service
+    async def evaluate(self, params: Tensors, round: int) -> learn.Score:
+        """Test the model of a round, with the client's personal layers, on the held-out data, and log the score.
+
+        Raises `ElementError` if no data is held out.
+        """
+        held_out: learn.Dataset | None = getattr(self.data, "held_out", None)
+        if held_out is None:
+            hint = "Add `initialize: rolecall.learn:hold_out` to the element, which holds out a fifth"
+            raise rc.errors.ElementError(self.id, "data", "no part of it is held out to test a model on", hint=hint)
+        if not len(held_out):  # of a single sample
+            return learn.Score(accuracy=0.0, loss=0.0, samples=0)
+        evaluate = computation(self.model.evaluate, self.model, held_out)
+        score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
+        self.log(**{f"client_{name}": value for name, value in numbers(score).items()}, round=round)
+        return score
+
+    def personal(self, params: Tensors) -> Tensors:
+        """Return the model of this client: `params` with its personal layers, if it has any."""
+        return params
+
+
+class TrainerState(msgspec.Struct):
+    """What the training of a client remembers of its earlier rounds; `params` says that it is no model."""
+
+    params: None = None
+    memory: Tensors | None = None
+
+
+class Trainer(Learner, LocalTester):
+    """Trains a model on the local data; `epochs`, `batch_size` and `lr` apply unless a call overrides them.
+
+    The optimizer is reset in each round, unless `keep_optimizer` is set.
+    """
+
+    model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
+    training = rc.State(TrainerState)
+    activate_on_call: ClassVar[bool] = True
+    mu = 0.0
+    control: Tensors | None = None
+    round = 1
+    """The current round."""
+    steps_made: int | None = None
+    """The number of steps in the last training call, or None if the model does not count them."""
+
+    def __init__(
+        self,
+        epochs: int = 1,
+        batch_size: int = learn.DEFAULT_BATCH_SIZE,
+        lr: learn.LearningRate = 0.1,
+        keep_optimizer: bool = False,
+    ) -> None:
+        check_ranges(self, epochs=epochs, batch_size=batch_size, lr=lr)
+        self.epochs, self.batch_size, self.lr, self.keep_optimizer = epochs, batch_size, lr, keep_optimizer
+
+    @rc.task
+    async def train(self, params: Tensors, round: int) -> learn.Update:
+        lr = learn.lr_at(self.lr, round)
+        return await self.train_as(params, round, learn.PlanStep(self.epochs, self.batch_size, lr))
+
+    @rc.task
+    async def train_as(self, params: Tensors, round: int, step: learn.PlanStep) -> learn.Update:
+        """Train with the settings of `step`."""
+        began_s, samples = anyio.current_time(), step.epochs * len(self.data)
+        with self.busy():
+            self.round = round
+            update = await self.fitted(params, self._complete_step(step), seed=self.seed("fit", round))
+        await self.report(round, samples, update.loss, began_s, update.metrics)
+        return update
+
+    def _complete_step(self, step: learn.PlanStep) -> learn.PlanStep:
+        """Return the step with the settings that it leaves to the trainer or to a `DataLoader`."""
+        batch_size = self.batch_size if "batch_size" in step.inherits else step.batch_size
+        lr = learn.lr_at(self.lr, self.round) if "lr" in step.inherits else step.lr
+        return msgspec.structs.replace(step, batch_size=resolve_batch_size(self.data, batch_size), lr=lr, inherits=())
+
+    def personal(self, params: Tensors) -> Tensors:
+        return learn.personal(params, self.training.memory)
+
+    async def fitted(self, params: Tensors, step: learn.PlanStep, seed: int) -> learn.Update:
+        """Train once, in a worker thread. Variants override this method."""
+        if self.keep_optimizer:
+            require_kept_optimizer(self.model)
+        batch_size = resolve_batch_size(self.data, step.batch_size)
+        train = training(
+            self.model,
+            params,
+            self.data,
+            epochs=step.epochs,
+            batch_size=batch_size,
+            lr=step.lr,
+            mu=self.mu,
+            seed=seed,
+            round=self.round,
+            keep_optimizer=self.keep_optimizer,
+            memory=self.training.memory,
+            control=self.control,
+        )
+        cost = rc.Batches(step.epochs * len(self.data), min(batch_size, len(self.data)))
+        found = await self.compute(train, cost=cost)
+        self.steps_made = found.steps
+        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
+            self.training.memory = found.memory or None
+        return found.update
+
+
+# ----------------------------------------------------------------------------------------------------------- gradients
+
+
+class GradientTrainer(Worker):
+    """Computes the gradient of one batch of local data per round; the batches of an epoch do not overlap.
+
+    Args:
+        batch_size: the number of samples per batch; None for all.
+        lr: the learning rate of the role that applies the gradients, for models with a custom training function.
+    """
+
+    model: learn.Differentiable = rc.element()
+    data: learn.Dataset = rc.element()
+    computed = rc.Topic(learn.Gradient)
+    activate_on_call: ClassVar[bool] = True
+
+    def __init__(self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1) -> None:
+        check_ranges(self, batch_size=batch_size, lr=lr)
+        self.batch_size, self.lr = batch_size, lr
+
+    @rc.task
+    async def gradient(self, params: Tensors, round: int) -> learn.Gradient:
+        """Return the mean gradient at `params` of batch number `round` (from 1)."""
+        began_s = anyio.current_time()
+        with self.busy():
+            found = await self.batch(params, round - 1)
+        await self.computed.emit(found)
+        await self.report(round, found.samples, found.loss, began_s)
+        return found
+
+    async def batch(self, params: Tensors, step: int) -> learn.Gradient:
+        """Compute the gradient of batch number `step` (from 0) in a worker thread."""
+        all_there_are = max(1, len(self.data))
+        size = (
+            all_there_are
+            if self.batch_size is None
+            else min(resolve_batch_size(self.data, self.batch_size), all_there_are)
+        )
+        lr, seed = learn.lr_at(self.lr, step + 1), self.seed("batches")
+        gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=seed, round=step + 1)
+        compute = computation(gradient, self.model, self.data)
+        return await self.compute(compute, self.model, params, self.data, cost=rc.Batches(size, size))
+
+
+class ContinuousTrainer(GradientTrainer):
+    """Accumulates the mean gradient over batches until `finish` is called.
+
+    Reports the number of samples processed, both as the task's progress and on a topic.
+    """
+
+    progressed = rc.Topic(int)
+
+    def __init__(
+        self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1, most: int | None = None
+    ) -> None:
+        """Finish automatically after `most` samples, if given."""
+        super().__init__(batch_size, lr)
+        self.most = most
+        self._steps, self._finish = 0, False
+
+    def snapshot(self) -> int:
+        return self._steps
+
+    def restore(self, snapshot: int) -> None:
+        self._steps = snapshot
+
+    @rc.task(progress=int)
+    async def accumulate(self, params: Tensors, round: int) -> learn.Gradient:
+        """Return the mean gradient at `params` of the batches read until `finish` is called (at least one)."""
+        began_s, self._finish = anyio.current_time(), False
+        with self.busy():
+            mean = await self._next(params)
+            while not self._finish and (self.most is None or mean.samples < self.most):
+                mean = await merging(self, params, learn.mean_gradient, [mean, await self._next(params)])
+                rc.progress(mean.samples)
+                await self.progressed.emit(mean.samples)
+        await self.report(round, mean.samples, mean.loss, began_s)
+        return mean
+
+    @rc.service
+    async def finish(self) -> None:
+        """End the running `accumulate` after its current batch."""
+        self._finish = True
+
+    async def _next(self, params: Tensors) -> learn.Gradient:
+        self._steps += 1
+        return await self.batch(params, self._steps - 1)
+
+
+# ------------------------------------------------------------------------------------------------------------- planned
+
+
+class PlannedTrainer(Trainer):
+    """Asks its plan for the settings of each step of a round, and passes it the results of the previous steps.
+
+    The optimizer is reset at every step, unless `keep_optimizer` is set. If the plan ends a round before its first
+    step, the plan is finished and the call is refused.
+    """
+
+    plan: learn.TrainingPlan = rc.element(default=learn.FixedPlan)
+
+    def __init__(self, keep_optimizer: bool = False) -> None:
+        super().__init__(keep_optimizer=keep_optimizer)
+
+    @rc.task
+    async def train(self, params: Tensors, round: int) -> learn.Update:
+        began_s = anyio.current_time()
+        results: list[learn.StepResult] = []
+        update: learn.Update | None = None
+        self.round = round
+        with self.busy():
+            while (step := self.plan.next(round, results)) is not None:
+                purpose = "fit" if not results else f"fit {len(results)}"
+                update = await self.fitted(params, self._complete_step(step), seed=self.seed(purpose, round))
+                params = update.params
+                loss = math.nan if update.loss is None else update.loss
+                results.append(learn.StepResult(loss, step.epochs * len(self.data)))
+        if update is None:
+            raise rc.Refused(f"{self.id} reached the end of its training plan before round {round}.")
+        samples = sum(result.samples for result in results)
+        await self.report(round, samples, update.loss, began_s, update.metrics)
+        return update
+
+
+class LayeredPlannedTrainer(PlannedTrainer):
+    """A planned trainer that reports its layer in a tree, for nodes that host several roles of the tree."""
+
+    def __init__(self, layer: int = 0, keep_optimizer: bool = False) -> None:
+        super().__init__(keep_optimizer)
+        self.layer = layer
