@@ -14,12 +14,16 @@ from typing import Any, Unpack, cast
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.building.architecture import role_class
+from rolecall.architectures.base.building.elements import AnyData, AnyModel
+from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.workloads import AnyData, AnyModel, role_class
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, refer_to_graph
 from rolecall.architectures.base.peers.exchange import take_now
+from rolecall.architectures.base.peers.family import peers_app, refer_to_training
 from rolecall.architectures.base.peers.graphs import GraphPeer
-from rolecall.architectures.base.peers.peer import Common, PeerState, carried, peers_app, refer_to_training
+from rolecall.architectures.base.peers.peer import carried
+from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.peers.sharing import AnySharing, SharingPeer, refer_to_sharing
 from rolecall.architectures.base.privacy.building import AnySecure, with_secure_mixing
 from rolecall.architectures.base.privacy.secure_peers import NeighbourSummation

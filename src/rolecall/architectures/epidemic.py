@@ -15,10 +15,11 @@ import anyio
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.building.elements import AnyData, AnyModel
+from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
-from rolecall.architectures.base.building.workloads import AnyData, AnyModel
 from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, name_members
-from rolecall.architectures.base.peers.peer import Common, peers_app, refer_to_training
+from rolecall.architectures.base.peers.family import peers_app, refer_to_training
 from rolecall.architectures.base.peers.sharing import AnySharing, refer_to_sharing
 from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.dpsgd import AdaptThenCombine

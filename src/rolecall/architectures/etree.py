@@ -14,41 +14,34 @@ from typing import Any, Unpack
 
 import msgspec
 import numpy as np
+from msgspec import UNSET
 
 import rolecall as rc
+from rolecall.architectures import keywords
 from rolecall.architectures.base import (
     DataReporter,
-    EarlyStopper,
     LayeredCollectiveAggregator,
-    LeafTester,
     Learner,
     Organizer,
     RoundCoordinator,
     Trainer,
 )
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
-from rolecall.architectures.base.building.workloads import (
-    AnyData,
-    AnyModel,
-    Federated,
-    coordinator,
-    federated_data,
-    model_element,
-    refer_to_batch_size,
-    with_early_stopping,
-    with_roles,
-    with_test_limits,
-    with_validation,
-)
-from rolecall.architectures.base.rounds.compression import AnyCodec, CompressingClient, CompressingRelay, with_codecs
-from rolecall.architectures.base.rounds.min_clients import LeafMinimumGuard, with_min_clients
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.architecture import Architecture, Build
+from rolecall.architectures.base.building.common import CommonSettings, finish
+from rolecall.architectures.base.building.elements import AnyData, AnyModel, prepare_workload
+from rolecall.architectures.base.rounds.compression import Codecs, CompressingClient, CompressingRelay, with_codecs
+from rolecall.architectures.base.rounds.family import make_coordinator, make_trainer
+from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.rounds.trees import TreeKeeper, derive_deadline
 from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE
 
 __all__ = ("Adopted", "Cluster", "ETreeCoordinator", "Relocated", "Reorganized", "app", "tree")
+
+_ORGANIZE_EVERY = rc.option(5, "the rounds after which an organizer rebuilds the lowest layer", minimum=1)
 
 
 class Adopted(msgspec.Struct):
@@ -82,17 +75,17 @@ class Cluster(LayeredCollectiveAggregator):
 
 
 class ETreeCoordinator(RoundCoordinator, TreeKeeper):
-    """Runs the rounds of the tree's root; the children of a lost cluster are adopted by other clusters.
-
-    The other options are for extensions: `cluster` holds the options of the clusters that they assign.
-    """
+    """Runs the rounds of the tree's root; the children of a lost cluster are adopted by other clusters."""
 
     root: Cluster = rc.one()
 
-    def __init__(self, rounds: int = 20, organize_every: int = 5, cluster: Mapping[str, Any] | None = None) -> None:
-        super().__init__(rounds)
-        check_ranges(self, organize_every=organize_every)
-        self.organize_every, self.cluster = organize_every, cluster or {"steps": 2}
+    rounds: int = 20
+    organize_every: int = _ORGANIZE_EVERY
+    cluster: Mapping[str, Any] | None = rc.option(None, "the options of the clusters that extensions assign")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.cluster = self.cluster or {"steps": 2}
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         await self.before_round(round)
@@ -149,7 +142,7 @@ class Relocated(Reorganized):
         before = self.clusters.ids
         for cluster, children in wanted.items():
             if cluster not in before:
-                spec = rc.RoleSpec("rolecall.architectures.etree:Cluster", self.cluster)
+                spec = rc.RoleSpec("rolecall.architectures.etree:Cluster", self.cluster or {})
                 everybody = sorted({f"*/{child.name}" for child in children})
                 await self.node(cluster).assign(spec, cluster.name, {"children": everybody})
             await self.clusters[cluster].adopt(children)
@@ -163,69 +156,45 @@ class Relocated(Reorganized):
         return self.nodes[rc.RoleId(f"{role.home}/node")]
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    clusters: Sequence[int] = (2,),
-    steps: Sequence[int] = (2,),
-    organize_every: int | None = None,
-    relocate: bool = False,
-    epochs: int = 1,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    nodes: int | None = None,
-    upload: AnyCodec | None = None,
-    download: AnyCodec | None = None,
-    **common: Unpack[Federated],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data, with the options of `fedavg.app` and 20 rounds by
-    default.
+class Layers(Configurable):
+    """The shape of the tree."""
 
-    Args:
-        data: one dataset per node; or a single dataset, or its name, which `partition` splits among `nodes` (10 by
-            default).
-        clusters: the number of clusters in each layer below the root: (2,) gives two levels, (4, 2) three.
-        steps: for each of these layers, how often a cluster averages per aggregation of the layer above.
-        organize_every: the number of rounds after which an organizer rebuilds the lowest layer.
-        relocate: then also move each cluster to a device of its new group; only for two-level trees.
-        common: `quorum` is how many of its children a cluster needs in a round, and `deadline_s` how long a cluster of
-            the lowest layer waits for its leaves; the deadlines of higher layers are derived from it.
-    """
-    organized, top = organize_every is not None, len(clusters) + 1
+    clusters: Sequence[int] = rc.option((2,), "the clusters in each layer below the root: (4, 2) gives three levels")
+    steps: Sequence[int] = rc.option(
+        (2,), "for each of these layers, how often a cluster averages per aggregation of the layer above", minimum=1
+    )
+    relocate: bool = rc.option(False, "with `organize_every`, move each cluster to a device of its new group")
+    organize_every: int | None = with_default(_ORGANIZE_EVERY, None)
+    nodes: int | None = options.NODES
+
+
+def _assemble(build: Build) -> rc.App:
+    clusters, steps, relocate = build["clusters"], build["steps"], build["relocate"]
+    organized, top = build["organize_every"] is not None, len(clusters) + 1
     if len(steps) != len(clusters):
         raise ConfigError("etree", f"steps={(*steps,)} for clusters={(*clusters,)}", hint="Give steps for each layer")
     if relocate and (not organized or top != 2):
         raise ConfigError("etree", "relocate=True", hint="It needs organize_every and a tree of two levels")
-    if relocate and common.get("aggregator") is not None:
+    if relocate and build["aggregator"] is not None:
         problem = "relocate=True creates new clusters of the class Cluster, so aggregator= would have no effect"
         raise ConfigError("etree", problem, hint="Remove one of these options")
-    if relocate and (upload is not None or download is not None):
+    if relocate and (build["upload"] is not None or build["download"] is not None):
         problem = "relocate=True creates new clusters without codecs, so upload= and download= would have no effect"
         raise ConfigError("etree", problem, hint="Remove one of these options")
-    for count in steps:
-        check_ranges("etree", steps=count)
-    parameters = BuilderParameters("etree", rounds=20, lr=0.1, quorum=0.5, deadline_s=None)
-    share, count, tested = federated_data(model, data, nodes, common, parameters)
-    limits = parameters.refer_to(common, "quorum", "deadline_s")
+    workload = prepare_workload(build)
+    count, limits = workload.clients, build.refer("quorum", "deadline_s")
     lowest = {"steps": (*steps, 1)[0], **limits}
     extensions: list[type[rc.Role]] = [Relocated if relocate else Reorganized] if organized else []
     extensions.append(TreeKeeper)  # so that a user's class of coordinator takes its relationships too
-    own = parameters.refer_to(common, "rounds") | {"cluster": lowest}
-    own |= parameters.refer(organize_every=organize_every) if organized else {}
-    training = parameters.refer(epochs=epochs) | refer_to_batch_size(batch_size, share, parameters)
-    training |= parameters.refer_to(common, "lr")
-    leaf = rc.RoleSpec(Trainer, training, {"model": model_element(model), "data": share}, [DataReporter])
-    first = coordinator(ETreeCoordinator, own, model, tested, tester=LeafTester, extensions=extensions)
-    first = with_test_limits(with_validation(first, share, common, in_tree=True), limits)
 
     def wait_for_layer(layer: int) -> dict[str, rc.ElementSpec]:
-        options = {"deadline_s": limits["deadline_s"], "steps": [*steps, 1][:layer]}
-        return {"head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=options)}
+        wait = {"deadline_s": limits["deadline_s"], "steps": [*steps, 1][:layer]}
+        return {"head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=wait)}
 
     keeping = wait_for_layer(top) | {"head_count": rc.ElementSpec(value=int(sum(clusters)) + 1)}
-    first = msgspec.structs.replace(first, elements={**first.elements, **keeping})
-    first = with_min_clients(first, common, count, parameters, LeafMinimumGuard)
-    first = with_early_stopping(first, EarlyStopper, common, parameters)
+    idle = [] if organized else ["organize_every"]
+    first = make_coordinator(build, workload, keeping, extensions, in_tree=True, without=idle, cluster=lowest)
+    leaf = msgspec.structs.replace(make_trainer(build, workload, first), extensions=[DataReporter])
     roles = {f"node[1-{count}]": {"leaf": leaf}, "node1": {"coordinator": first}}
     below = {"root": f"node1/cluster{top}", "heads": "node*/cluster*", "leaves": "node*/leaf"}
     relationships: dict[str, dict[str, Any]] = {"node1/coordinator": below}
@@ -242,17 +211,34 @@ def app(
         _organize(relationships, relocate)
     app = rc.App(
         name="etree",
-        parameters=parameters.values,
         nodes={f"node[1-{count}]": rc.NodeSpec()},
         roles=roles,
         relationships=relationships,
         start="node1/coordinator.run",
         model="node1/coordinator",
-        seed=common.get("seed"),
     )
-    places = {"trainer": "node*/leaf", "aggregator": "node*/cluster*", "selector": "node*/selector"}
-    app = with_roles(app, common, defaults=parameters.defaults, **places)
-    return with_codecs(app, upload, download, extensions={"leaf": CompressingClient, "cluster": CompressingRelay})
+    app = finish(build, app, coordinator="node1/coordinator", trainer="node*/leaf", aggregator="node*/cluster*")
+    extended = {"leaf": CompressingClient, "cluster": CompressingRelay}
+    return with_codecs(app, build["upload"], build["download"], extensions=extended)
+
+
+ETREE = Architecture(
+    "etree",
+    _assemble,
+    {"coordinator": ETreeCoordinator, "trainer": Trainer, "aggregator": Cluster},
+    settings=(CommonSettings, MinimumSettings, Codecs, Layers),
+    fixed={"cluster": UNSET, "layer": UNSET},
+)
+
+
+@ETREE.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.ETree]) -> rc.App:
+    """Build an application for `rc.run` from a model and data, as `fedavg.app` does.
+
+    `quorum` is how many of its children a cluster needs in a round, and `deadline_s` how long a cluster of the lowest
+    layer waits for its leaves; the deadlines of higher layers are derived from it.
+    """
+    return ETREE.build(model, data, given)
 
 
 def _organize(relationships: dict[str, dict[str, Any]], relocate: bool) -> None:

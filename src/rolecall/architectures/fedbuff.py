@@ -13,16 +13,15 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.ranges import check_positive
-from rolecall.architectures.base.building.workloads import AnyData, AnyModel, server_optimizer
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.elements import AnyData, AnyModel
+from rolecall.architectures.base.rounds.family import Aggregation
 from rolecall.architectures.base.server.clocks import Clocks
-from rolecall.architectures.base.server.family import ServerSettings, choose_job_length, parameter_server_app
 from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.base.tolerance import merging
-from rolecall.architectures.fedasync import DiscountingServer, check_staleness, refuse_fraction
+from rolecall.architectures.fedasync import FEDASYNC, DiscountingServer
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, OptimizerState, ServerOptimizer
-from rolecall.learn.merging import DISCOUNT_A, DISCOUNT_B
+from rolecall.learn import OptimizerState, ServerOptimizer
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("FedBuffServer", "app")
@@ -50,25 +49,9 @@ class FedBuffServer(DiscountingServer):
     optimizer: ServerOptimizer | None = rc.element(optional=True)
     buffer = rc.State(UpdateBuffer)
 
-    def __init__(
-        self,
-        rounds: int,
-        quorum: int | float = 0.5,
-        deadline_s: float | None = None,
-        discount: str = "polynomial",
-        discount_a: float = DISCOUNT_A,
-        discount_b: int = DISCOUNT_B,
-        max_staleness: int | None = None,
-        concurrency: int | None = None,
-        buffer_size: int = 10,
-        server_lr: float = 1.0,
-        distinct: bool = False,
-    ) -> None:
-        super().__init__(rounds, quorum, deadline_s, discount, discount_a, discount_b, max_staleness, concurrency)
-        check_positive(type(self).__name__, buffer_size=buffer_size, server_lr=server_lr)
-        self.buffer_size = buffer_size
-        self.server_lr = server_lr
-        self.distinct = distinct
+    buffer_size: int = rc.option(10, "K, the number of updates in one step of the server", minimum=1)
+    server_lr: float = rc.option(1.0, "the learning rate of that step", above=0)
+    distinct: bool = rc.option(False, "a client whose update is in the buffer waits, so a step has K different clients")
 
     async def _prepare(self) -> None:
         await super()._prepare()
@@ -120,51 +103,18 @@ def _add(buffer: UpdateBuffer, sender: rc.RoleId, update: Push, weight: float) -
     return UpdateBuffer((*buffer.senders, sender), Tensors({"total": total}), statistics, buffer.optimizer)
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    buffer_size: int = 10,
-    server_lr: float = 1.0,
-    optimizer: ServerOptimizer | None = None,
-    distinct: bool = False,
-    discount: str = "polynomial",
-    discount_a: float = DISCOUNT_A,
-    discount_b: int = DISCOUNT_B,
-    max_staleness: int | None = None,
-    concurrency: int | None = None,
-    epochs: int = 1,
-    local_steps: int | None = None,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    keep_optimizer: bool = False,
-    **common: Unpack[ServerSettings],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data. A round is as many updates as there are clients.
+FEDBUFF = FEDASYNC.variant(
+    "fedbuff",
+    coordinator=FedBuffServer,
+    settings=[Aggregation],
+    defaults={"mu": 0.0},
+    fixed={"pushes": "change"},
+    refuses={"rule": "its buffer keeps only the sum of the updates. Use fedavg"},
+    on_request=["mu"],
+)
 
-    Args:
-        model, data, epochs, batch_size, keep_optimizer, common: as for `fedavg.app`.
-        local_steps: the number of batches in a client's job, instead of `epochs`.
-        buffer_size: K, the number of updates in one step of the server.
-        server_lr: the learning rate of that step.
-        optimizer: a server optimizer such as `FedAdam()`; by default the step is added to the model.
-        distinct: a client whose update is in the buffer waits for the step, so that a step has K different clients.
-            With fewer than K clients, K is the number of clients.
-        discount, discount_a, discount_b, max_staleness, concurrency: see `fedasync.DiscountingServer`.
-    """
-    refuse_fraction("fedbuff", common)
-    staleness = check_staleness("fedbuff", discount, discount_a, discount_b, max_staleness, concurrency)
-    check_positive("fedbuff", buffer_size=buffer_size, server_lr=server_lr)
-    server = {"buffer_size": buffer_size, "server_lr": server_lr, "distinct": distinct, **staleness}
-    return parameter_server_app(
-        "fedbuff",
-        FedBuffServer,
-        model,
-        data,
-        common,
-        server_options=server,
-        server_elements={} if optimizer is None else {"optimizer": rc.ElementSpec(value=server_optimizer(optimizer))},
-        worker_options={**choose_job_length("fedbuff", epochs, local_steps), "keep_optimizer": keep_optimizer},
-        pushes="change",
-        batch_size=batch_size,
-        defaults={"rounds": 30},
-    )
+
+@FEDBUFF.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.FedBuff]) -> rc.App:
+    """Build an application from a model and data, as `fedavg.app` does. A round is as many updates as clients."""
+    return FEDBUFF.build(model, data, given)

@@ -10,19 +10,11 @@ from __future__ import annotations
 from typing import Unpack
 
 import rolecall as rc
-from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer, RandomSelector
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.workloads import (
-    AnyData,
-    AnyModel,
-    Federated,
-    coordinator,
-    federated_data,
-    federation,
-    model_element,
-    refer_to_batch_size,
-)
-from rolecall.architectures.base.rounds.compression import AnyCodec, with_codecs
+from rolecall.architectures import keywords
+from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.elements import AnyData, AnyModel, model_element
+from rolecall.architectures.base.rounds.family import ROUNDS, assemble_rounds
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, ask_optional, overrides
 from rolecall.core.tensors import Tensors
 from rolecall.learn import FULL_BATCH_SIZE, Gradient
@@ -60,32 +52,26 @@ class GradientCoordinator(ClientCoordinator[Gradient]):
         return params
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    fraction: float = 1.0,
-    batch_size: int | None = FULL_BATCH_SIZE,
-    upload: AnyCodec | None = None,
-    download: AnyCodec | None = None,
-    **common: Unpack[Federated],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data, with the options of `fedavg.app` and 100 rounds by
-    default.
+def _assemble(build: Build) -> rc.App:
+    return assemble_rounds(build, {"model": model_element(build.model)})
+
+
+FEDSGD = ROUNDS.variant(
+    "fedsgd",
+    _assemble,
+    coordinator=GradientCoordinator,
+    trainer=GradientTrainer,
+    aggregator=GradientAggregator,
+    defaults={"rounds": 100, "batch_size": FULL_BATCH_SIZE},
+    refuses=dict.fromkeys(("rule", "optimizer", "secure", "privacy"), "its clients send gradients. Use fedavg"),
+)
+
+
+@FEDSGD.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.FedSGD]) -> rc.App:
+    """Build an application for `rc.run` from a model and data, as `fedavg.app` does.
 
     `batch_size` is the number of samples per gradient, or None for all of a client's data. It defaults to that of the
     `DataLoader` that provides the data, or else to all data. `lr` is the server's learning rate.
     """
-    parameters = BuilderParameters("fedsgd", rounds=100, lr=0.1, quorum=0.5, deadline_s=None)
-    share, count, tested = federated_data(model, data, None, common, parameters)
-    own = parameters.refer_to(common, "rounds", "quorum", "deadline_s")
-    lr = parameters.refer_to(common, "lr")
-    server = {
-        "coordinator": coordinator(GradientCoordinator, own, model, tested),
-        "selector": rc.RoleSpec(RandomSelector, parameters.refer(fraction=fraction)),
-        "aggregator": rc.RoleSpec(GradientAggregator, lr, {"model": model_element(model)}),
-    }
-    elements = {"model": model_element(model), "data": share}
-    trainer = rc.RoleSpec(GradientTrainer, refer_to_batch_size(batch_size, share, parameters) | lr, elements)
-    plain = federation("fedsgd", server, trainer, count, common.get("rounds", 100), common, parameters)
-    return with_codecs(plain, upload, download)
+    return FEDSGD.build(model, data, given)

@@ -9,53 +9,31 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import Unpack
+from typing import Any, Unpack
 
 import anyio
-from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base import (
-    CollectiveAggregator,
-    Coordinator,
-    EarlyStopper,
-    GradientTrainer,
-    LeafTester,
-    Learner,
-    LocalTester,
-    RandomSelector,
-    RoundCoordinator,
-    TrainingReport,
-)
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
-from rolecall.architectures.base.building.workloads import (
-    AnyData,
-    AnyModel,
-    Federated,
-    clients_test,
-    coordinator,
-    federated_data,
-    model_element,
-    refer_to_batch_size,
-    with_early_stopping,
-    with_roles,
-    with_test_limits,
-    with_validation,
-)
+from rolecall.architectures import keywords
+from rolecall.architectures.base import GradientTrainer, Learner, RoundCoordinator, TrainingReport
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.common import finish
+from rolecall.architectures.base.building.elements import AnyData, AnyModel, prepare_workload
 from rolecall.architectures.base.rounds.aggregators import STEP_HOOKS, GradientStepper
 from rolecall.architectures.base.rounds.compression import (
-    AnyCodec,
     CompressingClient,
     CompressingRelay,
     CompressingServer,
     with_codecs,
 )
-from rolecall.architectures.base.rounds.min_clients import LeafMinimumGuard, with_min_clients
+from rolecall.architectures.base.rounds.family import ROUNDS, aggregation_elements, make_coordinator, make_trainer
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, Gradient, LearningRate, Update, WeightedMean, lr_at
+from rolecall.learn import Gradient, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
 
 __all__ = ("Cell", "CellKeeper", "CompressingCell", "app", "divided", "lr_of_step")
@@ -69,11 +47,10 @@ class Cell(Learner, TreeHead, GradientStepper):
 
     devices: rc.Group[GradientTrainer] = rc.many()
 
-    def __init__(
-        self, steps: int = 4, lr: LearningRate = 0.1, quorum: int | float = 0.5, deadline_s: float | None = None
-    ) -> None:
-        check_ranges(self, steps=steps, lr=lr, quorum=quorum, deadline_s=deadline_s)
-        self.steps, self.lr, self.quorum, self.deadline_s = steps, lr, quorum, deadline_s
+    steps: int = rc.option(4, "the steps in a cell between two global averages, the paper's H", minimum=1)
+    lr: LearningRate = options.LR
+    quorum: int | float = options.QUORUM
+    deadline_s: float | None = options.DEADLINE_S
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> Update:
@@ -117,77 +94,72 @@ class CompressingCell(CompressingRelay):
     compressing_clients: rc.Group[CompressingClient] = rc.many("devices")
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    cells: int = 2,
-    steps: int = 4,
-    batch_size: int | None = DEFAULT_BATCH_SIZE,
-    upload: AnyCodec | None = None,
-    download: AnyCodec | None = None,
-    **common: Unpack[Federated],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data, with the options of `fedavg.app` and 50 rounds by
-    default.
+class Cells(Configurable):
+    """The shape of the hierarchy."""
 
-    The clients are split into `cells` cells, in order and as evenly as possible. `steps` is the number of steps in a
-    cell between two global averages (the paper's H). `batch_size` is the number of samples per gradient, or None for
-    all of a device's data. `quorum` applies both to the devices in a cell's step and to the cells in a round.
-    `deadline_s` is how long a step waits for the devices, or None for no limit; the deadline for a cell is derived from
-    it.
-    """
-    parameters = BuilderParameters("hfl", rounds=50, lr=0.1, quorum=0.5, deadline_s=None)
-    share, count, tested = federated_data(model, data, None, common, parameters)
-    limits = parameters.refer_to(common, "quorum", "deadline_s")
-    first = coordinator(Coordinator, parameters.refer_to(common, "rounds", "quorum"), model, tested, tester=LeafTester)
-    first = with_test_limits(with_validation(first, share, common, in_tree=True), limits)
-    own = parameters.refer_to(common, "lr") | limits
-    training = refer_to_batch_size(batch_size, share, parameters) | {"lr": own["lr"]}
-    if callable(
-        lr := common.get("lr")
-    ):  # the schedule of the devices is made for this number of steps, so it is no parameter
-        training["lr"] = partial(lr_of_step, lr, steps)
-        own["steps"] = steps
-    else:
-        own |= parameters.refer(steps=steps)
-    deadline = rc.ElementSpec(
-        factory=derive_deadline, options={"deadline_s": own["deadline_s"], "steps": [own["steps"]]}
-    )
-    keeping = {"head_deadline_s": deadline, "head_count": rc.ElementSpec(value=int(cells))}
-    first = structs.replace(first, elements={**first.elements, **keeping}, extensions=[*first.extensions, CellKeeper])
-    first = with_min_clients(first, common, count, parameters, LeafMinimumGuard)
+    cells: int = rc.option(2, "the number of cells, among which the clients are divided in order")
+
+
+def _assemble(build: Build) -> rc.App:
+    workload, cells = prepare_workload(build), build["cells"]
+    of_cells, of_devices = dict[str, Any](), dict[str, Any]()
+    if callable(build["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
+        of_cells, of_devices = {"steps": build["steps"]}, {"lr": partial(lr_of_step, build["lr"], build["steps"])}
+    cell = build.role("cell", {"model": workload.model}, **of_cells)
+    wait = {"deadline_s": cell.options["deadline_s"], "steps": [cell.options["steps"]]}
+    keeping = {
+        "head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=wait),
+        "head_count": rc.ElementSpec(value=int(cells)),
+    }
+    first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True, without=["deadline_s"])
     equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
-    macro = {
-        "coordinator": with_early_stopping(first, EarlyStopper, common, parameters),
-        "selector": rc.RoleSpec(RandomSelector),
-        "aggregator": rc.RoleSpec(CollectiveAggregator, elements={"rule": equal}),
-    }
-    elements = {"model": model_element(model), "data": share}
-    device = rc.RoleSpec(GradientTrainer, training, elements, [LocalTester] if clients_test(first) else [])
+    aggregator = build.role("aggregator", {"rule": equal, **aggregation_elements(build)})
+    devices = f"device[1-{workload.clients}]"
     members = {
-        f"cell{number}": {"devices": f"device[{first}-{last}]/trainer"}
-        for number, (first, last) in enumerate(divided(count, cells), 1)
+        f"cell{number}": {"devices": f"device[{low}-{high}]/trainer"}
+        for number, (low, high) in enumerate(divided(workload.clients, cells), 1)
     }
-    below = {"trainers": "cell*/cell", "heads": "cell*/cell", "leaves": "device*/trainer"}
     app = rc.App(
         name="hfl",
-        parameters=parameters.values,
-        nodes={"macro": rc.NodeSpec(), f"cell[1-{cells}]": rc.NodeSpec(), f"device[1-{count}]": rc.NodeSpec()},
+        nodes={"macro": rc.NodeSpec(), f"cell[1-{cells}]": rc.NodeSpec(), devices: rc.NodeSpec()},
         roles={
-            "macro": macro,
-            "cell*": {"cell": rc.RoleSpec(Cell, own, {"model": model_element(model)})},
-            f"device[1-{count}]": {"trainer": device},
+            "macro": {"coordinator": first, "selector": build.role("selector"), "aggregator": aggregator},
+            "cell*": {"cell": cell},
+            devices: {"trainer": make_trainer(build, workload, first, **of_devices)},
         },
-        relationships={"macro": below, **members},
+        relationships={
+            "macro": {"trainers": "cell*/cell", "heads": "cell*/cell", "leaves": "device*/trainer"},
+            **members,
+        },
         start="macro/coordinator.run",
         model="macro/coordinator",
-        seed=common.get("seed"),
     )
-    places = {"trainer": "device*/trainer", "aggregator": "macro/aggregator", "selector": "macro/selector"}
-    app = with_roles(app, common, defaults=parameters.defaults, **places)
+    app = finish(build, app, trainer="device*/trainer", **{kind: f"macro/{kind}" for kind in app.roles["macro"]})
     extensions = {"coordinator": CompressingServer, "cell": CompressingCell, "trainer": CompressingClient}
-    return with_codecs(app, upload, download, extensions=extensions)
+    return with_codecs(app, build["upload"], build["download"], extensions=extensions)
+
+
+HFL = ROUNDS.variant(
+    "hfl",
+    _assemble,
+    cell=Cell,
+    trainer=GradientTrainer,
+    settings=[Cells],
+    defaults={"rounds": 50},
+    refuses=dict.fromkeys(("secure", "privacy"), "a tree has no privacy analysis. Use fedavg"),
+    on_request=["fraction"],
+)
+
+
+@HFL.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.HFL]) -> rc.App:
+    """Build an application for `rc.run` from a model and data, as `fedavg.app` does.
+
+    `batch_size` is the number of samples per gradient, or None for all of a device's data. `quorum` applies both to the
+    devices in a cell's step and to the cells in a round. `deadline_s` is how long a step waits for the devices; the
+    deadline for a cell is derived from it. `fraction`, `rule` and `optimizer` are those of the macro cell.
+    """
+    return HFL.build(model, data, given)
 
 
 def lr_of_step(lr: Callable[[int], float], steps: int, step: int) -> float:

@@ -15,7 +15,7 @@ from rolecall.app.expansion import expand
 from rolecall.app.hardware import allow_no_server, with_hardware
 from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.architectures.base import ClientTester, Tester
-from rolecall.architectures.base.building.workloads import Federated
+from rolecall.architectures.base.building.old_settings import Federated
 from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option
 from rolecall.core.declarations import combined, declarations

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import base, gossip, hfl, wagma
-from rolecall.architectures.base.peers.peer import require_finite
+from rolecall.architectures.base.peers.replicas import require_finite
 from rolecall.compat.members import inherited_method, is_overridden
 from rolecall.compat.services import GroupSum, to_sum
 from rolecall.core.errors import ConfigError

@@ -140,7 +140,8 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.architectures.gossip": moved("architectures.gossip", Aged="AgedModel"),
     "rolecall.architectures.peer": (
         moved(_BASE, "PeerState")
-        | moved(f"{_BASE}.peers", "Common neighbours peers_app require_finite")
+        | moved(f"{_BASE}.peers.family", "Common neighbours peers_app")
+        | moved(f"{_BASE}.peers.replicas", "require_finite")
         | adapted("Peer", "roles:LegacyPeer", f"rolecall.{_BASE}:Peer")
         | adapted("Replica", "roles:LegacyReplica", f"rolecall.{_BASE}:Replica")
         | adapted("alike", "roles:alike", "rolecall.learn:validate_updates")
@@ -167,7 +168,7 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.architectures.wagma": adapted("GroupSum", "services:GroupSum", "rolecall.architectures.wagma:GroupMean"),
     "rolecall.architectures.workloads": (
         moved(_BASE, "made_model")
-        | moved(f"{_BASE}.workloads", "AnyModel model_element test_element")
+        | moved(f"{_BASE}.building.elements", "AnyModel model_element test_element")
         | moved("architectures.hfl", "divided")
         | adapted("client_data", "builders:client_data", "rolecall:ElementSpec(factory=rolecall.learn.shard)")
         | adapted("federation", "builders:federation", "rolecall:App")
@@ -218,7 +219,7 @@ NAMES: Final[dict[str, Names]] = {
 """Names by the module that they were in, which may no longer exist."""
 
 _REGROUPED: Final = {
-    "building": "workloads ranges",
+    "building": "ranges",
     "training": "trainers testers stoppers budget",
     "rounds": "coordinators aggregators selectors trees min_clients deferred compression",
     "server": "parameter_server",
@@ -229,7 +230,8 @@ _REGROUPED: Final = {
 _RENAMED: Final = {
     "options": "building.parameters",
     "parameter_server_app": "server.family",
-    "peers": "peers.peer",
+    "workloads": "building.elements building.common building.architecture rounds.family",
+    "peers": "peers.peer peers.family peers.replicas collectives.all_reduce",
     "collectives": "collectives.all_reduce",
     "private": "privacy.rounds",
     "private_apps": "privacy.building",

@@ -13,8 +13,8 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import adpsgd, dpsgd, etree, fedavg, fedprox, fedsgd, gossip, hfl, scaffold, wagma
-from rolecall.architectures.base.building.workloads import AnyModel
-from rolecall.architectures.base.peers.peer import Replica
+from rolecall.architectures.base.building.elements import AnyModel
+from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.core.errors import ConfigError
 from rolecall.core.records import Metric, Record
 from rolecall.engines.recovery.checkpoints import Checkpoint

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any
 
 import rolecall as rc
+from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
-from rolecall.architectures.base.peers.peer import Common
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import ConfigError

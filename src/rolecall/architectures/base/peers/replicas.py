@@ -3,31 +3,22 @@
 from __future__ import annotations
 
 import math
-from functools import partial
 from typing import Any, ClassVar
 
 import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.tolerance import RoundHooks, merging
+from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn import (
-    DEFAULT_BATCH_SIZE,
-    Dataset,
-    Differentiable,
-    Gradient,
-    LearningRate,
-    Update,
-    gradient_at,
-    lr_at,
-    mean_metrics,
-    personal,
-)
-from rolecall.learn.model import NO_TENSORS, computation, resolve_batch_size, training
+from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
+from rolecall.learn.model import NO_TENSORS, resolve_batch_size
 from rolecall.learn.sharing import SharingState
 from rolecall.learn.stopping import StoppingState
 
@@ -97,19 +88,15 @@ class Replica(RoundHooks, Worker):
     left_out: int | None = None  # the last round whose steps were discarded
     _bad_gradients = 0  # in a row
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = None,
-    ) -> None:
-        check_ranges(self, rounds=rounds, local_steps=local_steps, test_every=test_every)
-        check_ranges(self, batch_size=batch_size, lr=lr, deadline_s=deadline_s)
-        self.rounds, self.local_steps, self.test_every = rounds, local_steps, test_every
-        self.batch_size, self.lr, self.deadline_s = batch_size, lr, deadline_s
+    rounds: int = with_default(options.ROUNDS, 100)
+    local_steps: int = with_default(options.LOCAL_STEPS, 1)
+    batch_size: int = options.BATCH_SIZE
+    lr: LearningRate = options.LR
+    test_every: int = with_default(options.TEST_EVERY, 10)
+    deadline_s: float | None = options.DEADLINE_S
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.unreported: list[Update] = []  # what was measured since the last report, without parameters
         self.since_s: float | None = None
 
@@ -149,10 +136,10 @@ class Replica(RoundHooks, Worker):
     async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
         """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data."""
         data = self.data if data is None else data
-        batch = partial(gradient_at, self.model, params, data, step=step, **self._batch_settings(data, step))
-        size = self._batch_samples(data)
         with self.busy():
-            found = await self.compute(computation(batch, self.model, data), cost=rc.Batches(size, size))
+            found = await compute_gradient(
+                self, self.model, params, data, step=step, **self._batch_settings(data, step)
+            )
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
         await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
         return found
@@ -184,8 +171,7 @@ class Replica(RoundHooks, Worker):
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         """Return `params` after the local steps or epochs of a round (counted from 0); see `run_steps`."""
         if (epochs := self.local_training.epochs) is not None:
-            seed = self.seed("epochs", round)
-            return await self._run_training(params, round, self.data, epochs * len(self.data), epochs=epochs, seed=seed)
+            return await self._run_training(params, round, self.data, epochs=epochs, seed=self.seed("epochs", round))
         return await self.run_steps(params, round, range(round * self.local_steps, (round + 1) * self.local_steps))
 
     async def run_steps(self, params: Tensors, round: int, steps: range, data: Dataset | None = None) -> Tensors:
@@ -195,14 +181,14 @@ class Replica(RoundHooks, Worker):
         Raises `CallerError` if this happens again in the next round.
         """
         data = self.data if data is None else data
-        return await self._run_training(params, round, data, self._batch_samples(data) * len(steps), steps=steps)
+        return await self._run_training(params, round, data, steps=steps, seed=self.seed("batches"))
 
-    async def _run_training(self, params: Tensors, round: int, data: Dataset, samples: int, **extent: Any) -> Tensors:
-        settings = self._batch_settings(data, round) | extent
-        keep = self.local_training.keep_optimizer
-        train = training(self.model, params, data, keep_optimizer=keep, memory=self.state.memory, **settings)
+    async def _run_training(self, params: Tensors, round: int, data: Dataset, **extent: Any) -> Tensors:
+        kept: dict[str, Any] = {"keep_optimizer": self.local_training.keep_optimizer, "memory": self.state.memory}
         with self.busy():
-            found = await self.compute(train, cost=rc.Batches(samples, self._batch_samples(data)))
+            found = await train_locally(
+                self, self.model, params, data, **self._batch_settings(data, round), **kept, **extent
+            )
         self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
         what = f"{self.id}: the model after the steps of round {round}"
         try:
@@ -220,12 +206,8 @@ class Replica(RoundHooks, Worker):
         return {
             "batch_size": resolve_batch_size(data, self.batch_size),
             "lr": lr_at(self.lr, round + 1),
-            "seed": self.seed("batches"),
             "round": round + 1,
         }
-
-    def _batch_samples(self, data: Dataset) -> int:
-        return min(resolve_batch_size(data, self.batch_size), len(data))
 
     async def finish_round(self, params: Tensors) -> None:
         """Store `params` as the node's model, and advance to the next round."""

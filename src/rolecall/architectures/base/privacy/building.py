@@ -10,8 +10,8 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.app.structure import graph_of
+from rolecall.architectures.base.building.architecture import role_class
 from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.workloads import role_class
 from rolecall.architectures.base.privacy.rounds import (
     PrivateRounds,
     PrivateTraining,
@@ -22,6 +22,7 @@ from rolecall.architectures.base.privacy.rounds import (
 from rolecall.architectures.base.privacy.secure_peers import check_mixing
 from rolecall.architectures.base.privacy.secure_sum import SecureTraining
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
 from rolecall.learn import WeightedMean
 from rolecall.learn.codecs import make_codec
 from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum, make_privacy, make_secure
@@ -30,6 +31,15 @@ from rolecall.learn.sharing import make_sharing
 
 AnySecure: TypeAlias = SecureSum | str | None
 AnyPrivacy: TypeAlias = CentralDP | LocalDP | str | None
+
+
+class Protection(Configurable):
+    """The keywords that protect the clients' updates; see `rolecall.learn.privacy`."""
+
+    secure: AnySecure = rc.option(None, '`SecureSum()` or `"secagg"`: the receiver learns only the sum of the updates')
+    privacy: AnyPrivacy = rc.option(
+        None, 'differential privacy for each client: `CentralDP(1.0)`, `LocalDP(1.0)`, or `"central(1.0, clip=0.5)"`'
+    )
 
 
 def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy = None) -> rc.App:

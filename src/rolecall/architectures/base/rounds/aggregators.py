@@ -9,6 +9,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, merging, overrides
@@ -113,22 +114,14 @@ class CollectiveAggregator(UpdateAggregator):
 
 
 class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
-    """An inner node of a tree: merges its children's updates into one, and acts as a learner toward its parent.
-
-    Args:
-        steps: the number of the children's rounds in one of its own.
-        layer: its layer in the tree; the leaves are layer 0.
-        quorum: how many of its children a round needs.
-        deadline_s: how long a round waits for them, or None for no limit; see `Tolerant`.
-    """
+    """An inner node of a tree: merges its children's updates into one, and acts as a learner toward its parent."""
 
     children: rc.Group[Learner] = rc.many()
 
-    def __init__(
-        self, steps: int = 1, layer: int = 1, quorum: int | float = 0.5, deadline_s: float | None = None
-    ) -> None:
-        check_ranges(self, steps=steps, quorum=quorum, deadline_s=deadline_s)
-        self.steps, self.layer, self.quorum, self.deadline_s = steps, layer, quorum, deadline_s
+    steps: int = rc.option(1, "the number of the children's rounds in one of its own", minimum=1)
+    layer: int = rc.option(1, "its layer in the tree; the leaves are layer 0")
+    quorum: int | float = options.QUORUM
+    deadline_s: float | None = options.DEADLINE_S
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> learn.Update:
@@ -272,9 +265,7 @@ class GradientStepper(rc.Role):
 class GradientAggregator(GradientStepper):
     """Takes one optimizer step per round, along the mean gradient weighted by samples."""
 
-    def __init__(self, lr: learn.LearningRate = 0.1) -> None:
-        check_ranges(self, lr=lr)
-        self.lr = lr
+    lr: learn.LearningRate = options.LR
 
     @rc.service
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:

@@ -27,6 +27,7 @@ from rolecall.architectures.base.training.trainers import Worker
 from rolecall.core.channels import Unbound
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed, decode_update, make_codec
 from rolecall.learn.model import NO_TENSORS
@@ -243,6 +244,13 @@ class _DecodedCall(GroupCall[Sent]):
 
         replies = await self._call.fold(receive)
         return rc.Replies[T](results, {**replies.failures, **malformed}, {})
+
+
+class Codecs(Configurable):
+    """The keywords that compress messages; see `rolecall.learn.codecs`."""
+
+    upload: AnyCodec | None = rc.option(None, 'the codec for what clients send, such as `"ef(topk(0.1))"`')
+    download: AnyCodec | None = rc.option(None, 'the codec for the model that clients receive, such as `"half"`')
 
 
 def with_codecs(

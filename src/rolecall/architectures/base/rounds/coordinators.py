@@ -8,7 +8,7 @@ from typing import Generic
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import get_work_ahead_check
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator
 from rolecall.architectures.base.rounds.deferred import DeferredWork
@@ -37,9 +37,7 @@ class RoundCoordinator(RoundHooks):
     model: Parametric = rc.element()
     state = rc.State(FederationState)
 
-    def __init__(self, rounds: int) -> None:
-        check_ranges(self, rounds=rounds)
-        self.rounds = rounds
+    rounds: int = options.ROUNDS
 
     @rc.task(resumable=True)
     async def run(self) -> None:
@@ -84,10 +82,8 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     selector: ClientSelector = rc.one()
     clients: rc.Group[Worker] = rc.many("trainers")
 
-    def __init__(self, rounds: int, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
-        super().__init__(rounds)
-        check_ranges(self, quorum=quorum, deadline_s=deadline_s)
-        self.quorum, self.deadline_s = quorum, deadline_s
+    quorum: int | float = options.QUORUM
+    deadline_s: float | None = options.DEADLINE_S
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Select clients, call them, and merge their results."""

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from numbers import Integral
-from typing import Any
 
 import anyio
 import msgspec
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.core.errors import ConfigError, TooFewClients
 from rolecall.core.groups import Within
+from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 
 __all__ = ("ClientMinimum", "LeafMinimumGuard", "MinimumGuard", "make_client_minimum")
 
 _NAMED = 5
+_WAIT_S = rc.option(0.0, "how long such a round first waits for clients to return or join", minimum=0)
 
 
 class ClientMinimum(msgspec.Struct, frozen=True):
@@ -38,7 +39,7 @@ def make_client_minimum(min_clients: int | float | None, of: int, wait_s: float 
     if not is_count and not (isinstance(given, float) and 0 < given <= 1):
         hint = f"Give a number of clients from 1 to {of}, or a float above 0 and at most 1 for a fraction of them"
         raise ConfigError("min_clients", f"it is {min_clients!r}", hint=hint)
-    check_ranges("min_clients", min_clients_wait_s=wait_s)
+    _WAIT_S.check("min_clients", "min_clients_wait_s", wait_s)
     return ClientMinimum(Within(quorum=min_clients).least(of), wait_s)
 
 
@@ -82,21 +83,23 @@ class LeafMinimumGuard(MinimumGuard):
     counted_clients: rc.Group[rc.Role] = rc.many("leaves")
 
 
-def with_min_clients(
-    role: rc.RoleSpec,
-    common: Mapping[str, Any],
-    clients: int,
-    parameters: BuilderParameters,
-    guard: type[rc.Role] = MinimumGuard,
-) -> rc.RoleSpec:
+class MinimumSettings(Configurable):
+    """The keywords for a `MinimumGuard`."""
+
+    min_clients: int | float | None = rc.option(
+        None, "fail with `TooFewClients` when a round would start with fewer live clients: a count, or a fraction"
+    )
+    min_clients_wait_s: float = _WAIT_S
+
+
+def with_min_clients(build: Build, role: rc.RoleSpec, clients: int, guard: type[rc.Role]) -> rc.RoleSpec:
     """Return a coordinator with the extension `guard`, if its builder was given `min_clients`."""
-    least, wait_s = common.get("min_clients"), common.get("min_clients_wait_s", 0.0)
-    if least is None:
-        if wait_s:
+    if build["min_clients"] is None:
+        if build["min_clients_wait_s"]:
             raise ConfigError("min_clients_wait_s", "it has no effect without min_clients", hint="Give both")
         return role
-    make_client_minimum(least, clients, wait_s)  # fail before the run
-    given = parameters.refer(min_clients=least, min_clients_wait_s=wait_s)
+    make_client_minimum(build["min_clients"], clients)  # fail before the run
+    given = build.refer("min_clients", "min_clients_wait_s")
     options = {"min_clients": given["min_clients"], "of": clients, "wait_s": given["min_clients_wait_s"]}
     element = rc.ElementSpec(factory=make_client_minimum, options=options)
     elements = {**role.elements, "client_minimum": element}

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.tolerance import Tolerant, answered
 from rolecall.architectures.base.training.testers import DataReport, DataReporter
@@ -39,9 +40,7 @@ class ClientSelector(rc.Role):
 class _ShareSelector(ClientSelector):
     """Chooses a share of the clients, at least one."""
 
-    def __init__(self, fraction: float = 1.0) -> None:
-        check_ranges(self, fraction=fraction)
-        self.fraction = fraction
+    fraction: float = options.FRACTION
 
     def count(self, clients: list[rc.RoleId]) -> int:
         return min(len(clients), max(1, round_half_up(self.fraction * len(clients))))

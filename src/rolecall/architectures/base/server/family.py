@@ -1,51 +1,82 @@
-"""The builder that all architectures with a `ParameterServer` share."""
+"""The family of architectures with a `ParameterServer`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast
+from functools import partial
+from typing import Any
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
-from rolecall.architectures.base.building.parameters import BuilderParameters, require_kept_optimizer
+from rolecall.architectures.base.building.architecture import Architecture, Build
+from rolecall.architectures.base.building.common import CommonSettings
+from rolecall.architectures.base.building.elements import AnyData, AnyModel, has_personal_layers, prepare_workload
+from rolecall.architectures.base.building.old_settings import ServerSettings
+from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_count
-from rolecall.architectures.base.building.workloads import (
-    AnyData,
-    AnyModel,
-    Federated,
-    check_options,
+from rolecall.architectures.base.rounds.compression import AnyCodec, Codecs, make_model_codec
+from rolecall.architectures.base.rounds.family import (
+    aggregation_elements,
     clients_test,
-    coordinator,
-    federated_data,
-    federation,
-    model_element,
-    refer_to_batch_size,
+    connect_clients,
+    make_coordinator,
+    make_trainer,
 )
-from rolecall.architectures.base.rounds.compression import AnyCodec, make_model_codec
+from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.server.shards import require_shardable, with_shards
 from rolecall.architectures.base.server.testers import BackgroundClientTester
 from rolecall.architectures.base.server.worker import Pushed, PushWorker
-from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable, constructor_options
 from rolecall.learn import DEFAULT_BATCH_SIZE
 from rolecall.learn.codecs import make_codec
 
 __all__ = ("ServerSettings", "parameter_server_app")
 
 
-class ServerSettings(Federated, total=False):
-    """Options of the builders with a parameter server.
+class Sharding(Configurable):
+    """The keyword of the architectures with a `GradientServer`."""
 
-    `upload` is the codec for pushes, and `download` the codec for the model. `download` must encode whole models, as
-    `half` and `quantize` do, because workers hold different versions and the server does not keep old ones.
-    """
+    shards: int = rc.option(
+        1, "the number of nodes that the model and its optimizer state are divided among", minimum=1
+    )
 
-    upload: AnyCodec | None
-    download: AnyCodec | None
+
+def assemble_servers(
+    build: Build, server_elements: Mapping[str, rc.ElementSpec] | None = None, **worker_options: Any
+) -> rc.App:
+    """Return the application of the roles `server/coordinator` and `client*/trainer`."""
+    if build.architecture.fixed.get("pushes") == "gradient" and has_personal_layers(build.model):
+        hint = "Use an architecture whose workers train locally, such as fedavg or fedasync, or remove local="
+        problem = "personal layers would never be trained, since workers only push gradients"
+        raise ConfigError(build.name, problem, hint=hint)
+    shards = build.get("shards") or 1
+    if shards > 1:
+        if not issubclass(server := build.role_class("coordinator"), GradientServer):
+            raise ConfigError("shards", f"{server.__name__} is not a GradientServer", hint="Remove shards=")
+        require_shardable(build.model)
+    workload = prepare_workload(build)
+    serving = make_coordinator(build, workload, {**(server_elements or {}), **aggregation_elements(build)})
+    if clients_test(serving):
+        serving = structs.replace(serving, extensions=[BackgroundClientTester, *serving.extensions])
+    working = make_trainer(build, workload, serving, **worker_options)
+    app = connect_clients(build, {"coordinator": serving}, working, workload.clients)
+    return _with_codecs(app if shards == 1 else with_shards(app, shards), build["upload"], build["download"])
+
+
+SERVERS = Architecture(
+    "servers",
+    assemble_servers,
+    {"coordinator": ParameterServer, "trainer": PushWorker},
+    settings=(CommonSettings, MinimumSettings, Codecs),
+    defaults={"rounds": 100},
+    refuses=dict.fromkeys(("secure", "privacy"), "a parameter server has no privacy analysis. Use fedavg"),
+    on_request=["local_steps"],
+)
 
 
 def parameter_server_app(
@@ -53,7 +84,7 @@ def parameter_server_app(
     server: type[ParameterServer],
     model: AnyModel,
     data: AnyData,
-    common: ServerSettings | Federated | None = None,
+    common: Mapping[str, Any] | None = None,
     *,
     server_options: Mapping[str, Any] | None = None,
     server_elements: Mapping[str, rc.ElementSpec] | None = None,
@@ -78,41 +109,22 @@ def parameter_server_app(
         shards: the number of nodes that a `GradientServer` divides the model's tensors among.
         defaults: the builder's defaults for `common`, where they differ from 100 rounds and a learning rate of 0.1.
     """
-    given: dict[str, Any] = dict(common or {})
-    try:
-        check_options(given, ServerSettings)
-    except TypeError as error:
-        raise TypeError(f"{name}: {error}") from None
-    upload, download = given.pop("upload", None), given.pop("download", None)
-    common = cast(Federated, given)
-    worker_options = worker_options or {}
-    if worker_options.get("keep_optimizer"):
-        require_kept_optimizer(model)
-    if pushes == "gradient" and getattr(model, "has_personal_layers", False) is True:
-        hint = "Use an architecture whose workers train locally, such as fedavg or fedasync, or remove local="
-        raise ConfigError(name, "personal layers would never be trained, since workers only push gradients", hint=hint)
-    _check_shards(name, shards, server, model)
-    usual = {"rounds": 100, "lr": 0.1, "quorum": 0.5, "deadline_s": None}
-    parameters = BuilderParameters(name, **{**usual, **(defaults or {})})
-    share, count, tested = federated_data(model, data, clients, common, parameters)
-    lr = parameters.refer_to(common, "lr")
-
-    options = parameters.refer_to(common, "rounds", "quorum", "deadline_s") | parameters.refer(**server_options or {})
-    if "lr" in signature_of(server).parameters:
-        options |= lr
-    serving = coordinator(server, options, model, tested)
-    serving = rc.RoleSpec(server, options, {**serving.elements, **(server_elements or {})}, serving.extensions)
-
-    options = refer_to_batch_size(batch_size, share, parameters) | lr | parameters.refer(**worker_options)
-    if pushes is not None and pushes != getattr(signature_of(worker).parameters.get("pushes"), "default", pushes):
-        options["pushes"] = pushes
-    working = rc.RoleSpec(worker, options, {"model": model_element(model), "data": share})
-    rounds = common.get("rounds", parameters.defaults["rounds"])
-    app = federation(name, {"coordinator": serving}, working, count, rounds, common, parameters)
-    if clients_test(serving := app.roles["server"]["coordinator"]):
-        serving = structs.replace(serving, extensions=[BackgroundClientTester, *serving.extensions])
-        app = with_fields(app, roles={**app.roles, "server": {"coordinator": serving}})
-    return _with_codecs(app if shards == 1 else with_shards(app, shards), upload, download)
+    given = {**(common or {}), **(server_options or {}), **(worker_options or {}), "batch_size": batch_size}
+    given |= {"shards": shards} | ({} if clients is None else {"clients": clients})
+    always = ("rounds", "lr", "quorum", "deadline_s")
+    fixed = {
+        key: UNSET for role in (server, worker) for key in constructor_options(role) if key not in {*given, *always}
+    }
+    architecture = SERVERS.variant(
+        name,
+        partial(assemble_servers, server_elements=server_elements),
+        coordinator=server,
+        trainer=worker,
+        settings=[Sharding],
+        defaults={"lr": 0.1, "quorum": 0.5, "deadline_s": None, **(defaults or {})},
+        fixed=fixed | ({} if pushes is None else {"pushes": pushes}),
+    )
+    return architecture.build(model, data, given)
 
 
 def _with_codecs(app: rc.App, upload: AnyCodec | None, download: AnyCodec | None) -> rc.App:
@@ -142,12 +154,3 @@ def choose_job_length(who: str, epochs: int, local_steps: int | None) -> dict[st
     if epochs != 1:
         raise ConfigError(who, "local_steps= overrides epochs=", hint="Give only one of them")
     return {"local_steps": local_steps}
-
-
-def _check_shards(name: str, shards: int, server: type[ParameterServer], model: AnyModel) -> None:
-    check_count(name, 1, shards=shards)
-    if shards == 1:
-        return
-    if not issubclass(server, GradientServer):
-        raise ConfigError("shards", f"{server.__name__} is not a GradientServer", hint="Remove shards=")
-    require_shardable(model)

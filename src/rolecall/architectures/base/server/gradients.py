@@ -9,7 +9,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
 from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.architectures.base.tolerance import merging
@@ -58,7 +58,7 @@ class OptimizerMemory(msgspec.Struct):
     memory: Tensors | None = None
 
 
-class GradientServer(ParameterServer):
+class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     """Applies the workers' gradients with the model's optimizer; subclasses override `may_start` to make workers wait.
 
     Gradients are added to a running mean, which is applied when a worker is about to pull the model or the round ends.
@@ -68,12 +68,10 @@ class GradientServer(ParameterServer):
 
     stepping = rc.State(OptimizerMemory)
 
-    def __init__(
-        self, rounds: int, lr: learn.LearningRate = 0.1, quorum: int | float = 0.5, deadline_s: float | None = None
-    ) -> None:
-        super().__init__(rounds, quorum, deadline_s)
-        check_ranges(self, lr=lr)
-        self.lr = lr
+    lr: learn.LearningRate = options.LR
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._mean = GradientMean()
         self._stalenesses: list[int] = []
 

@@ -13,7 +13,7 @@ from anyio.abc import TaskGroup
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
@@ -21,6 +21,7 @@ from rolecall.architectures.base.server.worker import Job, Push, PushWorker
 from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import CallerError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
 from rolecall.core.groups import Within
+from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update
 from rolecall.learn.merging import InvalidUpdate
@@ -68,10 +69,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
     leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds.
 
-    Args:
-        quorum: how many workers must remain: a count, or a float for a fraction of all workers seen so far. With
-            0, a round ends when no worker is left, and all are tried again in the next.
-        deadline_s: how long a job may take, None for no limit.
+    A fractional `quorum` counts all workers seen so far. With 0, a round ends when no worker is left, and all are tried
+    again in the next.
 
     Attributes:
         clocks: the clocks of the active workers, and which of them are busy.
@@ -85,11 +84,10 @@ class ParameterServer(RoundCoordinator, ServerLink):
     _workers_in_round = 1
     _tasks: TaskGroup
 
-    def __init__(self, rounds: int, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
-        super().__init__(rounds)
-        check_ranges(self, quorum=quorum, deadline_s=deadline_s)
-        self.quorum = quorum
-        self.deadline_s = deadline_s
+    quorum: int | float = with_default(
+        options.QUORUM, 0.5, "how many workers must remain: a fraction, or an int for a count"
+    )
+    deadline_s: float | None = with_default(options.DEADLINE_S, None, "how long a job may take; None for no limit")
 
     # ------------------------------------------------------------------------------------------ hooks
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import ClassVar, Literal, TypeAlias, get_args
+from typing import ClassVar, Literal, TypeAlias, cast, get_args
 
 import anyio
 import msgspec
@@ -11,14 +10,15 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.building.parameters import check_ranges, require_kept_optimizer
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.encoding import require_model_codec
 from rolecall.architectures.base.server.links import PulledModel, Push, ServerLink, encode_push
 from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
-from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import computation, resolve_batch_size, training
+from rolecall.learn.model import resolve_batch_size
 
 __all__ = ("Job", "Push", "PushWorker")
 
@@ -65,40 +65,21 @@ class PushWorkerState(msgspec.Struct):
 class PushWorker(Worker, LocalTester, ServerLink):
     """Receives the model of a `ParameterServer`, trains, and pushes the result; subclasses override `compute_push`.
 
-    Args:
-        pushes: "gradient" (of one batch), "model" (the model after training), or "change" (that model minus
-            the pulled one). A subclass that pushes models must set this, because the upload codec depends on it.
-        epochs: passes over the local data in a job, unless `local_steps` is given.
-        local_steps: batches in a job.
-        mu: the weight of the proximal term `mu / 2 * ||w - w_pulled||^2`.
-        keep_optimizer: the optimizer keeps its state from job to job.
+    It `pushes` the "gradient" of one batch, the "model" after training, or its "change" from the pulled one. A subclass
+    that pushes models must set this option, because the upload codec depends on it.
     """
 
     model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
     training = rc.State(PushWorkerState)
     activate_on_call: ClassVar[bool] = True
 
-    def __init__(
-        self,
-        pushes: Pushed = "gradient",
-        epochs: int = 1,
-        local_steps: int | None = None,
-        batch_size: int = learn.DEFAULT_BATCH_SIZE,
-        lr: learn.LearningRate = 0.1,
-        mu: float = 0.0,
-        keep_optimizer: bool = False,
-    ) -> None:
-        check_ranges(self, epochs=epochs, local_steps=local_steps, batch_size=batch_size, lr=lr, mu=mu)
-        if pushes not in get_args(Pushed):
-            hint = f"Give one of {', '.join(get_args(Pushed))}"
-            raise ConfigError(type(self).__name__, f"pushes is {pushes!r}", hint=hint)
-        self.pushes = pushes
-        self.epochs = epochs
-        self.local_steps = local_steps
-        self.batch_size = batch_size
-        self.lr = lr
-        self.mu = mu
-        self.keep_optimizer = keep_optimizer
+    pushes: Pushed = rc.option("gradient", "what a job returns", choices=get_args(Pushed))
+    epochs: int = options.EPOCHS
+    local_steps: int | None = options.LOCAL_STEPS
+    batch_size: int = options.BATCH_SIZE
+    lr: learn.LearningRate = options.LR
+    mu: float = options.MU
+    keep_optimizer: bool = options.KEEP_OPTIMIZER
 
     @rc.task
     async def work(self, pulled: PulledModel | None, job: Job) -> Push:
@@ -132,12 +113,10 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     async def compute_gradient(self, params: Tensors, job: Job, batch: int) -> learn.Gradient:
         """Return the gradient of the batch with this index; the caller reports the samples."""
-        size = min(self._batch_size(job), max(1, len(self.data)))
-        lr = learn.lr_at(self.lr, job.round)
-        seed = self.seed("batches")
-        gradient = partial(learn.gradient_at, step=batch, batch_size=size, lr=lr, seed=seed, round=job.round)
-        compute = computation(gradient, self.model, self.data)
-        return await self.compute(compute, self.model, params, self.data, cost=rc.Batches(size, size))
+        model, size, lr = cast(learn.Differentiable, self.model), self._batch_size(job), learn.lr_at(self.lr, job.round)
+        return await compute_gradient(
+            self, model, params, self.data, step=batch, batch_size=size, lr=lr, round=job.round
+        )
 
     async def train_model(self, params: Tensors, job: Job, data: learn.Dataset | None = None) -> learn.Update:
         """Train for the job's steps or epochs, on `data` or else the local data, and report the samples."""
@@ -145,16 +124,16 @@ class PushWorker(Worker, LocalTester, ServerLink):
             require_kept_optimizer(self.model)
         began_s = anyio.current_time()
         data = self.data if data is None else data
-        batch_size = self._batch_size(job)
         epochs = job.epochs or self.epochs
         steps = job.local_steps or (None if job.epochs else self.local_steps)
-        train = training(
+        found = await train_locally(
+            self,
             self.model,
             params,
             data,
             epochs=epochs,
             steps=range(job.clock * steps, (job.clock + 1) * steps) if steps else None,
-            batch_size=batch_size,
+            batch_size=self._batch_size(job),
             lr=learn.lr_at(self.lr, job.round),
             mu=self.mu,
             seed=self.seed("batches") if steps else self.seed("fit", job.clock + 1),
@@ -162,12 +141,11 @@ class PushWorker(Worker, LocalTester, ServerLink):
             keep_optimizer=self.keep_optimizer,
             memory=self.training.memory,
         )
-        cost = steps * min(batch_size, len(data)) if steps else epochs * len(data)
-        found = await self.compute(train, cost=rc.Batches(cost, min(batch_size, len(data))))
         if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later jobs
             self.training.memory = found.memory or None
         update = found.update
-        await self.report(job.round, update.samples if steps else cost, update.loss, began_s, update.metrics)
+        samples = update.samples if steps else epochs * len(data)
+        await self.report(job.round, samples, update.loss, began_s, update.metrics)
         return update
 
     def personal(self, params: Tensors) -> Tensors:

@@ -6,7 +6,6 @@ import math
 from abc import abstractmethod
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from typing import ClassVar, Literal
 
 import anyio
@@ -14,11 +13,13 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.building.parameters import check_ranges, require_kept_optimizer
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
-from rolecall.learn.model import computation, resolve_batch_size, training
+from rolecall.learn.model import computation, resolve_batch_size
 
 __all__ = (
     "ContinuousTrainer", "GradientTrainer", "LayeredPlannedTrainer", "Learner", "LocalTester", "PlannedTrainer",
@@ -151,15 +152,10 @@ class Trainer(Learner, LocalTester):
     steps_made: int | None = None
     """The number of steps in the last training call, or None if the model does not count them."""
 
-    def __init__(
-        self,
-        epochs: int = 1,
-        batch_size: int = learn.DEFAULT_BATCH_SIZE,
-        lr: learn.LearningRate = 0.1,
-        keep_optimizer: bool = False,
-    ) -> None:
-        check_ranges(self, epochs=epochs, batch_size=batch_size, lr=lr)
-        self.epochs, self.batch_size, self.lr, self.keep_optimizer = epochs, batch_size, lr, keep_optimizer
+    epochs: int = options.EPOCHS
+    batch_size: int = options.BATCH_SIZE
+    lr: learn.LearningRate = options.LR
+    keep_optimizer: bool = options.KEEP_OPTIMIZER
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> learn.Update:
@@ -189,13 +185,13 @@ class Trainer(Learner, LocalTester):
         """Train once, in a worker thread. Variants override this method."""
         if self.keep_optimizer:
             require_kept_optimizer(self.model)
-        batch_size = resolve_batch_size(self.data, step.batch_size)
-        train = training(
+        found = await train_locally(
+            self,
             self.model,
             params,
             self.data,
             epochs=step.epochs,
-            batch_size=batch_size,
+            batch_size=resolve_batch_size(self.data, step.batch_size),
             lr=step.lr,
             mu=self.mu,
             seed=seed,
@@ -204,8 +200,6 @@ class Trainer(Learner, LocalTester):
             memory=self.training.memory,
             control=self.control,
         )
-        cost = rc.Batches(step.epochs * len(self.data), min(batch_size, len(self.data)))
-        found = await self.compute(train, cost=cost)
         self.steps_made = found.steps
         if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
             self.training.memory = found.memory or None
@@ -228,9 +222,8 @@ class GradientTrainer(Worker):
     computed = rc.Topic(learn.Gradient)
     activate_on_call: ClassVar[bool] = True
 
-    def __init__(self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1) -> None:
-        check_ranges(self, batch_size=batch_size, lr=lr)
-        self.batch_size, self.lr = batch_size, lr
+    batch_size: int | None = options.BATCH_SIZE
+    lr: learn.LearningRate = options.LR
 
     @rc.task
     async def gradient(self, params: Tensors, round: int) -> learn.Gradient:
@@ -244,16 +237,11 @@ class GradientTrainer(Worker):
 
     async def batch(self, params: Tensors, step: int) -> learn.Gradient:
         """Compute the gradient of batch number `step` (from 0) in a worker thread."""
-        all_there_are = max(1, len(self.data))
-        size = (
-            all_there_are
-            if self.batch_size is None
-            else min(resolve_batch_size(self.data, self.batch_size), all_there_are)
+        size = max(1, len(self.data)) if self.batch_size is None else resolve_batch_size(self.data, self.batch_size)
+        lr = learn.lr_at(self.lr, step + 1)
+        return await compute_gradient(
+            self, self.model, params, self.data, step=step, batch_size=size, lr=lr, round=step + 1
         )
-        lr, seed = learn.lr_at(self.lr, step + 1), self.seed("batches")
-        gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=seed, round=step + 1)
-        compute = computation(gradient, self.model, self.data)
-        return await self.compute(compute, self.model, params, self.data, cost=rc.Batches(size, size))
 
 
 class ContinuousTrainer(GradientTrainer):

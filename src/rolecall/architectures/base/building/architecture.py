@@ -1,0 +1,252 @@
+"""An architecture as a declaration, from which its builder's keywords, defaults, checks and help are derived."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import textwrap
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cached_property
+from numbers import Integral, Real
+from typing import Any, Final, TypeVar, cast
+
+from msgspec import UNSET
+
+import rolecall as rc
+from rolecall.app import importing
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.options import REQUIRED, Option, constructor_options, declared_options, type_of, with_default
+from rolecall.core.randomness import is_packaged
+
+F = TypeVar("F", bound=Callable[..., rc.App])
+
+ROLE_KINDS: Final = ("coordinator", "trainer", "aggregator", "selector")
+"""The roles that a keyword of the same name replaces."""
+COMMON_WORDS: Final = (
+    "epochs", "local_steps", "keep_optimizer", "fraction", "upload", "download", "rule", "optimizer", "secure",
+    "privacy",
+)  # fmt: skip
+"""The keywords that every builder either applies or refuses with a reason."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Architecture:
+    """What a builder builds. Its keywords are the options that its roles and its `settings` declare.
+
+    Attributes:
+        assemble: makes the application of one call.
+        roles: the class of each kind of role.
+        settings: classes that declare the options which shape the application, or become elements.
+        defaults: the builder's defaults, where they differ from the declared ones.
+        fixed: options of roles that are not keywords, with their values; `UNSET` leaves one to `assemble`.
+        refuses: why each of these keywords has no meaning here, and what to do instead.
+        on_request: options that roles get only if they are given. A user's role may have its own of that name.
+    """
+
+    name: str
+    assemble: Callable[[Build], rc.App]
+    roles: Mapping[str, type[rc.Role]]
+    settings: Sequence[type] = ()
+    defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict[str, Any])
+    fixed: Mapping[str, Any] = dataclasses.field(default_factory=dict[str, Any])
+    refuses: Mapping[str, str] = dataclasses.field(default_factory=dict[str, str])
+    on_request: Collection[str] = ()
+
+    def variant(
+        self,
+        name: str,
+        assemble: Callable[[Build], rc.App] | None = None,
+        *,
+        settings: Sequence[type] = (),
+        defaults: Mapping[str, Any] | None = None,
+        fixed: Mapping[str, Any] | None = None,
+        refuses: Mapping[str, str | None] | None = None,
+        on_request: Collection[str] = (),
+        **roles: type[rc.Role],
+    ) -> Architecture:
+        """Return an architecture that adds to this one or replaces parts of it; a reason of None lifts a refusal."""
+        reasons = {word: reason for word, reason in {**self.refuses, **(refuses or {})}.items() if reason}
+        return Architecture(
+            name,
+            assemble or self.assemble,
+            {**self.roles, **roles},
+            (*self.settings, *settings),
+            {**self.defaults, **(defaults or {})},
+            {**self.fixed, **(fixed or {})},
+            reasons,
+            (*self.on_request, *on_request),
+        )
+
+    @cached_property
+    def _declared(self) -> dict[str, Option]:
+        """Return all options; the last of the settings that declares one describes it, or else the first role."""
+        found: dict[str, Option] = {}
+        for role in self.roles.values():
+            found |= {name: each for name, each in constructor_options(role).items() if name not in found}
+        for settings in self.settings:
+            found |= declared_options(settings)
+        return {name: with_default(each, self.defaults.get(name, each.default)) for name, each in found.items()}
+
+    @cached_property
+    def keywords(self) -> dict[str, Option]:
+        """The keywords that the builder applies, with its defaults."""
+        return {name: each for name, each in self._declared.items() if name not in {**self.fixed, **self.refusals}}
+
+    @cached_property
+    def refusals(self) -> dict[str, str]:
+        """The reason for each keyword that the builder knows and refuses."""
+        absent = {
+            kind: f"{self.name} has no such role. Remove {kind}=" for kind in ROLE_KINDS if kind not in self.roles
+        }
+        undeclared = (word for word in COMMON_WORDS if word not in self._declared)
+        return {
+            **dict.fromkeys(undeclared, f"no role of {self.name} takes it. Remove it"),
+            **absent,
+            **self.refuses,
+        }
+
+    def build(self, model: Any, data: Any, given: Mapping[str, Any]) -> rc.App:
+        """Return the application for a builder's arguments.
+
+        Raises:
+            TypeError: neither the architecture nor a given role has one of the keywords.
+            ConfigError: a value is invalid, or would have no effect.
+        """
+        build = Build(self, model, data, given)
+        app = self.assemble(build)
+        build.require_all_used()
+        return app
+
+    def builder(self, function: F) -> F:
+        """Decorate `app(model, data, **options)`: give it the signature and the help of the declared keywords."""
+        keyword = inspect.Parameter.KEYWORD_ONLY
+        parameters = list(inspect.signature(function).parameters.values())[:2]
+        lines: list[str] = []
+        for name, each in self.keywords.items():
+            parameters.append(inspect.Parameter(name, keyword, default=each.default, annotation=type_of(name, each)))
+            lines += textwrap.wrap(f"{name}: {each.doc}.", 112, initial_indent=" " * 4, subsequent_indent=" " * 8)
+        parameters += [inspect.Parameter(name, keyword, default=None) for name in self.refusals]
+        function.__doc__ = "\n".join([inspect.cleandoc(function.__doc__ or ""), "", "Keyword Args:", *lines])
+        vars(function).update(__signature__=inspect.Signature(parameters, return_annotation=rc.App), architecture=self)
+        return function
+
+
+class Build:
+    """One call of a builder. `build["lr"]` is the value of a keyword, and `role` routes keywords to a role.
+
+    Attributes:
+        defaults: the values of the keywords that were not given; a family may adapt them to the data.
+        parameters: the options that have become parameters of the application, which `--set` overrides.
+        own_options: for each kind of role that the user has replaced, the options that only the user's class has.
+    """
+
+    def __init__(self, architecture: Architecture, model: Any, data: Any, given: Mapping[str, Any]) -> None:
+        self.architecture = architecture
+        self.name = architecture.name
+        self.model = model
+        self.data = data
+        self.defaults = {name: each.default for name, each in architecture.keywords.items()}
+        self.parameters = BuilderParameters(self.name)
+        self.given = {name: value for name, value in given.items() if name in self.defaults}
+        self._used: set[str] = set()
+        for name, value in self.given.items():
+            _check_keyword(self.name, name, architecture.keywords[name], value)
+        others = {name: value for name, value in given.items() if name not in self.given}
+        self.own_options = {kind: self._route_to_own_role(kind, others) for kind in ROLE_KINDS if self.given.get(kind)}
+        for name, value in others.items():
+            if not any(name in options for options in self.own_options.values()):
+                self._refuse(name, value)
+
+    def __getitem__(self, name: str) -> Any:
+        self._used.add(name)
+        return self.given[name] if name in self.given else self.defaults[name]
+
+    def get(self, name: str) -> Any:
+        """Return the value of a keyword, or None if the architecture does not take it."""
+        return self[name] if name in self.defaults else None
+
+    def refer(self, *names: str) -> dict[str, Any]:
+        """Return keywords as options of a role or an element: plain values as references to parameters."""
+        return self.parameters.refer(**{name: self[name] for name in names})
+
+    def role_class(self, kind: str) -> type[rc.Role]:
+        """Return the class that a kind of role will have: the user's, or else the architecture's."""
+        return cast(type[rc.Role], role_class(self.given.get(kind) or self.architecture.roles[kind]))
+
+    def role(
+        self,
+        kind: str,
+        elements: Mapping[str, rc.ElementSpec] | None = None,
+        extensions: Sequence[type[rc.Role]] = (),
+        *,
+        without: Collection[str] = (),
+        **options: Any,
+    ) -> rc.RoleSpec:
+        """Return the architecture's role of a kind with `options`, and the keywords that it takes except `without`."""
+        architecture = self.architecture
+        class_ = architecture.roles[kind]
+        taken = {name: each for name, each in constructor_options(class_).items() if name not in {*without, *options}}
+        fixed = {name: architecture.fixed[name] for name in taken if name in architecture.fixed}
+        fixed = {name: value for name, value in fixed.items() if value is not UNSET and value != taken[name].default}
+        routed = [name for name in taken if name in (self.given if name in architecture.on_request else self.defaults)]
+        values = {**fixed, **{name: self[name] for name in routed}}
+        if is_packaged(class_) and not options and all(map(_is_final, values.values())):
+            class_(**values)  # checks the options together, before the run
+        return rc.RoleSpec(class_, {**self.refer(*routed), **fixed, **options}, dict(elements or {}), list(extensions))
+
+    def require_all_used(self) -> None:
+        """Raise `ConfigError` for a keyword that was given and that `assemble` has not read."""
+        for name, value in self.given.items():
+            if name not in self._used and not _is_same(value, self.defaults[name]):
+                raise ConfigError(self.name, f"{name}= has no effect with these options", hint=f"Remove {name}=")
+
+    def _route_to_own_role(self, kind: str, others: Mapping[str, Any]) -> dict[str, Any]:
+        packaged = {name for role in self.architecture.roles.values() for name in constructor_options(role)}
+        configured = getattr(self.given[kind], "options", {})
+        values: dict[str, Any] = {}
+        for name, each in constructor_options(self.role_class(kind)).items():
+            if name in packaged or name in self.defaults:
+                continue
+            if name in others and name in configured:
+                raise ConfigError(name, f"the RoleSpec of the {kind} overrides it", hint="Give it in one place")
+            if name in others:
+                each.check(self.name, name, others[name])
+                values[name] = others[name]
+            elif each.owner is not None and each.default is not REQUIRED and name not in configured:
+                values[name] = each.default
+        return self.parameters.refer(**values)
+
+    def _refuse(self, name: str, value: Any) -> None:
+        architecture = self.architecture
+        if name not in architecture.refusals:
+            known = [*self.defaults, *(name for options in self.own_options.values() for name in options)]
+            raise TypeError(f"{self.name} got an unexpected keyword argument {name!r}.{nearest(name, known)}")
+        inherited = (getattr(role, name) for role in architecture.roles.values() if hasattr(role, name))
+        if not any(_is_same(value, neutral) for neutral in (None, "none", *inherited)):
+            problem, _, hint = architecture.refusals[name].partition(". ")
+            raise ConfigError(name, f"{self.name} does not take {name}=: {problem}", hint=hint or "Remove it")
+
+
+def role_class(role: Any) -> Any:
+    """Return the class of a role that a builder was given: a class, its name, or a `RoleSpec`."""
+    return importing.load(role.class_ if isinstance(role, rc.RoleSpec) else role, "role", ())
+
+
+def _check_keyword(builder: str, name: str, declared: Option, value: object) -> None:
+    is_count = type_of(name, declared) in (int, int | None)
+    if is_count and isinstance(value, Real) and (isinstance(value, bool) or not isinstance(value, Integral)):
+        raise ConfigError(
+            builder, f"{name} is {value!r}", hint=f"Give an integer, {declared.describe_range()}".strip(", ")
+        )
+    if _is_final(value):
+        declared.check(builder, name, value)
+
+
+def _is_final(value: object) -> bool:
+    """Return whether a value is not one of those that an application expands, such as `${lr}` or `{"$cycle": ...}`."""
+    return not isinstance(value, dict) and not (isinstance(value, str) and "$" in value)
+
+
+def _is_same(value: object, other: object) -> bool:
+    return value is other or (isinstance(value, str | int | float | tuple) and bool(value == other))

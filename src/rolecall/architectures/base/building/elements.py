@@ -1,0 +1,244 @@
+"""Elements from the model and the data that a builder was given."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar, cast
+
+import numpy as np
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.training.testers import make_test_sets
+from rolecall.core.errors import ConfigError
+from rolecall.core.randomness import PrivateRandom
+from rolecall.learn import (
+    DEFAULT_BATCH_SIZE,
+    FULL_BATCH_SIZE,
+    Dataset,
+    Model,
+    Partition,
+    ServerOptimizer,
+    TorchModel,
+    hold_out,
+    shard,
+    test_set,
+)
+from rolecall.learn.data.classes import align_data, name_test_sets, read_site
+from rolecall.learn.data.items import dataset_of, loader_batch_size
+from rolecall.learn.data.views import part_of
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from rolecall.learn.data.items import AnyDataset as AnyDataset
+
+    AnyModel: TypeAlias = "rc.ElementSpec | Model | nn.Module | Callable[[], Model | nn.Module]"
+    _SiteData: TypeAlias = "AnyDataset | tuple[AnyDataset, AnyDataset]"
+    AnyData: TypeAlias = "str | AnyDataset | Sequence[_SiteData] | Callable[..., _SiteData]"
+    AnyTest: TypeAlias = "str | AnyDataset | Sequence[str | AnyDataset] | Mapping[str, str | AnyDataset]"
+    AnyRole: TypeAlias = "type[rc.Role] | str | rc.RoleSpec"
+else:
+    AnyModel = AnyData = AnyDataset = AnyRole = AnyTest = Any
+
+logger = logging.getLogger(__name__)
+
+
+T = TypeVar("T")
+
+
+def model_element(model: AnyModel) -> rc.ElementSpec:
+    """Return the element for a model: an `nn.Module` or its class, a `Model` or its class, or an element as it is.
+
+    What is built from a class or factory starts from weights common to all roles; a module or `Model` that exists
+    already is copied for each role, so that its weights are the first ones everywhere, in the next run too.
+    """
+    if isinstance(model, rc.ElementSpec):
+        return model
+    if _is_model(model) and isinstance(model, type):
+        return rc.ElementSpec(class_=model)
+    if not _is_model(model) and not callable(model):
+        raise ConfigError("model", f"found {type(model).__name__}, expected an nn.Module, a Model or a class of either")
+    return rc.ElementSpec(factory=made_model, options={"make": model})
+
+
+def made_model(make: Any, seed: int = 0) -> Model:
+    """Return a `Model` built from a module, its class, a factory of modules or `Model`s, or another `Model`."""
+    if _is_model(make):
+        return cast(Model, copy.deepcopy(make))
+    if isinstance(make, type) or hasattr(make, "state_dict"):
+        return TorchModel(make, seed=seed)
+    with PrivateRandom.of_purpose(seed, 0).drawing(once=True):  # the weights that a class would have from `TorchModel`
+        made = make()
+    return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
+
+
+def client_data(data: AnyData, partition: Partition, clients: int | None) -> tuple[rc.ElementSpec, int]:
+    """Return the element for the data of a client, for the pattern that names all of them, and how many there are.
+
+    Args:
+        data: one dataset for each client; or one for all, or its name, to be partitioned; or a function that reads
+            those of a client, and takes its `index` from 0.
+        partition: how; see `rolecall.learn.partition`.
+        clients: how many parts.
+    """
+    if isinstance(data, Sequence) and not isinstance(data, str):
+        parts = [dataset_of(part) for part in cast("Sequence[object]", data)]
+        if clients is not None and clients != len(parts):
+            raise ConfigError("data", f"found {len(parts)} datasets for {clients} clients", hint="Give one for each")
+        if not parts:
+            raise ConfigError("data", "there is no dataset", hint="Give one for each client")
+        return rc.ElementSpec(factory=dataset_of, options={"given": {"$cycle": parts}}), len(parts)
+    count = 10 if clients is None else clients
+    if callable(data):
+        return rc.ElementSpec(factory=own_data, options={"read": data, "index": "$ordinal"}), count
+    shared = {"dataset": data if isinstance(data, str) else dataset_of(data), "partition": partition}
+    return rc.ElementSpec(factory=shard, options={**shared, "index": "$ordinal", "of": "$count"}), count
+
+
+def own_data(read: Callable[..., Any], index: int, seed: int = 0) -> Dataset:
+    """Return the data that a function loads for a client; raise `ConfigError` if it is not a dataset.
+
+    The function gets its own random number generators, since other clients may be training at the same time.
+    """
+    with PrivateRandom.of_purpose(seed, index).drawing(once=True):
+        return read_site(read, index)
+
+
+def validated_shard(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int = 0) -> Dataset:
+    """Return a client's `shard` of a dataset, with an equal part of the dataset's `held_out` as its held-out data."""
+    held_out: Any = getattr(dataset_of(dataset), "held_out", None)
+    found: Any = shard(dataset, partition, index, of, seed)
+    found.held_out = part_of(held_out, np.arange(index, len(held_out), of))
+    return cast(Dataset, found)
+
+
+def known_data(share: rc.ElementSpec) -> list[Any] | None:
+    """Return the datasets, or their names, behind the element for the clients' data; None if only clients see them."""
+    if "dataset" in share.options:
+        return [share.options["dataset"]]
+    return list(share.options["given"]["$cycle"]) if "given" in share.options else None
+
+
+def may_hold_out(share: rc.ElementSpec) -> bool:
+    """Return whether a client may bring held-out data of its own."""
+    known = known_data(share)
+    is_held_out = known is None or any(getattr(part, "held_out", None) is not None for part in known)
+    return is_held_out and share.factory is not shard
+
+
+def test_element(data: AnyData, test: AnyTest | None) -> rc.ElementSpec | None:
+    """Return the element for test data: what is given, or else the test part or `held_out` of one dataset, if any."""
+    if test is None:
+        test = data if isinstance(data, str) else getattr(data, "held_out", None)
+    if test is None:
+        return None
+    named = {name: each if isinstance(each, str) else dataset_of(each) for name, each in name_test_sets(test).items()}
+    if "" in named:
+        return rc.ElementSpec(factory=test_set, options={"dataset": named[""]})
+    return rc.ElementSpec(factory=make_test_sets, options={"names": list(named), "datasets": list(named.values())})
+
+
+class Workload(NamedTuple):
+    """The elements for the model, the data of a client and the test data, and the number of clients."""
+
+    model: rc.ElementSpec
+    data: rc.ElementSpec
+    test: rc.ElementSpec | None
+    clients: int
+
+    @property
+    def of_trainer(self) -> dict[str, rc.ElementSpec]:
+        """The elements of a role that trains."""
+        return {"model": self.model, "data": self.data}
+
+    @property
+    def of_tester(self) -> dict[str, rc.ElementSpec]:
+        """The elements of a role that holds a model, and tests it if there is test data."""
+        return {"model": self.model} | ({"test_data": self.test} if self.test else {})
+
+
+def has_personal_layers(model: AnyModel) -> bool:
+    """Return whether some layers of a model stay with each client."""
+    return getattr(model, "has_personal_layers", False) is True
+
+
+def prepare_workload(build: Build, *, has_server: bool = True) -> Workload:
+    """Return the workload of a call, and adapt its default batch size to the data.
+
+    If a server has no test data, or lacks the model's personal layers, every client holds out a part of its own.
+    """
+    clients, nodes, is_personal = build["clients"], build.get("nodes"), has_personal_layers(build.model)
+    if None not in (clients, nodes) and clients != nodes:
+        raise ConfigError("clients", f"clients={clients} contradicts nodes={nodes}", hint="Give only `clients`")
+    data, given = align_data(build.data, build["test"], is_personal=is_personal)
+    share, count = client_data(data, build["partition"], clients or nodes)
+    if has_server and is_personal and given is not None:
+        hint = "Remove test=; each client then holds out part of its own data"
+        raise ConfigError("test", "the model has personal layers, which the server lacks", hint=hint)
+    test = None if has_server and is_personal else test_element(data, given)
+    share = _refer_to_partition(build, share, test)
+    if has_server and test is None:
+        share = structs.replace(share, initialize=hold_out)
+    _adapt_batch_size(build, share)
+    return Workload(model_element(build.model), share, test, count)
+
+
+def _refer_to_partition(build: Build, share: rc.ElementSpec, test: rc.ElementSpec | None) -> rc.ElementSpec:
+    """Return the element for the clients' data with `partition` as a parameter; warn of one that has no effect.
+
+    The `held_out` of one dataset for all is divided among the clients, unless it serves as the `test` data.
+    """
+    if "partition" not in share.options:
+        if build["partition"] != "iid":
+            text = "partition: %s has no effect, since each client has its own data. Give one dataset to partition it."
+            logger.warning(text, show(build["partition"]))
+        return share
+    has_held_out = getattr(share.options.get("dataset"), "held_out", None) is not None
+    if has_held_out and share.factory is shard and (test is None or build["test"] is not None):
+        share = structs.replace(share, factory=validated_shard)
+    return structs.replace(share, options={**share.options, **build.refer("partition")})
+
+
+def _adapt_batch_size(build: Build, share: rc.ElementSpec) -> None:
+    """Replace a batch size that nobody has chosen by the `DataLoader`'s, or else by 32 or, for full batches, None.
+
+    Where the builder cannot see one size for all clients, each client is told to look at its own data.
+    """
+    size = build.get("batch_size")
+    if size is not DEFAULT_BATCH_SIZE and size is not FULL_BATCH_SIZE:
+        return
+    build.given.pop("batch_size", None)
+    sizes = {loader_batch_size(part) for part in known_data(share) or ()}
+    if len(sizes) == 1:
+        build.defaults["batch_size"] = sizes.pop() or (None if size is FULL_BATCH_SIZE else int(size))
+    else:
+        name = "FULL_BATCH_SIZE" if size is FULL_BATCH_SIZE else "DEFAULT_BATCH_SIZE"
+        build.defaults["batch_size"] = {"$import": f"rolecall.learn:{name}"}
+
+
+def server_optimizer(optimizer: Any) -> ServerOptimizer | None:
+    """Return what a builder was given for the server; raise `ConfigError` for an optimizer of clients."""
+    if optimizer is not None and (not isinstance(optimizer, ServerOptimizer) or hasattr(optimizer, "zero_grad")):
+        hint = "Set the clients' optimizer on their model: TorchModel(Net, optimizer='adamw')"
+        raise ConfigError("optimizer", f"{show(optimizer)} is not a server optimizer such as FedAdam()", hint=hint)
+    return instance("optimizer", optimizer)
+
+
+def instance(name: str, value: T) -> T:
+    """Return what a builder was given as `name`; raise `ConfigError` for a class in the place of an object of it."""
+    if isinstance(value, type):
+        raise ConfigError(name, f"{show(value)} is a class", hint=f"Pass an instance: {value.__name__}()")
+    return value
+
+
+def show(value: object) -> str:
+    """Return a class by its name, and any other value as its `repr`."""
+    return value.__name__ if isinstance(value, type) else repr(value)
+
+
+def _is_model(model: Any) -> bool:
+    return all(hasattr(model, name) for name in ("fit", "evaluate", "parameters")) and not hasattr(model, "state_dict")

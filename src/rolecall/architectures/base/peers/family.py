@@ -1,0 +1,164 @@
+"""The family of architectures without a server."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import Any
+
+from msgspec import UNSET
+
+import rolecall as rc
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.architecture import ROLE_KINDS, Architecture, Build, role_class
+from rolecall.architectures.base.building.common import CommonSettings, finish, with_early_stopping
+from rolecall.architectures.base.building.elements import AnyData, AnyModel, may_hold_out, prepare_workload
+from rolecall.architectures.base.building.old_settings import Common
+from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.peers.peer import Peer
+from rolecall.architectures.base.peers.replicas import LocalTraining, Replica, check_local_training
+from rolecall.architectures.base.training.stoppers import PeerEarlyStopper
+from rolecall.architectures.base.training.testers import HeldOutTester, Tester
+from rolecall.core.declarations import declarations
+from rolecall.core.options import REQUIRED, Configurable, constructor_options, with_default
+
+logger = logging.getLogger("rolecall.architectures")
+
+
+def neighbours(topology: str, of: str, parameters: BuilderParameters | None = None) -> rc.Topology | str:
+    """Return the relationship of a role to its neighbours; everybody is a pattern, so that who joins is in it."""
+    if topology == "complete":
+        return of
+    return rc.Topology(parameters.refer(topology=topology)["topology"] if parameters else topology, of=of)
+
+
+class PeerSettings(Configurable):
+    """The keywords of every builder without a server that are not options of a role."""
+
+    nodes: int | None = options.NODES
+    test_every: int = with_default(options.TEST_EVERY, 10)
+
+
+class TrainingSettings(Configurable):
+    """The keywords that become a worker's element `local_training`."""
+
+    epochs: int | None = with_default(options.EPOCHS, None, "passes over the data in a round, instead of `local_steps`")
+    keep_optimizer: bool = with_default(options.KEEP_OPTIMIZER, True)
+
+
+def refer_to_training(
+    epochs: int | None, keep_optimizer: bool, common: Common, parameters: BuilderParameters
+) -> dict[str, rc.ElementSpec]:
+    """Return the worker's element for the options `epochs` and `keep_optimizer`."""
+    check_local_training(parameters.builder, LocalTraining(epochs, keep_optimizer), common.get("local_steps", 1))
+    options = parameters.refer(epochs=epochs, keep_optimizer=keep_optimizer)
+    return {"local_training": rc.ElementSpec(LocalTraining, options=options)}
+
+
+def _find_peer_replicas(
+    related: Mapping[str, Mapping[str, rc.Topology | str]], parameters: BuilderParameters
+) -> rc.Topology | str:
+    """Return the workers to catch up from: the neighbours if the nodes form a graph of a known kind, or else all."""
+    for target in (target for targets in related.values() for target in targets.values()):
+        graph = parameters.values.get("topology", target.topology) if isinstance(target, rc.Topology) else None
+        if isinstance(graph, str) and graph.partition("(")[0] in _SPARSE_GRAPHS and "$" not in graph:
+            return rc.Topology(graph, of="node*/worker")
+    return "node*/worker"
+
+
+_SPARSE_GRAPHS = ("ring", "line", "grid", "regular", "small-world", "random")
+_OF_WORKERS = ("rounds", "lr", "local_steps", "batch_size", "test_every")
+
+
+def assemble_peers(
+    build: Build,
+    related: Mapping[str, Mapping[str, rc.Topology | str]],
+    elements: Mapping[str, rc.ElementSpec] | None = None,
+    beside: Mapping[str, rc.RoleSpec] | None = None,
+    *,
+    without: Collection[str] = (),
+    **worker_options: Any,
+) -> rc.App:
+    """Return an application of identical nodes, `node1` and so on, each with a role `worker`.
+
+    Args:
+        related: the relationships of each node's roles, by role.
+        elements: additional elements of the workers.
+        beside: additional roles on every node.
+        without: keywords that are not routed to the workers.
+    """
+    worker = build.role_class("trainer")
+    for name, own in constructor_options(worker).items():  # the defaults of a user's worker count
+        if name in _OF_WORKERS and name in build.defaults.keys() - build.architecture.defaults.keys():
+            build.defaults[name] = build.defaults[name] if own.default is REQUIRED else own.default
+    workload = prepare_workload(build, has_server=False)
+    elements = {**workload.of_trainer, **workload.of_tester, **(elements or {})}
+    if "epochs" in build.defaults:
+        check_local_training(build.name, LocalTraining(build["epochs"]), build["local_steps"])
+        elements["local_training"] = rc.ElementSpec(LocalTraining, options=build.refer("epochs", "keep_optimizer"))
+    extensions: list[type[rc.Role]] = [Tester] if workload.test else []
+    if may_hold_out(workload.data):
+        extensions.append(HeldOutTester)
+    if not extensions and build["trainer"] is None:  # a user's worker may test by itself
+        logger.warning("%s: no model will be tested. Give test=, or a (train, test) pair for each node", build.name)
+    working = build.role("trainer", elements, extensions, without=without, **worker_options)
+    relationships = {f"node*/{role}": dict(targets) for role, targets in related.items()}
+    declared = declarations(worker).relationships.get("peer_replicas")
+    if declared is not None and declared.name == "peer_replicas":
+        replicas = _find_peer_replicas(related, build.parameters)
+        relationships.setdefault("node*/worker", {}).setdefault("peer_replicas", replicas)
+    if build["early_stopping"] is not None:
+        working = with_early_stopping(build, working, PeerEarlyStopper)
+        relationships.setdefault("node*/worker", {})["stopping_peers"] = "node*/worker"
+    nodes = f"node[1-{workload.clients}]"
+    roles = {nodes: {"worker": working, **(beside or {})}}
+    app = rc.App(name=build.name, nodes={nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)
+    return finish(build, app, trainer="node*/worker", **{kind: f"node*/{kind}" for kind in beside or ()})
+
+
+PEERS = Architecture(
+    "peers",
+    partial(assemble_peers, related={}),
+    {"trainer": Peer},
+    settings=(CommonSettings, PeerSettings),
+    refuses=dict.fromkeys(("secure", "privacy"), "its exchange has no privacy analysis. Use fedavg"),
+)
+
+
+def peers_app(
+    name: str,
+    worker: type[Replica],
+    model: AnyModel,
+    data: AnyData,
+    common: Mapping[str, Any],
+    *,
+    options: Mapping[str, Any] | None = None,
+    elements: Mapping[str, rc.ElementSpec] | None = None,
+    beside: Mapping[str, rc.RoleSpec] | None = None,
+    related: Mapping[str, Mapping[str, rc.Topology | str]],
+    parameters: BuilderParameters | None = None,
+    unused: Collection[str] = (),
+) -> rc.App:
+    """Build an application of identical nodes, `node1` and so on, each with a role `worker`.
+
+    Args:
+        options: additional options of the workers.
+        elements: additional elements of the workers.
+        beside: additional roles on every node.
+        related: the relationships of each node's roles, by role.
+        parameters: the parameters that the builder has collected, with its defaults.
+        unused: options of `Replica` that this kind of worker does not use.
+    """
+    collected = parameters or BuilderParameters(name)
+
+    def assemble(build: Build) -> rc.App:
+        build.parameters.values |= collected.values
+        return assemble_peers(build, related, elements, beside, without=unused, **options or {})
+
+    roles = {kind: role_class(role) for kind, role in (beside or {}).items() if kind in ROLE_KINDS} | {
+        "trainer": worker
+    }
+    fixed = {key: UNSET for role in roles.values() for key in constructor_options(role) if key not in _OF_WORKERS}
+    architecture = PEERS.variant(name, assemble, defaults=collected.defaults, fixed=fixed, **roles)
+    return architecture.build(model, data, {key: value for key, value in common.items() if key not in unused})
