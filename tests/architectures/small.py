@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyModel
+from rolecall.architectures.base.families.elements import AnyModel
 from rolecall.core.ids import natural_key
 from rolecall.learn import ArrayDataset, TorchModel, TrainingContext
 

@@ -12,7 +12,7 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedsgd, hfl
-from rolecall.architectures.base import GradientAggregator, GradientTrainer, tolerance
+from rolecall.architectures.base import GradientAggregator, GradientTrainer, host
 from rolecall.learn import ArrayDataset
 
 X = np.random.default_rng(0).standard_normal((200, 4), dtype=np.float32)
@@ -49,7 +49,7 @@ def live(monkeypatch):
 def merged(request, monkeypatch):
     """Have the model merged as a small one is, or as a large one."""
     if request.param == "in a thread":
-        monkeypatch.setattr(tolerance, "SMALL_BYTES", 0)
+        monkeypatch.setattr(host, "SMALL_BYTES", 0)
 
 
 @pytest.mark.parametrize("adapt_first", [False, True])

@@ -12,15 +12,15 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import neighbours, peers_app
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import PeerCaller
-from rolecall.architectures.base.peers.family import neighbours, peers_app
 from rolecall.architectures.base.peers.peer import carried
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 
 __all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")

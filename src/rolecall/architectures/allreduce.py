@@ -22,16 +22,16 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import role_class
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator, Vector
 from rolecall.architectures.base.collectives.elastic import ATTEMPTS
-from rolecall.architectures.base.collectives.matchmaking import PATIENCE, choose_cut_off
-from rolecall.architectures.base.host import may_return, tolerates_losses
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.host import may_return, merging, tolerates_losses
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority
-from rolecall.architectures.base.peers.family import peers_app
-from rolecall.architectures.base.tolerance import Tolerant, merging, overrides
+from rolecall.architectures.base.peers.matchmaking import PATIENCE, choose_cut_off
+from rolecall.architectures.base.tolerance import Tolerant, overrides
 from rolecall.core.errors import summary_of
 from rolecall.core.groups import Late
 from rolecall.learn import Gradient, apply_gradient, lr_at

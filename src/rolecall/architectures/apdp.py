@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import ClassVar, Unpack
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import ServerSettings
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.pdp import ProactiveServer, build
 from rolecall.learn import DEFAULT_BATCH_SIZE
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Unpack
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import ServerSettings
-from rolecall.architectures.base.server.family import parameter_server_app
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.servers import parameter_server_app
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.learn import DEFAULT_BATCH_SIZE
 

@@ -25,16 +25,16 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.app.hardware import with_hardware
 from rolecall.architectures.base.building.architecture import role_class
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
 from rolecall.architectures.base.building.ranges import warn_of_long_period
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import refer_to_training
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology
-from rolecall.architectures.base.peers.family import refer_to_training
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import LocalTraining
 from rolecall.architectures.base.peers.sharing import AnySharing
-from rolecall.architectures.base.training.stoppers import PeerEarlyStopper
+from rolecall.architectures.base.stoppers import PeerEarlyStopper
 from rolecall.architectures.base.training.testers import Tester
 from rolecall.architectures.dpsgd import AdaptThenCombine, mixing_app
 from rolecall.core.errors import ConfigError

@@ -20,15 +20,15 @@ import msgspec
 
 import rolecall as rc
 from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_at_least, warn_of_no_effect
 from rolecall.architectures.base.collectives.gradients import SharedStepPeer, refuse_local_steps
-from rolecall.architectures.base.collectives.matchmaking import NEAR_S, JoinRequest
 from rolecall.architectures.base.collectives.parts import PartReducer, refer_to_codec
-from rolecall.architectures.base.peers.family import peers_app
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.peers.matchmaking import NEAR_S, JoinRequest
 from rolecall.core.ids import expand_range
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors

@@ -16,10 +16,10 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base import Trainer
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, AnyRole
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
 from rolecall.architectures.base.building.ranges import check_positive
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, AnyRole
+from rolecall.architectures.base.host import merging
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import (

@@ -15,19 +15,19 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import role_class
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app, refer_to_training
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, refer_to_graph
 from rolecall.architectures.base.peers.exchange import take_now
-from rolecall.architectures.base.peers.family import peers_app, refer_to_training
 from rolecall.architectures.base.peers.graphs import GraphPeer
 from rolecall.architectures.base.peers.peer import carried
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.peers.sharing import AnySharing, SharingPeer, refer_to_sharing
 from rolecall.architectures.base.privacy.building import AnySecure, with_secure_mixing
 from rolecall.architectures.base.privacy.secure_peers import NeighbourSummation
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.model import NO_TENSORS

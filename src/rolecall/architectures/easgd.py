@@ -13,9 +13,9 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import cosgd
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.peers.replicas import LocalTraining
 from rolecall.architectures.base.peers.sharing import AnySharing
 from rolecall.architectures.base.training.testers import Tester

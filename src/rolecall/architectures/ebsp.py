@@ -16,11 +16,11 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import ServerSettings
 from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.servers import parameter_server_app
 from rolecall.architectures.base.server.clocks import Clocks
-from rolecall.architectures.base.server.family import parameter_server_app
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate

@@ -24,12 +24,12 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_at_least, check_positive
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, refer_to_graph
-from rolecall.architectures.base.peers.family import peers_app
 from rolecall.architectures.base.peers.sharing import AnySharing, refer_to_sharing
 from rolecall.architectures.gossip import GossipNode, GossipState, PushAggregator
 from rolecall.core.errors import CallerError, ConfigError

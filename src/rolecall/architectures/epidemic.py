@@ -15,13 +15,13 @@ import anyio
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app, refer_to_training
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, name_members
-from rolecall.architectures.base.peers.family import peers_app, refer_to_training
 from rolecall.architectures.base.peers.sharing import AnySharing, refer_to_sharing
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.dpsgd import AdaptThenCombine
 from rolecall.architectures.gossip import AgedModel, GossipNode, PushAggregator
 from rolecall.core.errors import ConfigError

@@ -28,10 +28,10 @@ from rolecall.architectures.base import (
 )
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Architecture, Build
-from rolecall.architectures.base.building.common import CommonSettings, finish
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, prepare_workload
+from rolecall.architectures.base.families.common import CommonSettings, finish
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, prepare_workload
+from rolecall.architectures.base.families.rounds import make_coordinator, make_trainer
 from rolecall.architectures.base.rounds.compression import Codecs, CompressingClient, CompressingRelay, with_codecs
-from rolecall.architectures.base.rounds.family import make_coordinator, make_trainer
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.rounds.trees import TreeKeeper, derive_deadline
 from rolecall.architectures.base.tolerance import answered

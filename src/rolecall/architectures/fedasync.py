@@ -13,12 +13,12 @@ from typing import Unpack, get_args
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import keywords
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.ranges import warn_of_no_effect
-from rolecall.architectures.base.server.family import SERVERS
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.servers import SERVERS
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.server.worker import Push
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import DISCOUNT_A, DISCOUNT_B, Discount
 

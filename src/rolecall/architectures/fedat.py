@@ -17,15 +17,15 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import ServerSettings
 from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.building.ranges import check_at_least
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.servers import choose_job_length, parameter_server_app
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.selectors import round_half_up
-from rolecall.architectures.base.server.family import choose_job_length, parameter_server_app
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.server.worker import Job, Push
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.ids import natural_key
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors

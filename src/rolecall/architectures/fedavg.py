@@ -53,8 +53,8 @@ from rolecall.architectures.base import (
     WorkerStatus,
     invert,
 )
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
-from rolecall.architectures.base.rounds.family import ROUNDS
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.rounds import ROUNDS
 
 __all__ = (
     "Aggregator",

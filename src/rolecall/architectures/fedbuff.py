@@ -14,11 +14,11 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures import keywords
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
-from rolecall.architectures.base.rounds.family import Aggregation
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.rounds import Aggregation
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.worker import Push
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.fedasync import FEDASYNC, DiscountingServer
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, ServerOptimizer

@@ -16,8 +16,8 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base import Coordinator, Trainer
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, AnyRole
 from rolecall.architectures.base.building.parameters import without_privacy
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, AnyRole
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, mean_metrics
 

@@ -13,8 +13,8 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.architectures.base import Trainer
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, AnyRole
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, AnyRole
 from rolecall.core.errors import ConfigError
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, ProximalModel
 

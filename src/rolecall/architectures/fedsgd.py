@@ -13,8 +13,8 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, model_element
-from rolecall.architectures.base.rounds.family import ROUNDS, assemble_rounds
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, model_element
+from rolecall.architectures.base.families.rounds import ROUNDS, assemble_rounds
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, ask_optional, overrides
 from rolecall.core.tensors import Tensors
 from rolecall.learn import FULL_BATCH_SIZE, Gradient

@@ -14,16 +14,16 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app, refer_to_training
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, present_among, refer_to_graph
 from rolecall.architectures.base.peers.exchange import PeerCaller
-from rolecall.architectures.base.peers.family import peers_app, refer_to_training
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.peers.sharing import AnySharing, SharingPeer, refer_to_sharing
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 from rolecall.learn.codecs import Encoded

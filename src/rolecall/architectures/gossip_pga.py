@@ -18,16 +18,16 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_at_least, warn_of_long_period, warn_of_no_effect
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import refer_to_training
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology
-from rolecall.architectures.base.peers.family import refer_to_training
 from rolecall.architectures.base.peers.sharing import AnySharing
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.architectures.dpsgd import AdaptThenCombine, DPSGDState, mixing_app
 from rolecall.core.errors import ConfigError

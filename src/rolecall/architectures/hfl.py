@@ -18,8 +18,9 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base import GradientTrainer, Learner, RoundCoordinator, TrainingReport
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.building.common import finish
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, prepare_workload
+from rolecall.architectures.base.families.common import finish
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, prepare_workload
+from rolecall.architectures.base.families.rounds import ROUNDS, aggregation_elements, make_coordinator, make_trainer
 from rolecall.architectures.base.rounds.aggregators import STEP_HOOKS, GradientStepper
 from rolecall.architectures.base.rounds.compression import (
     CompressingClient,
@@ -27,7 +28,6 @@ from rolecall.architectures.base.rounds.compression import (
     CompressingServer,
     with_codecs,
 )
-from rolecall.architectures.base.rounds.family import ROUNDS, aggregation_elements, make_coordinator, make_trainer
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
 from rolecall.core.errors import ConfigError

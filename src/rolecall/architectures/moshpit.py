@@ -15,14 +15,14 @@ from typing import Unpack
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_at_least
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives.parts import refer_to_codec
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app, refer_to_training
 from rolecall.architectures.base.peers.changing_graphs import name_members
-from rolecall.architectures.base.peers.family import peers_app, refer_to_training
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors

@@ -10,13 +10,13 @@ from __future__ import annotations
 from typing import Unpack
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_positive
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives.parts import refer_to_codec
-from rolecall.architectures.base.peers.family import peers_app, refer_to_training
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app, refer_to_training
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.training.budget import steps_within
 from rolecall.architectures.cosgd import CooperativeWorker

@@ -23,16 +23,16 @@ from typing import Unpack
 import anyio
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_at_least
 from rolecall.architectures.base.collectives.gradients import SharedStepPeer, SharedStepState, refuse_local_steps
-from rolecall.architectures.base.collectives.matchmaking import POLL_S
 from rolecall.architectures.base.collectives.parts import refer_to_codec
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
-from rolecall.architectures.base.peers.family import peers_app
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.peers.matchmaking import POLL_S
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 from rolecall.learn.codecs import Codec

@@ -22,16 +22,15 @@ import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_at_least, check_positive, warn_of_no_effect
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives.parts import refer_to_codec
-from rolecall.architectures.base.host import derive_data_seed
-from rolecall.architectures.base.peers.family import peers_app
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.host import derive_data_seed, merging
 from rolecall.architectures.base.peers.replicas import PeerState
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, apply_gradient, lr_at

@@ -22,18 +22,18 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.allreduce import ButterflyAllReduce
-from rolecall.architectures.base.building.elements import AnyData, AnyModel
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
 from rolecall.architectures.base.building.ranges import warn_of_long_period
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator
-from rolecall.architectures.base.collectives.matchmaking import JoinRequest, Matchmaker, Roster
-from rolecall.architectures.base.host import is_lost, tolerates_losses
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.host import is_lost, merging, tolerates_losses
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.changing_graphs import present_among
-from rolecall.architectures.base.peers.family import peers_app
+from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.peers.peer import Peer
-from rolecall.architectures.base.tolerance import Tolerant, merging
+from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, validate_updates

@@ -13,7 +13,7 @@ from rolecall.app.resolution import deployment
 from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App
 from rolecall.app.validation import validate
-from rolecall.architectures.base.building.elements import made_model, model_element
+from rolecall.architectures.base.families.elements import made_model, model_element
 from rolecall.comparing.contenders import find_contender
 from rolecall.comparing.measuring import build_element
 from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
@@ -34,7 +34,7 @@ from rolecall.learn.data.items import dataset_of
 
 if TYPE_CHECKING:
     from rolecall.app.hardware import Devices, Networks
-    from rolecall.architectures.base.building.elements import AnyData, AnyModel, AnyTest
+    from rolecall.architectures.base.families.elements import AnyData, AnyModel, AnyTest
     from rolecall.learn import Partition
 
 logger = logging.getLogger(__name__)

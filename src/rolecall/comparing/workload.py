@@ -14,7 +14,7 @@ from msgspec import structs
 from rolecall.app import importing
 from rolecall.app.spec import App, ElementSpec
 from rolecall.architectures import CATALOGUE
-from rolecall.architectures.base.building.elements import model_element
+from rolecall.architectures.base.families.elements import model_element
 from rolecall.comparing.contenders import Contender, OptionText, call_builder, find_contender, read_option
 from rolecall.comparing.planning import SharedWork, Variant, build_application
 from rolecall.core.errors import ConfigError, nearest

@@ -140,7 +140,7 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.architectures.gossip": moved("architectures.gossip", Aged="AgedModel"),
     "rolecall.architectures.peer": (
         moved(_BASE, "PeerState")
-        | moved(f"{_BASE}.peers.family", "Common neighbours peers_app")
+        | moved(f"{_BASE}.families.peers", "Common neighbours peers_app")
         | moved(f"{_BASE}.peers.replicas", "require_finite")
         | adapted("Peer", "roles:LegacyPeer", f"rolecall.{_BASE}:Peer")
         | adapted("Replica", "roles:LegacyReplica", f"rolecall.{_BASE}:Replica")
@@ -149,7 +149,7 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.architectures.roles": _ROLES,
     "rolecall.architectures.roles.aggregators": (
         only(_ROLES, "CollectiveAggregator CumulativeAggregator GradientAggregator LayeredCollectiveAggregator Merging")
-        | moved(f"{_BASE}.aggregators", "CumulativeState MergingState Versioned")
+        | moved(f"{_BASE}.rounds.aggregators", "CumulativeState MergingState Versioned")
     ),
     "rolecall.architectures.roles.attacking": only(_ROLES, "Attacker"),
     "rolecall.architectures.roles.configuring": only(_ROLES, "ClientConfigurator Configuring EpochsByData"),
@@ -168,7 +168,7 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.architectures.wagma": adapted("GroupSum", "services:GroupSum", "rolecall.architectures.wagma:GroupMean"),
     "rolecall.architectures.workloads": (
         moved(_BASE, "made_model")
-        | moved(f"{_BASE}.building.elements", "AnyModel model_element test_element")
+        | moved(f"{_BASE}.families.elements", "AnyModel model_element test_element")
         | moved("architectures.hfl", "divided")
         | adapted("client_data", "builders:client_data", "rolecall:ElementSpec(factory=rolecall.learn.shard)")
         | adapted("federation", "builders:federation", "rolecall:App")
@@ -178,7 +178,7 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.learn.averaging": moved("learn", "mean_gradient weighted_mean weighted_metrics"),
     "rolecall.learn.data": moved("learn", "DatasetInfo datasets load register shard test_set"),
     "rolecall.learn.dataset": moved("learn", "ArrayDataset Dataset as_float"),
-    "rolecall.learn.inversion": moved(_BASE, "invert") | moved(f"{_BASE}.testers", "Inverted"),
+    "rolecall.learn.inversion": moved(_BASE, "invert") | moved(f"{_BASE}.training.testers", "Inverted"),
     "rolecall.learn.partition": moved("learn", "partition"),
     "rolecall.learn.rules": moved("learn", "Krum Median Rule TrimmedMean WeightedMean"),
     "rolecall.learn.screening": _SCREENING,
@@ -220,18 +220,17 @@ NAMES: Final[dict[str, Names]] = {
 
 _REGROUPED: Final = {
     "building": "ranges",
-    "training": "trainers testers stoppers budget",
-    "rounds": "coordinators aggregators selectors trees min_clients deferred compression",
+    "training": "trainers testers budget",
+    "rounds": "coordinators aggregators selectors trees min_clients compression",
     "server": "parameter_server",
-    "peers": "replicas exchange graphs changing_graphs overlays catching_up sharing",
-    "collectives": "matchmaking",
+    "peers": "replicas exchange graphs changing_graphs overlays catching_up sharing matchmaking",
     "privacy": "secure_peers",
 }
 _RENAMED: Final = {
     "options": "building.parameters",
-    "parameter_server_app": "server.family",
-    "workloads": "building.elements building.common building.architecture rounds.family",
-    "peers": "peers.peer peers.family peers.replicas collectives.all_reduce",
+    "parameter_server_app": "families.servers",
+    "workloads": "families.elements families.common building.architecture families.rounds",
+    "peers": "peers.peer families.peers peers.replicas collectives.all_reduce",
     "collectives": "collectives.all_reduce",
     "private": "privacy.rounds",
     "private_apps": "privacy.building",

@@ -196,7 +196,7 @@ def _add_constructor(cls: type) -> None:
         options = {name: each for name, each in options.items() if name not in taken}
     inherited = inspect.getattr_static(cls, "__init__")
     wanted = inner, list(options.items())
-    if _describe_generated(inherited) == wanted or (not options and inherited is (inner or object).__init__):
+    if _describe_generated(inherited) == wanted or (not options and inherited is vars(inner or object)["__init__"]):
         return
     signature = _make_signature(options, inner)
     is_outermost = inner is None or not any(_describe_generated(vars(base).get("__init__")) for base in inner.__mro__)

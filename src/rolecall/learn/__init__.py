@@ -71,6 +71,7 @@ from rolecall.learn.plans import (
 )
 from rolecall.learn.pytorch.model import TorchModel
 from rolecall.learn.stopping import EarlyStopping
+from rolecall.learn.transforms import ClipNorm, Scale, SignFlip, Transform, TransformContext
 
 __all__ = (
     "CNN",
@@ -80,6 +81,7 @@ __all__ = (
     "ArrayDataset",
     "Bulyan",
     "CelebaCNN",
+    "ClipNorm",
     "Dataset",
     "DatasetInfo",
     "Differentiable",
@@ -114,10 +116,12 @@ __all__ = (
     "ResumableModel",
     "Rule",
     "RunningMean",
+    "Scale",
     "Scorable",
     "Score",
     "ServerOptimizer",
     "ShakespeareLSTM",
+    "SignFlip",
     "StepResult",
     "Tables",
     "TorchModel",
@@ -125,6 +129,8 @@ __all__ = (
     "Trained",
     "TrainingContext",
     "TrainingPlan",
+    "Transform",
+    "TransformContext",
     "TrimmedMean",
     "Update",
     "WeightedMean",

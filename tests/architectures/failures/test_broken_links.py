@@ -9,7 +9,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import adpsgd, dedloc, dpsgd, edgegossip, epidemic, gossip, prsgd
 from rolecall.architectures.base import ElasticAllReduce
-from rolecall.architectures.base.collectives.matchmaking import choose_cut_off
+from rolecall.architectures.base.peers.matchmaking import choose_cut_off
 from rolecall.learn import MLP, ArrayDataset
 
 STEPS = 4

@@ -13,7 +13,7 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import adpsgd, dpsgd, etree, fedavg, fedprox, fedsgd, gossip, hfl, scaffold, wagma
-from rolecall.architectures.base.building.elements import AnyModel
+from rolecall.architectures.base.families.elements import AnyModel
 from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.core.errors import ConfigError
 from rolecall.core.records import Metric, Record

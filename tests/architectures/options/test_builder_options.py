@@ -38,7 +38,8 @@ from tests.architectures import families
 
 SOAK = "ROLECALL_SOAK" in os.environ
 BUILDERS = {demo.module: import_module(f"rolecall.architectures.{demo.module}").app for demo in CATALOGUE.values()}
-PEERS = [name for name, build in BUILDERS.items() if "peers" in str(typing.get_type_hints(build).get("common"))]
+PEERS = [name for name, build in BUILDERS.items() if "node[1-10]" in build(LogisticRegression, "digits").nodes]
+PEERS.remove("etree")
 
 
 def samples(count, seed):

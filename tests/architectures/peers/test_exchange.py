@@ -9,7 +9,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import dpsgd
 from rolecall.architectures.base import Peer
-from rolecall.architectures.base.peers.family import peers_app
+from rolecall.architectures.base.families.peers import peers_app
 from rolecall.learn import LogisticRegression
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.sharing import Full

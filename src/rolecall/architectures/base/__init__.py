@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.building.elements import made_model, own_data, validated_shard
 from rolecall.architectures.base.building.old_settings import ServerSettings
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator, PartialSum
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives.elastic import ElasticAllReduce, GroupAverage
 from rolecall.architectures.base.collectives.gradients import SharedStepPeer
-from rolecall.architectures.base.collectives.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.collectives.parts import PackedValues, PartReducer, TensorPart, make_dense_codec
+from rolecall.architectures.base.families.elements import made_model, own_data, validated_shard
+from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.families.servers import parameter_server_app
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, make_graph
 from rolecall.architectures.base.peers.exchange import PeerCaller, RoundExchange
-from rolecall.architectures.base.peers.family import peers_app
 from rolecall.architectures.base.peers.graphs import GraphPeer
+from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import LocalTraining, PeerState, Replica
 from rolecall.architectures.base.peers.sharing import SharingPeer, make_optional_sharing
@@ -63,15 +64,14 @@ from rolecall.architectures.base.rounds.selectors import (
 )
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
 from rolecall.architectures.base.server.clocks import Clocks
-from rolecall.architectures.base.server.family import parameter_server_app
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
 from rolecall.architectures.base.server.shards import ParameterShard, ShardClient, ShardCoordinator
 from rolecall.architectures.base.server.testers import BackgroundClientTester
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.stoppers import EarlyStopper, PeerEarlyStopper
 from rolecall.architectures.base.tolerance import RoundHooks, Tolerant
 from rolecall.architectures.base.training.budget import steps_within
-from rolecall.architectures.base.training.stoppers import EarlyStopper, PeerEarlyStopper
 from rolecall.architectures.base.training.testers import (
     Attacker,
     ClientTester,

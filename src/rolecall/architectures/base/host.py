@@ -5,12 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from math import inf
-from typing import Any
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 import rolecall as rc
+from rolecall.core.context import Priority, prioritized
 from rolecall.core.privacy_account import PrivacyRelease, Spending
+from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensors import Tensors
 from rolecall.learn import seed_for
 from rolecall.runtime.hosting.waits import OpenWait, explain_condition
+
+SMALL_BYTES: Final = 4 << 20
+"""Size of a model up to which passes over a few such take a millisecond or two: a thread would cost as much."""
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+async def merging(role: rc.Role, like: Tensors | Array, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    """Return `function(*args)`, which makes passes over models as large as `like`: in a thread if that is large."""
+    if like.nbytes <= SMALL_BYTES:
+        return function(*args)
+    with prioritized(Priority.FIRST):  # the models would wait in memory behind all queued training
+        return await role.compute(function, *args, cost=0)
 
 
 def _get_host(role: rc.Role) -> Any:

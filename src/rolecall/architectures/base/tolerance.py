@@ -6,20 +6,18 @@ import logging
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from inspect import getattr_static
-from typing import Any, Final, TypeVar, TypeVarTuple, cast
+from typing import Any, Final, TypeVar, cast
 
 import anyio
 
 import rolecall as rc
-from rolecall.architectures.base.host import explain_silence, record_wait
-from rolecall.architectures.base.rounds.deferred import DeferredWork
+from rolecall.architectures.base.deferred import DeferredWork
+from rolecall.architectures.base.host import explain_silence, merging, record_wait
 from rolecall.core.channels import Unbound
-from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.groups import Late, Within
 from rolecall.core.running_mean import RunningMean
-from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update, WeightedMean
 from rolecall.learn.merging import InvalidUpdate, split_updates
@@ -31,12 +29,9 @@ __all__ = ("RoundHooks", "Tolerant")
 WARNINGS = 10
 RETURN_WAIT_S: Final = 60.0
 """How long a role with a quorum of 0 waits for a member to return when all are lost."""
-SMALL_BYTES: Final = 4 << 20
-"""Size of a model up to which passes over a few such take a millisecond or two: a thread would cost as much."""
 UPDATE_HOOKS: Final = ("answers", "usable", "fault", "log_means", "name_odd_metrics")
 """The methods of `Tolerant` that receive updates. A role that overrides one gets them whole, and all at once."""
 T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 Member = TypeVar("Member")
 Answer = TypeVar("Answer")
 Sent = TypeVar("Sent", Update, Gradient)
@@ -257,14 +252,6 @@ class Tolerant(rc.Role):
             level = logging.WARNING if new and len(self._warned) < WARNINGS else logging.INFO
             self.logger.log(level, "%s failed in round %d: %s%s", who, round, summary_of(error), trace)
             self._warned |= {(who, kind)}
-
-
-async def merging(role: rc.Role, like: Tensors | Array, function: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Return `function(*args)`, which makes passes over models as large as `like`: in a thread if that is large."""
-    if like.nbytes <= SMALL_BYTES:
-        return function(*args)
-    with prioritized(Priority.FIRST):  # the models would wait in memory behind all queued training
-        return await role.compute(function, *args, cost=0)
 
 
 def without_waiting(group: rc.Group[Member], late: Late = "ignore") -> rc.Group[Member]:

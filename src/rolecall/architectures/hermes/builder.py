@@ -8,12 +8,12 @@ from typing import Any, Final, SupportsFloat, Unpack
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import AnyData, AnyDataset, AnyModel, validated_shard
 from rolecall.architectures.base.building.old_settings import ServerSettings
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import warn_of_no_effect
-from rolecall.architectures.base.rounds.family import clients_test
-from rolecall.architectures.base.server.family import parameter_server_app
+from rolecall.architectures.base.families.elements import AnyData, AnyDataset, AnyModel, validated_shard
+from rolecall.architectures.base.families.rounds import clients_test
+from rolecall.architectures.base.families.servers import parameter_server_app
 from rolecall.architectures.hermes.allocation import Allocator
 from rolecall.architectures.hermes.data import (
     DataServer,

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.elements import own_data
+from rolecall.architectures.base.families.elements import own_data
 from rolecall.architectures.base.host import derive_data_seed
 from rolecall.architectures.hermes.shards import ArrayShard, ItemShard, pack, unpack
 from rolecall.core.errors import ConfigError

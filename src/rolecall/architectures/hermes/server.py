@@ -9,10 +9,9 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.host import derive_data_seed
+from rolecall.architectures.base.host import derive_data_seed, merging
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.server.worker import Job, Push
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.hermes.allocation import AllocationState, Allocator, WorkerLoad
 from rolecall.architectures.hermes.worker import HermesJob, HermesPush
 from rolecall.core.errors import ConfigError

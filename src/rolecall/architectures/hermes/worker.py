@@ -11,8 +11,8 @@ import msgspec
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
 from rolecall.architectures.hermes.data import DataServer, SamplePool, ShardReply, check_validation, split_validation
 from rolecall.architectures.hermes.gate import GateState, PushGate

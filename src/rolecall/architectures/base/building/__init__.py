@@ -1,3 +1,3 @@
-"""How a builder's keywords become an application."""
+"""The declarations from which builders are derived."""
 
 from __future__ import annotations

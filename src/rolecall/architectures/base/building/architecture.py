@@ -41,7 +41,7 @@ class Architecture:
         defaults: the builder's defaults, where they differ from the declared ones.
         fixed: options of roles that are not keywords, with their values; `UNSET` leaves one to `assemble`.
         refuses: why each of these keywords has no meaning here, and what to do instead.
-        on_request: options that roles get only if they are given. A user's role may have its own of that name.
+        on_request: options that roles get only if they are changed. A user's role may have its own of that name.
     """
 
     name: str
@@ -100,11 +100,7 @@ class Architecture:
             kind: f"{self.name} has no such role. Remove {kind}=" for kind in ROLE_KINDS if kind not in self.roles
         }
         undeclared = (word for word in COMMON_WORDS if word not in self._declared)
-        return {
-            **dict.fromkeys(undeclared, f"no role of {self.name} takes it. Remove it"),
-            **absent,
-            **self.refuses,
-        }
+        return {**dict.fromkeys(undeclared, f"no role of {self.name} takes it. Remove it"), **absent, **self.refuses}
 
     def build(self, model: Any, data: Any, given: Mapping[str, Any]) -> rc.App:
         """Return the application for a builder's arguments.
@@ -166,6 +162,10 @@ class Build:
         """Return the value of a keyword, or None if the architecture does not take it."""
         return self[name] if name in self.defaults else None
 
+    def is_changed(self, name: str) -> bool:
+        """Return whether a keyword was given, and with another value than its default."""
+        return name in self.given and not _is_same(self.given[name], self.defaults[name])
+
     def refer(self, *names: str) -> dict[str, Any]:
         """Return keywords as options of a role or an element: plain values as references to parameters."""
         return self.parameters.refer(**{name: self[name] for name in names})
@@ -189,7 +189,8 @@ class Build:
         taken = {name: each for name, each in constructor_options(class_).items() if name not in {*without, *options}}
         fixed = {name: architecture.fixed[name] for name in taken if name in architecture.fixed}
         fixed = {name: value for name, value in fixed.items() if value is not UNSET and value != taken[name].default}
-        routed = [name for name in taken if name in (self.given if name in architecture.on_request else self.defaults)]
+        routed = [name for name in taken if name in self.defaults]
+        routed = [name for name in routed if name not in architecture.on_request or self.is_changed(name)]
         values = {**fixed, **{name: self[name] for name in routed}}
         if is_packaged(class_) and not options and all(map(_is_final, values.values())):
             class_(**values)  # checks the options together, before the run
@@ -197,8 +198,8 @@ class Build:
 
     def require_all_used(self) -> None:
         """Raise `ConfigError` for a keyword that was given and that `assemble` has not read."""
-        for name, value in self.given.items():
-            if name not in self._used and not _is_same(value, self.defaults[name]):
+        for name in self.given:
+            if name not in self._used and self.is_changed(name):
                 raise ConfigError(self.name, f"{name}= has no effect with these options", hint=f"Remove {name}=")
 
     def _route_to_own_role(self, kind: str, others: Mapping[str, Any]) -> dict[str, Any]:
@@ -235,7 +236,7 @@ def role_class(role: Any) -> Any:
 
 def _check_keyword(builder: str, name: str, declared: Option, value: object) -> None:
     is_count = type_of(name, declared) in (int, int | None)
-    if is_count and isinstance(value, Real) and (isinstance(value, bool) or not isinstance(value, Integral)):
+    if is_count and (isinstance(value, bool) or (isinstance(value, Real) and not isinstance(value, Integral))):
         raise ConfigError(
             builder, f"{name} is {value!r}", hint=f"Give an integer, {declared.describe_range()}".strip(", ")
         )

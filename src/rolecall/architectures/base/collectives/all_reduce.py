@@ -14,10 +14,10 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
-from rolecall.architectures.base.host import record_wait
+from rolecall.architectures.base.host import merging, record_wait
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import take_now
-from rolecall.architectures.base.tolerance import merging, without_waiting
+from rolecall.architectures.base.tolerance import without_waiting
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
 

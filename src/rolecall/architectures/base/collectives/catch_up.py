@@ -6,10 +6,10 @@ from collections.abc import Iterable
 
 import rolecall as rc
 from rolecall.architectures.base.collectives.elastic import ElasticAllReduce
-from rolecall.architectures.base.collectives.matchmaking import Matchmaker
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica
+from rolecall.architectures.base.peers.matchmaking import Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 
 __all__ = ("CatchUpPeer",)

@@ -24,7 +24,6 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.collectives.all_reduce import check_weight
-from rolecall.architectures.base.collectives.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.collectives.parts import (
     PackedValues,
     PartReducer,
@@ -33,9 +32,10 @@ from rolecall.architectures.base.collectives.parts import (
     drop_frozen,
     join_slices,
 )
-from rolecall.architectures.base.host import find_last_transfer
+from rolecall.architectures.base.host import find_last_transfer, merging
 from rolecall.architectures.base.peers.changing_graphs import present_among
-from rolecall.architectures.base.tolerance import merging, without_waiting
+from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
+from rolecall.architectures.base.tolerance import without_waiting
 from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors

@@ -10,8 +10,8 @@ from typing import Any
 import rolecall as rc
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.replicas import PeerState
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Gradient, apply_gradient, lr_at

@@ -14,7 +14,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model, require_model_codec
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.host import merging
 from rolecall.core.tensor_buffers import DTYPES, TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, MalformedUpdate, make_codec

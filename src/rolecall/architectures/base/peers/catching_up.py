@@ -16,9 +16,9 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.collectives.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.host import may_return
 from rolecall.architectures.base.peers.changing_graphs import present_among
+from rolecall.architectures.base.peers.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.core.errors import CallerError
 from rolecall.core.tensors import Tensors

@@ -11,7 +11,8 @@ import msgspec
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import check_ranges
-from rolecall.architectures.base.tolerance import RoundHooks, merging
+from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.tolerance import RoundHooks
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.core.errors import CallerError, ConfigError

@@ -7,8 +7,8 @@ from typing import Any, TypeAlias, cast
 
 import rolecall as rc
 from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.peer import Peer
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate

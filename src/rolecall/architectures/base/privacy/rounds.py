@@ -10,11 +10,11 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.host import record_release
+from rolecall.architectures.base.host import merging, record_release
 from rolecall.architectures.base.privacy.secure_sum import SecureSummation
 from rolecall.architectures.base.rounds.coordinators import Coordinator
 from rolecall.architectures.base.rounds.selectors import ClientSelector, LossSelector, RandomSelector
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, merging, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, overrides
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.privacy_account import PrivacyRelease

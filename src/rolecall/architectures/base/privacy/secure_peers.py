@@ -15,10 +15,10 @@ import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rolecall as rc
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.graphs import GraphPeer
 from rolecall.architectures.base.peers.sharing import SharingPeer
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.privacy import FixedPoint, FixedPointOverflow, SecureSum, SecureSumFailed

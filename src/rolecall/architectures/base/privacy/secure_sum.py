@@ -17,7 +17,8 @@ import msgspec
 import numpy.typing as npt
 
 import rolecall as rc
-from rolecall.architectures.base.tolerance import Tolerant, merging
+from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.core.endpoints import ItemStream
 from rolecall.core.groups import Within

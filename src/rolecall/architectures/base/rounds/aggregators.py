@@ -11,8 +11,9 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, merging, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import (

@@ -22,7 +22,8 @@ from rolecall.architectures.base.encoding import (
     encodes_models,
     require_model_codec,
 )
-from rolecall.architectures.base.tolerance import Sent, Tolerant, merging, regroup
+from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.tolerance import Sent, Tolerant, regroup
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.core.channels import Unbound
 from rolecall.core.endpoints import GroupCall

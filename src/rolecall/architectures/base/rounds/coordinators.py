@@ -9,9 +9,9 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
+from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import get_work_ahead_check
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator
-from rolecall.architectures.base.rounds.deferred import DeferredWork
 from rolecall.architectures.base.rounds.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, ask_optional, overrides
 from rolecall.architectures.base.training.trainers import Learner, Worker

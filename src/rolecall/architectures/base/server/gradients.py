@@ -10,9 +10,9 @@ import msgspec
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
 from rolecall.architectures.base.server.worker import Job, Push
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
 

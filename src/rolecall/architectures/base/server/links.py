@@ -10,7 +10,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.host import merging
 from rolecall.core.errors import WrongType
 from rolecall.core.tensor_buffers import Spec, layout_of
 from rolecall.core.tensors import Tensors

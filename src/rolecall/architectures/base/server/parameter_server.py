@@ -14,11 +14,11 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import CallerError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
 from rolecall.core.groups import Within
 from rolecall.core.options import with_default

@@ -16,11 +16,11 @@ from msgspec import structs
 import rolecall as rc
 from rolecall import learn
 from rolecall.app.spec import with_fields
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer
 from rolecall.architectures.base.server.links import PulledModel, ServerLink, join_tensors
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
-from rolecall.architectures.base.tolerance import merging
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors

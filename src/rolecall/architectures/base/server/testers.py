@@ -9,7 +9,7 @@ import anyio
 
 import rolecall as rc
 from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.training.stoppers import EarlyStopper
+from rolecall.architectures.base.stoppers import EarlyStopper
 from rolecall.architectures.base.training.testers import ClientTester
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import Measured

@@ -13,8 +13,8 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.encoding import require_model_codec
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.links import PulledModel, Push, ServerLink, encode_push
-from rolecall.architectures.base.tolerance import merging
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
 from rolecall.core.tensors import Tensors

@@ -15,7 +15,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
-from rolecall.architectures.base.tolerance import merging
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers

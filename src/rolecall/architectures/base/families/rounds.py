@@ -10,8 +10,9 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Architecture, Build, role_class
-from rolecall.architectures.base.building.common import CommonSettings, finish, with_early_stopping
-from rolecall.architectures.base.building.elements import (
+from rolecall.architectures.base.building.parameters import require_kept_optimizer
+from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
+from rolecall.architectures.base.families.elements import (
     Workload,
     instance,
     known_data,
@@ -19,7 +20,6 @@ from rolecall.architectures.base.building.elements import (
     prepare_workload,
     server_optimizer,
 )
-from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.privacy.building import Protection, with_privacy
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator
 from rolecall.architectures.base.rounds.compression import Codecs, with_codecs
@@ -31,7 +31,7 @@ from rolecall.architectures.base.rounds.min_clients import (
     with_min_clients,
 )
 from rolecall.architectures.base.rounds.selectors import RandomSelector
-from rolecall.architectures.base.training.stoppers import EarlyStopper
+from rolecall.architectures.base.stoppers import EarlyStopper
 from rolecall.architectures.base.training.testers import (
     ClientTester,
     ClientValidator,

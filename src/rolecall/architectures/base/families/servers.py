@@ -11,19 +11,19 @@ from msgspec import UNSET, structs
 import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import Architecture, Build
-from rolecall.architectures.base.building.common import CommonSettings
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, has_personal_layers, prepare_workload
 from rolecall.architectures.base.building.old_settings import ServerSettings
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import check_count
-from rolecall.architectures.base.rounds.compression import AnyCodec, Codecs, make_model_codec
-from rolecall.architectures.base.rounds.family import (
+from rolecall.architectures.base.families.common import CommonSettings
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers, prepare_workload
+from rolecall.architectures.base.families.rounds import (
     aggregation_elements,
     clients_test,
     connect_clients,
     make_coordinator,
     make_trainer,
 )
+from rolecall.architectures.base.rounds.compression import AnyCodec, Codecs, make_model_codec
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer

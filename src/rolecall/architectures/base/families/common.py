@@ -14,13 +14,14 @@ from rolecall.app.hardware import Devices, Networks, with_hardware
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Build, role_class
-from rolecall.architectures.base.building.elements import AnyRole, AnyTest, instance, show
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.ranges import warn_of_no_effect
+from rolecall.architectures.base.families.elements import AnyRole, AnyTest, instance, show
+from rolecall.architectures.base.families.seams import Seams, with_seams
 from rolecall.architectures.base.training.testers import ClientTester, Tester, make_test_interval
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
-from rolecall.core.options import Configurable, option
+from rolecall.core.options import option
 from rolecall.learn import EarlyStopping, Partition
 
 logger = logging.getLogger(__name__)
@@ -28,7 +29,7 @@ logger = logging.getLogger(__name__)
 _REPLACES = "a class or a `RoleSpec` that replaces the architecture's {}; it gets the keywords that it declares"
 
 
-class CommonSettings(Configurable):
+class CommonSettings(Seams):
     """The keywords of every builder that are not options of a role."""
 
     clients: int | None = option(None, "the number of nodes that hold data; 10 for a single dataset", minimum=1)
@@ -55,7 +56,7 @@ class CommonSettings(Configurable):
 
 
 def finish(build: Build, app: rc.App, **places: str) -> rc.App:
-    """Return an application with its parameters and seed, the user's roles, `test_every` and the hardware.
+    """Return an application with its parameters and seed, the user's roles and parts, `test_every` and the hardware.
 
     `places` has the pattern of each kind of role, such as `trainer="client*/trainer"`.
     """
@@ -65,6 +66,7 @@ def finish(build: Build, app: rc.App, **places: str) -> rc.App:
             app = _with_own_role(build, app, kind, places[kind])
     if build.given.get("test_every") is not None:
         app = _with_test_every(build, app)
+    app = with_seams(build, app, places["trainer"])
     hardware = {"server_network": build["server_network"], "clients": places["trainer"].partition("/")[0]}
     return with_hardware(app, build["devices"], build["network"], **hardware)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Collection, Mapping
 from functools import partial
@@ -12,13 +13,13 @@ from msgspec import UNSET
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Architecture, Build, role_class
-from rolecall.architectures.base.building.common import CommonSettings, finish, with_early_stopping
-from rolecall.architectures.base.building.elements import AnyData, AnyModel, may_hold_out, prepare_workload
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, may_hold_out, prepare_workload
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import LocalTraining, Replica, check_local_training
-from rolecall.architectures.base.training.stoppers import PeerEarlyStopper
+from rolecall.architectures.base.stoppers import PeerEarlyStopper
 from rolecall.architectures.base.training.testers import HeldOutTester, Tester
 from rolecall.core.declarations import declarations
 from rolecall.core.options import REQUIRED, Configurable, constructor_options, with_default
@@ -160,5 +161,7 @@ def peers_app(
         "trainer": worker
     }
     fixed = {key: UNSET for role in roles.values() for key in constructor_options(role) if key not in _OF_WORKERS}
-    architecture = PEERS.variant(name, assemble, defaults=collected.defaults, fixed=fixed, **roles)
+    architecture = dataclasses.replace(
+        PEERS.variant(name, assemble, defaults=collected.defaults, fixed=fixed), roles=roles
+    )
     return architecture.build(model, data, {key: value for key, value in common.items() if key not in unused})

@@ -1,0 +1,3 @@
+"""How the applications of each family of architectures are assembled."""
+
+from __future__ import annotations

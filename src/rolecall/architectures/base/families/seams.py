@@ -1,0 +1,68 @@
+"""The keywords `objective` and `transforms`, with which users change any architecture."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.app.spec import with_fields
+from rolecall.architectures.base.building.architecture import Build, role_class
+from rolecall.architectures.base.families.elements import instance, show
+from rolecall.architectures.base.training.transforming import Transforming
+from rolecall.core.errors import ConfigError
+from rolecall.core.ids import expand_range
+from rolecall.core.options import Configurable
+from rolecall.learn.transforms import Transform, is_same_client, list_chosen_clients
+
+
+class Seams(Configurable):
+    """The keywords that change local training, and what happens to its result."""
+
+    transforms: Sequence[Transform] = rc.option(
+        (), "what happens to each update on its client, on the server and to the result, such as `[ClipNorm(0.5)]`"
+    )
+
+
+def with_seams(build: Build, app: rc.App, trainers: str) -> rc.App:
+    """Return an application with the objective and the transforms of a call; `trainers` is their pattern."""
+    return _with_transforms(app, build.get("transforms") or ())
+
+
+def _with_transforms(app: rc.App, given: object) -> rc.App:
+    """Give the transforms to each role whose class lists one of their stages in `transform_stages`."""
+    items = cast("Sequence[object]", given if isinstance(given, list | tuple) else [given])
+    transforms = [each for each in items if isinstance(each, Transform)]
+    if others := [instance("transforms", each) for each in items if not isinstance(each, Transform)]:
+        hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
+        raise ConfigError("transforms", f"found {show(others[0])}", hint=hint)
+    if idle := [each for each in transforms if not each.list_stages()]:
+        hint = "Override on_client, on_server or on_result"
+        raise ConfigError("transforms", f"{type(idle[0]).__name__} has no effect", hint=hint)
+    wanted = {stage: each for each in transforms for stage in each.list_stages()}
+    if not wanted:
+        return app
+    applied: set[str] = set()
+    clients: list[str] = []
+
+    def extend(nodes: str, spec: rc.RoleSpec) -> rc.RoleSpec:
+        own = getattr(role_class(spec), "transform_stages", ())
+        if "on_client" in own:
+            clients.extend(expand_range(nodes))
+        if wanted.keys().isdisjoint(own):
+            return spec
+        applied.update(own)
+        elements = {**spec.elements, "update_transforms": rc.ElementSpec(value=transforms)}
+        return structs.replace(spec, elements=elements, extensions=[*spec.extensions, Transforming])
+
+    roles = {nodes: {name: extend(nodes, spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}
+    for stage in wanted.keys() - applied:
+        problem = f"no role of {app.name} has the stage `{stage}` of {type(wanted[stage]).__name__}"
+        raise ConfigError("transforms", problem, hint="Use an architecture with a server, or transform `on_client`")
+    for chosen in list_chosen_clients(transforms):
+        if not any(is_same_client(chosen, node) for node in clients):
+            hint = f"Give names from {clients[0]} to {clients[-1]}, or their numbers"
+            raise ConfigError("transforms", f"there is no client {chosen!r}", hint=hint)
+    return with_fields(app, roles=roles)

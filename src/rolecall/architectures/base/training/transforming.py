@@ -1,0 +1,114 @@
+"""How roles apply the option `transforms`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures.base.host import merging
+from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import Gradient, Update
+from rolecall.learn.transforms import Stage, Transform, TransformContext
+
+Sent = TypeVar("Sent", Update, Gradient)
+
+
+class TransformState(msgspec.Struct):
+    """The `context.state` of each transform and stage; `params` says that it is no model."""
+
+    params: None = None
+    tensors: dict[str, dict[str, Tensors]] = {}
+    numbers: dict[str, dict[str, float]] = {}
+
+
+class Transforming(rc.Extension):
+    """Extends a role whose class lists `transform_stages`: holds the transforms, and their state."""
+
+    update_transforms: list[Transform] = rc.element()
+    transform_state = rc.State(TransformState)
+    _applied_stages: frozenset[str] = frozenset()
+
+    def _apply_transforms(self, stage: Stage, change: Tensors, step: int, **known: Any) -> Tensors:
+        self._applied_stages |= {stage}
+        kept = self.transform_state
+        for number, transform in enumerate(self.update_transforms):
+            if stage not in transform.list_stages():
+                continue
+            key, where = f"{number} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
+            state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
+            rng = self.rng(f"transform {key} {known['client']}", step)
+            found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
+            if not isinstance(found, Tensors):
+                raise CallerError(f"{where} returned a {type(found).__name__}. Return the change as rc.Tensors.")
+            change = found.of_spec(change.spec, where)
+            if odd := [name for name, value in state.items() if not isinstance(value, Tensors | int | float)]:
+                raise CallerError(f"{where}: context.state[{odd[0]!r}] cannot be kept. Store rc.Tensors or a number.")
+            if state or key in kept.tensors:
+                kept.tensors[key] = {name: value for name, value in state.items() if isinstance(value, Tensors)}
+                kept.numbers[key] = {name: value for name, value in state.items() if not isinstance(value, Tensors)}
+        return change
+
+
+def has_transforms(role: rc.Role, stage: Stage) -> bool:
+    """Return whether a role has a transform that acts in a stage."""
+    transforms: Sequence[Transform] = role.update_transforms if isinstance(role, Transforming) else ()
+    return any(stage in transform.list_stages() for transform in transforms)
+
+
+async def transform_change(
+    role: rc.Role,
+    stage: Stage,
+    values: Tensors,
+    start: Tensors | None = None,
+    *,
+    round: int,
+    samples: int,
+    client: rc.RoleId | None = None,
+    is_gradient: bool = False,
+    step: int | None = None,
+) -> Tensors:
+    """Return `values` after the role's transforms of a stage; the same object if there are none, or none changes it.
+
+    Args:
+        values: a change or a gradient; or, with `start`, a model whose difference from `start` is transformed.
+        client: whose values they are; in `on_client`, the role's own.
+        step: tells apart the random numbers of several calls in one round.
+    """
+    if not isinstance(role, Transforming) or not has_transforms(role, stage):
+        return values
+    source = role.id if stage == "on_client" else client
+    known = {"round": round, "client": source and source.home, "samples": samples, "is_gradient": is_gradient}
+
+    def apply() -> Tensors:
+        origin = None if start is None else start.only("trained")
+        whole = values if start is None else values.of_spec(start.spec, f"{role.id}: the model to transform")
+        before = whole.only("trained") if origin is None else whole.only("trained") - origin
+        after = role._apply_transforms(stage, before, round if step is None else step, **known)  # pyright: ignore[reportPrivateUsage]
+        return values if after is before else whole.replace(after if origin is None else origin + after)
+
+    return await merging(role, values, apply)
+
+
+async def transform_result(
+    role: rc.Role, stage: Stage, result: Sent, start: Tensors, round: int, client: rc.RoleId | None = None
+) -> Sent:
+    """Return an update or a gradient that was computed from the model `start`, after the transforms of a stage."""
+    known: dict[str, Any] = {"round": round, "samples": result.samples, "client": client}
+    if isinstance(result, Gradient):
+        values = await transform_change(role, stage, result.values, is_gradient=True, **known)
+        return result if values is result.values else structs.replace(result, values=values)
+    params = await transform_change(role, stage, result.params, start, **known)
+    return result if params is result.params else structs.replace(result, params=params)
+
+
+def require_transformed(role: rc.Role, *stages: Stage) -> None:
+    """Raise `ConfigError` if a role has done work without the transforms of these stages, as an override can."""
+    for stage in stages:
+        if has_transforms(role, stage) and stage not in getattr(role, "_applied_stages", ()):
+            problem = f"an override in {type(role).__name__.partition('+')[0]} bypasses `{stage}`"
+            raise ConfigError("transforms", problem, hint="Call the overridden method with super(), or remove it")

@@ -1,0 +1,126 @@
+"""Transforms: what happens to an update on its client, on the server, and to the result of a round."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import ClassVar, Final, Literal, TypeAlias, get_args
+
+import numpy as np
+
+from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_values, option
+from rolecall.core.tensors import Tensors
+from rolecall.learn.fields import WithFields
+
+__all__ = ("ClipNorm", "Scale", "SignFlip", "Transform", "TransformContext")
+
+Stage: TypeAlias = Literal["on_client", "on_server", "on_result"]
+STAGES: Final[tuple[Stage, ...]] = get_args(Stage)
+
+
+@dataclasses.dataclass(frozen=True)
+class TransformContext:
+    """What a transform knows about the change that it gets.
+
+    Attributes:
+        round: the round, from 1.
+        client: the name of the node that computed the change, such as "client3"; None for the result of a round.
+        samples: the number of samples behind the change.
+        is_gradient: whether the change is a gradient, which points against the direction of the step.
+        state: `Tensors` and numbers that the transform keeps for this stage on this role. They are checkpointed.
+        rng: a generator that depends only on the run's seed, the role, the stage, the client and the step.
+    """
+
+    round: int
+    client: str | None
+    samples: int
+    is_gradient: bool
+    state: dict[str, Tensors | float]
+    rng: np.random.Generator
+
+
+class Transform(WithFields):
+    """Base class of transforms. Override any of the three methods; annotated attributes become arguments.
+
+    Each method gets the change of the model's trained tensors, or their gradient, and returns one with the same names
+    and shapes. It may run in a worker thread. Keep values between calls in `context.state`, not in the object.
+    """
+
+    def on_client(self, change: Tensors, context: TransformContext) -> Tensors:
+        """Return what a client sends, before privacy noise, masks and codecs are applied."""
+        return change
+
+    def on_server(self, change: Tensors, context: TransformContext) -> Tensors:
+        """Return what the receiver combines, given one client's valid and decoded change."""
+        return change
+
+    def on_result(self, change: Tensors, context: TransformContext) -> Tensors:
+        """Return the combined change that the server optimizer gets, or that is added to the model."""
+        return change
+
+    def list_stages(self) -> list[Stage]:
+        """Return the stages in which the transform acts: by default, those whose methods it overrides."""
+        return [stage for stage in STAGES if getattr(type(self), stage) is not getattr(Transform, stage)]
+
+
+class ClipNorm(Transform):
+    """Scales a change down to a Euclidean norm of at most `limit`, on the "server", the "client" or the "result"."""
+
+    limit: float = 1.0
+    on: Literal["client", "server", "result"] = "server"
+
+    def __post_init__(self) -> None:
+        check_values(self, option(above=0), limit=self.limit)
+        check_values(self, option(choices=("client", "server", "result")), on=self.on)
+
+    def on_server(self, change: Tensors, context: TransformContext) -> Tensors:
+        norm = change.norm()
+        return change if norm <= self.limit else change * (self.limit / norm)
+
+    on_client = on_result = on_server
+
+    def list_stages(self) -> list[Stage]:
+        return [stage for stage in STAGES if stage == f"on_{self.on}"]
+
+
+class _Attack(Transform):
+    """Multiplies the changes of chosen clients by a factor."""
+
+    clients: Sequence[str | int]
+    factor: float = 1.0
+    sign: ClassVar[int] = 1
+
+    def __post_init__(self) -> None:
+        given: object = self.clients
+        if isinstance(given, str | int) or not self.clients:
+            hint = 'Give a list of names or of numbers from 1, such as ["client1", "client2"] or [1, 2]'
+            raise ConfigError(type(self).__name__, f"clients is {given!r}", hint=hint)
+        self.clients = list(self.clients)
+        check_values(self, option(valid=np.isfinite, hint="Give a finite number"), factor=self.factor)
+
+    def on_client(self, change: Tensors, context: TransformContext) -> Tensors:
+        is_chosen = any(is_same_client(chosen, context.client or "") for chosen in self.clients)
+        return change * (self.sign * self.factor) if is_chosen else change
+
+
+class SignFlip(_Attack):
+    """An attack: these `clients`, given by name or by number from 1, send their change times `-factor`."""
+
+    sign: ClassVar[int] = -1
+
+
+class Scale(_Attack):
+    """An attack: these `clients`, given by name or by number from 1, send their change times `factor`."""
+
+    factor: float = 10.0
+
+
+def is_same_client(chosen: str | int, node: str) -> bool:
+    """Return whether a name or a number stands for a node such as "client3"."""
+    return chosen == node or (not isinstance(chosen, str) and node[len(node.rstrip("0123456789")) :] == str(chosen))
+
+
+def list_chosen_clients(transforms: Sequence[Transform]) -> list[str | int]:
+    """Return the clients that the packaged attacks among these transforms name."""
+    return [client for each in transforms if isinstance(each, _Attack) for client in each.clients]
