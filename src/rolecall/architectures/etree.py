@@ -228,6 +228,7 @@ ETREE = Architecture(
     {"coordinator": ETreeCoordinator, "trainer": Trainer, "aggregator": Cluster},
     settings=(CommonSettings, MinimumSettings, Codecs, Layers),
     fixed={"cluster": UNSET, "layer": UNSET},
+    on_request=["local_steps"],
 )
 
 

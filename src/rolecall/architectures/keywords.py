@@ -73,6 +73,7 @@ class ETree(Rounds, total=False):
     epochs: int
     batch_size: int
     keep_optimizer: bool
+    local_steps: int | None
     steps: Sequence[int]
     clusters: Sequence[int]
     relocate: bool
@@ -83,6 +84,7 @@ class FedAvg(Rounds, total=False):
     epochs: int
     batch_size: int
     keep_optimizer: bool
+    local_steps: int | None
     fraction: float
     selector: AnyRole | None
     secure: AnySecure

@@ -150,4 +150,5 @@ ROUNDS = Architecture(
     {"coordinator": Coordinator, "trainer": Trainer, "selector": RandomSelector, "aggregator": CollectiveAggregator},
     settings=(CommonSettings, MinimumSettings, Protection, Codecs, Aggregation),
     defaults={"rounds": 30},
+    on_request=["local_steps"],
 )

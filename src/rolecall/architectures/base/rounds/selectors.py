@@ -14,11 +14,11 @@ import numpy.typing as npt
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.tolerance import Tolerant, answered
 from rolecall.architectures.base.training.testers import DataReport, DataReporter
 from rolecall.architectures.base.training.trainers import Trainer, TrainingReport, Worker
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
 from rolecall.learn.model import resolve_batch_size
@@ -137,10 +137,10 @@ class FastestSelector(_ShareSelector):
 
     probers: rc.Group[TrainingTimeProber] = rc.many("trainers")
 
-    def __init__(self, fraction: float = 1.0, deadline_s: float | None = None) -> None:
-        super().__init__(fraction)
-        check_ranges(self, deadline_s=deadline_s)
-        self.deadline_s = deadline_s
+    deadline_s: float | None = options.DEADLINE_S
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.seconds: dict[rc.RoleId, float] = {}
 
     def snapshot(self) -> dict[rc.RoleId, float] | None:
@@ -185,11 +185,10 @@ class EpochsByData(ClientConfigurator):
 
     loaders: rc.Group[DataReporter] = rc.many("trainers")
 
-    def __init__(
-        self, samples: int, most: int = 20, batch_size: int | None = None, lr: LearningRate | None = None
-    ) -> None:
-        check_ranges(self, samples=samples, most=most, batch_size=batch_size, lr=lr)
-        self.samples, self.most, self.batch_size, self.lr = samples, most, batch_size, lr
+    samples: int = rc.option(doc="the number of samples that a client should read in a round", minimum=1)
+    most: int = rc.option(20, "the largest number of epochs", minimum=1)
+    batch_size: int | None = with_default(options.BATCH_SIZE, None)
+    lr: LearningRate | None = with_default(options.LR, None)
 
     async def setup(self) -> None:
         self._sizes: dict[rc.RoleId, int] = {}

@@ -13,11 +13,12 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.parameters import check_ranges
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.tolerance import RoundHooks, answered
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, TrainingReport, Worker
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
+from rolecall.core.options import check_values
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Gradient, Parametric, Scorable, Score, label_histogram, test_set
@@ -57,7 +58,7 @@ class PeriodicTests(RoundHooks):
 
 def make_test_interval(test_every: int) -> int:
     """Return the element `test_interval` of a tester."""
-    check_ranges("test_interval", test_every=test_every)
+    check_values("test_interval", options.TEST_EVERY, test_every=test_every)
     return test_every
 
 
@@ -220,7 +221,8 @@ class LeafValidator(ClientValidator):
 
 def limit_tests(quorum: int | float = 0.5, deadline_s: float | None = None) -> Within:
     """Return the element `test_limits` of a `ClientTester`."""
-    check_ranges("test_limits", quorum=quorum, deadline_s=deadline_s)
+    check_values("test_limits", options.QUORUM, quorum=quorum)
+    check_values("test_limits", options.DEADLINE_S, deadline_s=deadline_s)
     return Within(quorum=quorum, deadline_s=deadline_s)
 
 
@@ -297,11 +299,12 @@ class Monitor(rc.Role):
     me: Monitor = rc.one("monitor")
     stalled = rc.Topic(Stalled)
 
-    def __init__(self, every_s: float = 1.0, stall_s: float = 30.0, timeout_s: float = 3.0) -> None:
-        if min(every_s, stall_s, timeout_s) <= 0:
-            found = f"every_s={every_s}, stall_s={stall_s}, timeout_s={timeout_s}"
-            raise ConfigError("Monitor", found, hint="All must be positive")
-        self.every_s, self.stall_s, self.timeout_s = every_s, stall_s, timeout_s
+    every_s: float = rc.option(1.0, "the time from one poll to the next", above=0, maximum=math.inf)
+    stall_s: float = rc.option(30.0, "how long one job may take", above=0, maximum=math.inf)
+    timeout_s: float = rc.option(3.0, "how long a poll waits for replies", above=0, maximum=math.inf)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.latest: dict[rc.RoleId, TrainingReport] = {}
         self._told: set[tuple[rc.RoleId, str]] = set()
 
@@ -380,9 +383,10 @@ class Attacker(rc.Role):
 
     victims: rc.Group[GradientTrainer] = rc.many()
 
-    def __init__(self, keep: int = 16) -> None:
-        """Keep the newest `keep` findings."""
-        self.keep = keep
+    keep: int = rc.option(16, "how many of the newest findings are kept")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.found: list[tuple[rc.RoleId, Inverted]] = []
 
     def snapshot(self) -> list[tuple[rc.RoleId, Inverted]] | None:

@@ -139,7 +139,8 @@ class TrainerState(msgspec.Struct):
 class Trainer(Learner, LocalTester):
     """Trains a model on the local data; `epochs`, `batch_size` and `lr` apply unless a call overrides them.
 
-    The optimizer is reset in each round, unless `keep_optimizer` is set.
+    With `local_steps`, each round continues one endless sequence of batches. The optimizer is reset in each round,
+    unless `keep_optimizer` is set.
     """
 
     model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
@@ -151,11 +152,22 @@ class Trainer(Learner, LocalTester):
     """The current round."""
     steps_made: int | None = None
     """The number of steps in the last training call, or None if the model does not count them."""
+    _samples_read: int | None = None
 
     epochs: int = options.EPOCHS
     batch_size: int = options.BATCH_SIZE
     lr: learn.LearningRate = options.LR
     keep_optimizer: bool = options.KEEP_OPTIMIZER
+    local_steps: int | None = options.LOCAL_STEPS
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._require_one_length(self.epochs)
+
+    def _require_one_length(self, epochs: int) -> None:
+        if self.local_steps is not None and epochs != 1:
+            problem = f"local_steps={self.local_steps} overrides epochs={epochs}"
+            raise rc.errors.ConfigError(type(self).__name__, problem, hint="Give only one of them")
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> learn.Update:
@@ -167,8 +179,10 @@ class Trainer(Learner, LocalTester):
         """Train with the settings of `step`."""
         began_s, samples = anyio.current_time(), step.epochs * len(self.data)
         with self.busy():
-            self.round = round
-            update = await self.fitted(params, self._complete_step(step), seed=self.seed("fit", round))
+            self.round, self._samples_read = round, None
+            seed = self.seed("fit", round) if self.local_steps is None else self.seed("batches")
+            update = await self.fitted(params, self._complete_step(step), seed=seed)
+        samples = self._samples_read or samples
         await self.report(round, samples, update.loss, began_s, update.metrics)
         return update
 
@@ -185,25 +199,36 @@ class Trainer(Learner, LocalTester):
         """Train once, in a worker thread. Variants override this method."""
         if self.keep_optimizer:
             require_kept_optimizer(self.model)
+        found = await self._train_model(self.model, params, step, seed, self.training.memory)
+        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
+            self.training.memory = found.memory or None
+        if self.local_steps is None:
+            return found.update
+        return msgspec.structs.replace(found.update, samples=len(self.data))  # its weight in a mean, as with epochs
+
+    async def _train_model(
+        self, model: learn.Model, params: Tensors, step: learn.PlanStep, seed: int, memory: Tensors | None
+    ) -> learn.Trained:
+        self._require_one_length(step.epochs)
+        count = self.local_steps
         found = await train_locally(
             self,
-            self.model,
+            model,
             params,
             self.data,
             epochs=step.epochs,
+            steps=None if count is None else range((self.round - 1) * count, self.round * count),
             batch_size=resolve_batch_size(self.data, step.batch_size),
             lr=step.lr,
             mu=self.mu,
             seed=seed,
             round=self.round,
             keep_optimizer=self.keep_optimizer,
-            memory=self.training.memory,
+            memory=memory,
             control=self.control,
         )
-        self.steps_made = found.steps
-        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
-            self.training.memory = found.memory or None
-        return found.update
+        self.steps_made, self._samples_read = found.steps, count and found.update.samples
+        return found
 
 
 # ----------------------------------------------------------------------------------------------------------- gradients
@@ -252,13 +277,9 @@ class ContinuousTrainer(GradientTrainer):
 
     progressed = rc.Topic(int)
 
-    def __init__(
-        self, batch_size: int | None = learn.DEFAULT_BATCH_SIZE, lr: learn.LearningRate = 0.1, most: int | None = None
-    ) -> None:
-        """Finish automatically after `most` samples, if given."""
-        super().__init__(batch_size, lr)
-        self.most = most
-        self._steps, self._finish = 0, False
+    most: int | None = rc.option(None, "the number of samples after which it finishes by itself")
+    _steps = 0
+    _finish = False
 
     def snapshot(self) -> int:
         return self._steps
@@ -292,7 +313,7 @@ class ContinuousTrainer(GradientTrainer):
 # ------------------------------------------------------------------------------------------------------------- planned
 
 
-class PlannedTrainer(Trainer):
+class PlannedTrainer(Trainer, takes="keep_optimizer"):
     """Asks its plan for the settings of each step of a round, and passes it the results of the previous steps.
 
     The optimizer is reset at every step, unless `keep_optimizer` is set. If the plan ends a round before its first
@@ -300,9 +321,6 @@ class PlannedTrainer(Trainer):
     """
 
     plan: learn.TrainingPlan = rc.element(default=learn.FixedPlan)
-
-    def __init__(self, keep_optimizer: bool = False) -> None:
-        super().__init__(keep_optimizer=keep_optimizer)
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> learn.Update:
@@ -324,9 +342,7 @@ class PlannedTrainer(Trainer):
         return update
 
 
-class LayeredPlannedTrainer(PlannedTrainer):
+class LayeredPlannedTrainer(PlannedTrainer, takes="layer keep_optimizer"):
     """A planned trainer that reports its layer in a tree, for nodes that host several roles of the tree."""
 
-    def __init__(self, layer: int = 0, keep_optimizer: bool = False) -> None:
-        super().__init__(keep_optimizer)
-        self.layer = layer
+    layer: int = rc.option(0, "its layer in the tree")
