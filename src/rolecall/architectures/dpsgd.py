@@ -14,23 +14,34 @@ from typing import Any, Unpack, cast
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.architecture import role_class
-from rolecall.architectures.base.building.old_settings import Common
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app, refer_to_training
+from rolecall.architectures.base.families.peers import PEERS, Related, TrainingSettings, assemble_peers, peers_app
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, refer_to_graph
+from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, GraphSettings, refer_to_graph
 from rolecall.architectures.base.peers.exchange import take_now
 from rolecall.architectures.base.peers.graphs import GraphPeer
 from rolecall.architectures.base.peers.peer import carried
 from rolecall.architectures.base.peers.replicas import PeerState
-from rolecall.architectures.base.peers.sharing import AnySharing, SharingPeer, refer_to_sharing
-from rolecall.architectures.base.privacy.building import AnySecure, with_secure_mixing
-from rolecall.architectures.base.privacy.secure_peers import NeighbourSummation
+from rolecall.architectures.base.peers.sharing import (
+    AnySharing,
+    SharingPeer,
+    SharingSettings,
+    read_sharing,
+    refer_to_sharing,
+    sharing_elements,
+)
+from rolecall.architectures.base.privacy.building import AnySecure
+from rolecall.architectures.base.privacy.secure_peers import NeighbourSummation, check_mixing, require_two_neighbours
+from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.privacy import make_secure
+from rolecall.learn.privacy.names import to_text
 
 __all__ = (
     "AdaptThenCombine",
@@ -183,58 +194,78 @@ def metropolis_hastings(degree: int, degrees: Sequence[int]) -> list[float]:
     return [max(0.0, 1 - sum(weights)), *weights]
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    topology: AnyTopology = "regular(4)",
-    sharing: AnySharing = None,
-    secure: AnySecure = None,
-    epochs: int | None = None,
-    keep_optimizer: bool = True,
-    adapt_first: bool = False,
-    deadline_s: float | None = None,
-    **common: Unpack[Common],
-) -> rc.App:
+class DPSGDSettings(Configurable):
+    """The keywords of D-PSGD that choose its worker and its extension."""
+
+    adapt_first: bool = rc.option(False, "mix the models after the local steps of a round instead of before them")
+    secure: AnySecure = rc.option(
+        None, '`SecureSum()` or `"secagg"`: a node learns only the weighted sum of its neighbours\' models'
+    )
+
+
+def assemble_mixing(build: Build, related: Related | None = None, **worker_options: Any) -> rc.App:
+    """Return an application whose workers mix with their neighbours in `topology`; `related` has more relationships."""
+    graph = refer_to_graph(build["topology"], "worker", build.parameters)
+    related = dict(related or {})
+    related["worker"] = {**related.get("worker", {}), "neighbours": graph.relationship}
+    elements = {**graph.elements, **mixing_elements(build, is_static=not graph.changes)}
+    if build.get("secure") is None:
+        return assemble_peers(build, related, elements, **worker_options)
+    secure, worker = make_secure(build["secure"]), build.role_class("trainer")
+    for name in ("share", "received", "collected", "mixing_weights"):
+        if getattr(worker, name, None) is not getattr(DPSGDNode, name):
+            problem = f"{worker.__name__} lacks or overrides `{name}`, which secure aggregation replaces"
+            raise ConfigError("secure", problem, hint=f"Derive the trainer from DPSGDNode, and keep `{name}`")
+    check_mixing(secure, read_sharing(build))
+    given = build.parameters.refer(secure=to_text(secure))["secure"]
+    elements["secure"] = rc.ElementSpec(factory=make_secure, options={"given": given})
+    app = assemble_peers(build, related, elements, extensions=[SecureMixing], **worker_options)
+    if secure is not None:
+        require_two_neighbours(app)
+    return app
+
+
+def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpec]:
+    """Return the elements of a worker that mixes in lockstep, on a fixed graph or a changing one."""
+    return sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
+
+
+def _assemble(build: Build) -> rc.App:
+    if build["adapt_first"]:
+        build.architecture = DPSGD.variant(build.name, trainer=AdaptThenCombine)
+        if not issubclass(build.role_class("trainer"), AdaptThenCombine):
+            hint = "Derive the trainer from AdaptThenCombine, or remove adapt_first"
+            raise ConfigError("dpsgd", "trainer= overrides adapt_first=True", hint=hint)
+    return assemble_mixing(build)
+
+
+MIXING = PEERS.variant(
+    "mixing",
+    assemble_mixing,
+    trainer=DPSGDNode,
+    settings=[TrainingSettings, GraphSettings, SharingSettings],
+    defaults={"rounds": 100, "lr": 0.3},
+)
+"""What the architectures that mix with their neighbours in lockstep have in common."""
+DPSGD = MIXING.variant("dpsgd", _assemble, settings=[DPSGDSettings], refuses={"secure": None})
+
+
+@DPSGD.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.DPSGD]) -> rc.App:
     """Build an application for `rc.run` from a model and data.
 
     Args:
         model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
         data: one dataset per node; or a single dataset, or its name.
-        topology: the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is resampled in each
-            round, and a function `(round, ids, rng)` returns the edges of a round, from 1.
-        sharing: what nodes send instead of whole models, such as `"jwins"`; see `rolecall.learn.sharing`.
-        secure: `SecureSum()` or `"secagg"`: a node learns only the weighted sum of its neighbours' models.
-        epochs: train for whole epochs in each round, instead of `local_steps` batches.
-        keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
-        adapt_first: mix the models after the local steps of a round instead of before them.
-        deadline_s: how long a round waits for the models of neighbours, or None for no limit.
-        common: see `rolecall.architectures.base.peers.peer.Common`.
     """
-    if adapt_first and not issubclass(role_class(common.get("trainer") or AdaptThenCombine), AdaptThenCombine):
-        hint = "Derive the trainer from AdaptThenCombine, or remove adapt_first"
-        raise rc.errors.ConfigError("dpsgd", "trainer= overrides adapt_first=True", hint=hint)
-    parameters = BuilderParameters("dpsgd", rounds=100, lr=0.3)
-    worker = AdaptThenCombine if adapt_first else DPSGDNode
-    plain = mixing_app(
-        worker,
-        model,
-        data,
-        common,
-        parameters,
-        topology=topology,
-        deadline_s=deadline_s,
-        sharing=sharing,
-        elements=refer_to_training(epochs, keep_optimizer, common, parameters),
-    )
-    return with_secure_mixing(plain, secure, DPSGDNode, SecureMixing)
+    return DPSGD.build(model, data, given)
 
 
 def mixing_app(
     worker: type[DPSGDNode],
     model: AnyModel,
     data: AnyData,
-    common: Common,
+    common: Mapping[str, Any],
     parameters: BuilderParameters,
     *,
     topology: AnyTopology | None,

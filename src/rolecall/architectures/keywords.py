@@ -9,6 +9,8 @@ if TYPE_CHECKING:
 
     from rolecall.app.hardware import Devices, Networks
     from rolecall.architectures.base.families.elements import AnyRole, AnyTest
+    from rolecall.architectures.base.peers.changing_graphs import AnyTopology
+    from rolecall.architectures.base.peers.sharing import AnySharing
     from rolecall.architectures.base.privacy.building import AnyPrivacy, AnySecure
     from rolecall.architectures.base.rounds.compression import AnyCodec
     from rolecall.learn import EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
@@ -18,31 +20,45 @@ if TYPE_CHECKING:
 class Common(TypedDict, total=False):
     rounds: int
     lr: LearningRate
-    quorum: int | float
+    test_every: int
     deadline_s: float | None
     transforms: Sequence[Transform]
     clients: int | None
     partition: Partition
     test: AnyTest | None
-    test_every: int
     early_stopping: EarlyStopping | int | None
     devices: Devices | None
     network: Networks | None
     server_network: str | None
     seed: int | None
-    coordinator: AnyRole | None
     trainer: AnyRole | None
+
+
+class Peers(Common, total=False):
+    local_steps: int
+    batch_size: int
+    nodes: int | None
+    epochs: int | None
+    keep_optimizer: bool
+    topology: AnyTopology
+    sharing: AnySharing
+    upload: AnySharing
+    adapt_first: bool
+    secure: AnySecure
+
+
+class Rounds(Common, total=False):
+    quorum: int | float
+    coordinator: AnyRole | None
+    aggregator: AnyRole | None
     min_clients: int | float | None
     min_clients_wait_s: float
     upload: AnyCodec | None
     download: AnyCodec | None
 
 
-class Rounds(Common, total=False):
-    aggregator: AnyRole | None
-
-
 class Servers(Common, total=False):
+    quorum: int | float
     discount: str
     discount_a: float
     discount_b: int
@@ -53,6 +69,14 @@ class Servers(Common, total=False):
     batch_size: int
     mu: float
     keep_optimizer: bool
+    coordinator: AnyRole | None
+    min_clients: int | float | None
+    min_clients_wait_s: float
+    upload: AnyCodec | None
+    download: AnyCodec | None
+
+
+DPSGD = Peers
 
 
 class FedSGD(Rounds, total=False):

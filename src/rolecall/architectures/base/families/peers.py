@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 from msgspec import UNSET
 
@@ -16,7 +16,7 @@ from rolecall.architectures.base.building.architecture import ROLE_KINDS, Archit
 from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, may_hold_out, prepare_workload
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, Workload, may_hold_out, prepare_workload
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import LocalTraining, Replica, check_local_training
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
@@ -72,40 +72,52 @@ _SPARSE_GRAPHS = ("ring", "line", "grid", "regular", "small-world", "random")
 _OF_WORKERS = ("rounds", "lr", "local_steps", "batch_size", "test_every")
 
 
-def assemble_peers(
+Related: TypeAlias = Mapping[str, Mapping[str, rc.Topology | str]]
+
+
+def prepare_peers(build: Build) -> Workload:
+    """Return the workload of a call. The defaults of a user's worker count, unless the architecture has its own."""
+    for name, own in constructor_options(build.role_class("trainer")).items():
+        if name in _OF_WORKERS and name in build.defaults.keys() - build.architecture.defaults.keys():
+            build.defaults[name] = build.defaults[name] if own.default is REQUIRED else own.default
+    return prepare_workload(build, has_server=False)
+
+
+def connect_peers(
     build: Build,
-    related: Mapping[str, Mapping[str, rc.Topology | str]],
+    related: Related,
     elements: Mapping[str, rc.ElementSpec] | None = None,
     beside: Mapping[str, rc.RoleSpec] | None = None,
     *,
+    extensions: Sequence[type[rc.Role]] = (),
+    workload: Workload | None = None,
     without: Collection[str] = (),
     **worker_options: Any,
 ) -> rc.App:
-    """Return an application of identical nodes, `node1` and so on, each with a role `worker`.
+    """Return an application of identical nodes, `node1` and so on, each with a role `worker`, for `finish_peers`.
 
     Args:
         related: the relationships of each node's roles, by role.
         elements: additional elements of the workers.
         beside: additional roles on every node.
+        extensions: additional extensions of the workers.
+        workload: the result of `prepare_peers`, if the caller has needed it already.
         without: keywords that are not routed to the workers.
     """
-    worker = build.role_class("trainer")
-    for name, own in constructor_options(worker).items():  # the defaults of a user's worker count
-        if name in _OF_WORKERS and name in build.defaults.keys() - build.architecture.defaults.keys():
-            build.defaults[name] = build.defaults[name] if own.default is REQUIRED else own.default
-    workload = prepare_workload(build, has_server=False)
+    workload = workload or prepare_peers(build)
     elements = {**workload.of_trainer, **workload.of_tester, **(elements or {})}
-    if "epochs" in build.defaults:
-        check_local_training(build.name, LocalTraining(build["epochs"]), build["local_steps"])
-        elements["local_training"] = rc.ElementSpec(LocalTraining, options=build.refer("epochs", "keep_optimizer"))
-    extensions: list[type[rc.Role]] = [Tester] if workload.test else []
+    if TrainingSettings in build.architecture.settings:
+        check_local_training(build.name, LocalTraining(build.get("epochs")), build.get("local_steps") or 1)
+        taken = (name for name in ("epochs", "keep_optimizer") if name in build.defaults)
+        elements["local_training"] = rc.ElementSpec(LocalTraining, options=build.refer(*taken))
+    testers: list[type[rc.Role]] = [Tester] if workload.test else []
     if may_hold_out(workload.data):
-        extensions.append(HeldOutTester)
-    if not extensions and build["trainer"] is None:  # a user's worker may test by itself
+        testers.append(HeldOutTester)
+    if not testers and build["trainer"] is None:  # a user's worker may test by itself
         logger.warning("%s: no model will be tested. Give test=, or a (train, test) pair for each node", build.name)
-    working = build.role("trainer", elements, extensions, without=without, **worker_options)
+    working = build.role("trainer", elements, [*testers, *extensions], without=without, **worker_options)
     relationships = {f"node*/{role}": dict(targets) for role, targets in related.items()}
-    declared = declarations(worker).relationships.get("peer_replicas")
+    declared = declarations(build.role_class("trainer")).relationships.get("peer_replicas")
     if declared is not None and declared.name == "peer_replicas":
         replicas = _find_peer_replicas(related, build.parameters)
         relationships.setdefault("node*/worker", {}).setdefault("peer_replicas", replicas)
@@ -114,8 +126,17 @@ def assemble_peers(
         relationships.setdefault("node*/worker", {})["stopping_peers"] = "node*/worker"
     nodes = f"node[1-{workload.clients}]"
     roles = {nodes: {"worker": working, **(beside or {})}}
-    app = rc.App(name=build.name, nodes={nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)
-    return finish(build, app, trainer="node*/worker", **{kind: f"node*/{kind}" for kind in beside or ()})
+    return rc.App(name=build.name, nodes={nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)
+
+
+def finish_peers(build: Build, app: rc.App) -> rc.App:
+    """Return the result of `connect_peers`, to which other nodes may have been added, with the common keywords."""
+    return finish(build, app, **{kind: f"node*/{kind}" for kind in ROLE_KINDS} | {"trainer": "node*/worker"})
+
+
+def assemble_peers(build: Build, *args: Any, **kwargs: Any) -> rc.App:
+    """Return the finished application of identical nodes; the arguments are those of `connect_peers`."""
+    return finish_peers(build, connect_peers(build, *args, **kwargs))
 
 
 PEERS = Architecture(
@@ -123,7 +144,12 @@ PEERS = Architecture(
     partial(assemble_peers, related={}),
     {"trainer": Peer},
     settings=(CommonSettings, PeerSettings),
-    refuses=dict.fromkeys(("secure", "privacy"), "its exchange has no privacy analysis. Use fedavg"),
+    refuses={
+        **dict.fromkeys(("secure", "privacy"), "its exchange has no privacy analysis. Use fedavg"),
+        "fraction": "it has no server that selects nodes, so all of them train. Use fedavg",
+        "download": "it has no server to download from. Compress what the nodes send with upload=",
+        "optimizer": "it has no server that takes steps. Set the nodes' own: TorchModel(Net, optimizer='adamw')",
+    },
 )
 
 

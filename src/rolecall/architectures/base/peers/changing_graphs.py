@@ -15,6 +15,7 @@ from rolecall.app.topologies import list_pairs, neighbours, parse_changing
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.peers.overlays import LabelOverlay
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
 
 R = TypeVar("R")
 GraphFunction: TypeAlias = Callable[[int, Sequence[rc.RoleId], np.random.Generator], Any]
@@ -107,6 +108,16 @@ def make_graph(topology: Any, role: str, count: int, has_labels: bool = True) ->
             raise ConfigError("topology", f"this architecture cannot build {topology}", hint="Use it with dpsgd")
         case _:
             return None
+
+
+class GraphSettings(Configurable):
+    """The keyword that connects the nodes."""
+
+    topology: AnyTopology = rc.option(
+        "regular(4)",
+        'the graph of the nodes; see `rolecall.app.topologies`. `"dynamic(regular(4))"` is resampled in each round, '
+        "and a function `(round, ids, rng)` returns the edges of a round, from 1",
+    )
 
 
 class GraphOption(NamedTuple):

@@ -10,13 +10,13 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import RoundHooks
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.architectures.base.training.trainers import Worker
+from rolecall.architectures.base.training.transforming import require_transformed, transform_change
 from rolecall.core.errors import CallerError, ConfigError
-from rolecall.core.options import with_default
+from rolecall.core.options import check_values, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
 from rolecall.learn.model import NO_TENSORS, resolve_batch_size
@@ -85,9 +85,11 @@ class Replica(RoundHooks, Worker):
     peer_replicas: rc.Group[rc.Role] = rc.many(optional=True)
     uses_sharing: ClassVar[bool] = False
     uses_changing_graph: ClassVar[bool] = False
+    transform_stages: ClassVar[tuple[str, ...]] = ("on_client",)
     state = rc.State(PeerState)
     left_out: int | None = None  # the last round whose steps were discarded
     _bad_gradients = 0  # in a row
+    _has_trained = False
 
     rounds: int = with_default(options.ROUNDS, 100)
     local_steps: int = with_default(options.LOCAL_STEPS, 1)
@@ -137,13 +139,16 @@ class Replica(RoundHooks, Worker):
     async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
         """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data."""
         data = self.data if data is None else data
+        self._has_trained = True
         with self.busy():
             found = await compute_gradient(
                 self, self.model, params, data, step=step, **self._batch_settings(data, step)
             )
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
-        await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
-        return found
+        what = f"{self.id}: the gradient of step {step}"
+        await merging(self, params, require_finite, found.values, what)
+        values = await self._transform(found.values, None, what, self.state.round, found.samples, step)
+        return found if values is found.values else msgspec.structs.replace(found, values=values)
 
     async def try_gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient | None:
         """Like `gradient`, but report a non-finite gradient, such as that of a bad batch, and return None.
@@ -186,6 +191,7 @@ class Replica(RoundHooks, Worker):
 
     async def _run_training(self, params: Tensors, round: int, data: Dataset, **extent: Any) -> Tensors:
         kept: dict[str, Any] = {"keep_optimizer": self.local_training.keep_optimizer, "memory": self.state.memory}
+        self._has_trained = True
         with self.busy():
             found = await train_locally(
                 self, self.model, params, data, **self._batch_settings(data, round), **kept, **extent
@@ -194,7 +200,9 @@ class Replica(RoundHooks, Worker):
         what = f"{self.id}: the model after the steps of round {round}"
         try:
             trained = await merging(self, params, require_finite, found.update.params, what, found.memory)
-        except CallerError as error:
+            step = extent["steps"].start if "steps" in extent else round
+            trained = await self._transform(trained, params, what, round, found.update.samples, step)
+        except NotFinite as error:
             if self.left_out == round - 1:
                 raise
             self.left_out = round
@@ -202,6 +210,14 @@ class Replica(RoundHooks, Worker):
             return params
         self.state.memory = found.memory
         return trained
+
+    async def _transform(
+        self, values: Tensors, start: Tensors | None, what: str, round: int, samples: int, step: int
+    ) -> Tensors:
+        """Return a model that was trained from `start`, or else a gradient, after the transforms `on_client`."""
+        known: dict[str, Any] = {"round": round + 1, "samples": samples, "is_gradient": start is None, "step": step}
+        found = await transform_change(self, "on_client", values, start, **known)
+        return found if found is values else await merging(self, found, require_finite, found, f"{what}, transformed,")
 
     def _batch_settings(self, data: Dataset, round: int) -> dict[str, Any]:
         return {
@@ -212,6 +228,8 @@ class Replica(RoundHooks, Worker):
 
     async def finish_round(self, params: Tensors) -> None:
         """Store `params` as the node's model, and advance to the next round."""
+        if not self._has_trained and self.is_test_round(self.state.round + 1):  # some rounds may have no training
+            require_transformed(self, "on_client")
         self.state.params = params
         self.state.round += 1
         await self.report_round(self.state.round, params)
@@ -238,7 +256,7 @@ class Replica(RoundHooks, Worker):
 
 def check_local_training(where: str, settings: LocalTraining, local_steps: int) -> None:
     """Raise `ConfigError` for a number of epochs that is out of range, or that is given beside `local_steps`."""
-    check_ranges(where, epochs=settings.epochs)
+    check_values(where, options.EPOCHS, epochs=settings.epochs)
     if settings.epochs is not None and local_steps != 1:
         raise ConfigError(
             where, f"epochs={settings.epochs} contradicts local_steps={local_steps}", hint="Give one of them"

@@ -6,15 +6,27 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias, cast
 
 import rolecall as rc
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.peer import Peer
+from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.sharing import Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
 
 AnySharing: TypeAlias = Sharing | Codec | str | None
+
+
+class SharingSettings(Configurable):
+    """The keywords that become a worker's element `sharing_method`."""
+
+    sharing: AnySharing = rc.option(
+        None, 'what nodes send instead of whole models, such as `"jwins"` or a codec; see `rolecall.learn.sharing`'
+    )
+    upload: AnySharing = rc.option(None, "another name for `sharing`")
 
 
 class SharingPeer(Peer):
@@ -99,9 +111,11 @@ class SharingPeer(Peer):
         return self.state.sharing_state
 
 
-def make_optional_sharing(given: AnySharing) -> Sharing | None:
-    """Return the element `sharing_method`, or None if full models are sent."""
-    method = make_sharing(given)
+def make_optional_sharing(given: AnySharing, upload: AnySharing = None) -> Sharing | None:
+    """Return the element `sharing_method` for the option `sharing` or `upload`, or None if full models are sent."""
+    if given is not None and upload is not None:
+        raise ConfigError("upload", "it is another name for `sharing`, which is given too", hint="Give one of them")
+    method = make_sharing(upload if given is None else given)
     return None if type(method) is Full and method.codec is None else method
 
 
@@ -128,3 +142,20 @@ def refer_to_sharing(
         check_sharing(method, parameters.builder, static_graph=static_graph, lockstep=lockstep, reliable=reliable)
     given = parameters.refer(sharing=sharing)["sharing"]
     return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options={"given": given})}
+
+
+def read_sharing(build: Build) -> Sharing | None:
+    """Return the method of a call; None if full models are sent, or if the application has yet to expand its name."""
+    given = build["sharing"], build.get("upload")
+    return None if any(isinstance(each, str) and "$" in each for each in given) else make_optional_sharing(*given)
+
+
+def sharing_elements(
+    build: Build, *, static_graph: bool = False, lockstep: bool = False, reliable: bool = False
+) -> dict[str, rc.ElementSpec]:
+    """Return the element for `sharing` or `upload`; raise `ConfigError` if the method needs more guarantees."""
+    if (method := read_sharing(build)) is not None:
+        check_sharing(method, build.name, static_graph=static_graph, lockstep=lockstep, reliable=reliable)
+    given = build.refer(*(name for name in ("sharing", "upload") if name in build.defaults))
+    options = {"given": given.pop("sharing"), **given}
+    return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options=options)}

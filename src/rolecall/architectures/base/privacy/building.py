@@ -9,7 +9,6 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
-from rolecall.app.structure import graph_of
 from rolecall.architectures.base.building.architecture import role_class
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.privacy.rounds import (
@@ -19,7 +18,6 @@ from rolecall.architectures.base.privacy.rounds import (
     check_selector,
     refuse_codecs,
 )
-from rolecall.architectures.base.privacy.secure_peers import check_mixing
 from rolecall.architectures.base.privacy.secure_sum import SecureTraining
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
@@ -27,7 +25,6 @@ from rolecall.learn import WeightedMean
 from rolecall.learn.codecs import make_codec
 from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum, make_privacy, make_secure
 from rolecall.learn.privacy.names import to_text
-from rolecall.learn.sharing import make_sharing
 
 AnySecure: TypeAlias = SecureSum | str | None
 AnyPrivacy: TypeAlias = CentralDP | LocalDP | str | None
@@ -67,37 +64,6 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
         if "trainer" in specs:
             roles[node] = {**specs, "trainer": _extend(specs["trainer"], elements, SecureTraining, PrivateTraining)}
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
-
-
-def with_secure_mixing(app: rc.App, secure: AnySecure, base: type[rc.Role], extension: type[rc.Role]) -> rc.App:
-    """Return an application whose workers, of the class `base`, have the extension that masks what they share."""
-    if secure is None:
-        return app
-    secure = make_secure(secure)
-    worker = next(iter(app.roles.values()))["worker"]
-    for name in ("share", "received", "collected", "mixing_weights"):
-        if getattr(role_class(worker), name, None) is not getattr(base, name):
-            problem = f"{role_class(worker).__name__} lacks or overrides `{name}`, which secure aggregation replaces"
-            raise ConfigError("secure", problem, hint=f"Derive the trainer from {base.__name__}, and keep `{name}`")
-    check_mixing(secure, make_sharing(_get_given(app, worker, "sharing_method", "sharing")))
-    parameters = BuilderParameters(app.name)
-    elements = {"secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure))}
-    roles = {
-        node: {**specs, "worker": _extend(specs["worker"], elements, extension)} for node, specs in app.roles.items()
-    }
-    app = with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
-    if secure is not None:
-        _require_two_neighbours(app)
-    return app
-
-
-def _require_two_neighbours(app: rc.App) -> None:
-    whole = rc.expand(app, seed=app.seed or 0)
-    target = whole.relationships["node*/worker"]["neighbours"]
-    for role, neighbours in graph_of(whole, target).items() if isinstance(target, rc.Topology) else ():
-        if len(neighbours) < 2:
-            problem = f"{role} has fewer than two neighbours, so their sum would hide nothing"
-            raise ConfigError("secure", problem, hint="Choose a topology such as ring or regular(4)")
 
 
 def _check_server(

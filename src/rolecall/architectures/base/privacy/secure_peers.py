@@ -15,6 +15,7 @@ import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rolecall as rc
+from rolecall.app.structure import graph_of
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.graphs import GraphPeer
@@ -131,6 +132,16 @@ def check_mixing(secure: SecureSum | None, sharing: Sharing | None) -> None:
     if sharing is not None and not (type(sharing) is Full and sharing.codec is None):
         problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
         raise ConfigError("secure", problem, hint="Remove sharing=; SecureSum(bits=32) halves the messages")
+
+
+def require_two_neighbours(app: rc.App) -> None:
+    """Raise `ConfigError` if a worker in a fixed graph has too few neighbours for a secure sum."""
+    whole = rc.expand(app, seed=app.seed or 0)
+    target = whole.relationships["node*/worker"]["neighbours"]
+    for role, neighbours in graph_of(whole, target).items() if isinstance(target, rc.Topology) else ():
+        if len(neighbours) < 2:
+            problem = f"{role} has fewer than two neighbours, so their sum would hide nothing"
+            raise ConfigError("secure", problem, hint="Choose a topology such as ring or regular(4)")
 
 
 def _mask(
