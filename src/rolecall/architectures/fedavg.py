@@ -7,6 +7,7 @@ roles are defined in `rolecall.architectures.base` and re-exported here.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Unpack
 
 import rolecall as rc
@@ -53,8 +54,12 @@ from rolecall.architectures.base import (
     WorkerStatus,
     invert,
 )
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.rounds import ROUNDS
+from rolecall.architectures.base.families.rounds import ROUNDS, assemble_rounds
+from rolecall.core.annotations import signature_of
+from rolecall.core.errors import ConfigError
+from rolecall.core.options import constructor_options
 
 __all__ = (
     "Aggregator",
@@ -102,7 +107,28 @@ __all__ = (
 )
 
 Aggregator = CollectiveAggregator
-FEDAVG = ROUNDS.variant("fedavg")
+
+
+def assemble_variant(build: Build, aggregation: Mapping[str, rc.ElementSpec] | None = None) -> rc.App:
+    """Like `assemble_rounds`; raise `ConfigError` for a role of the user's that would turn a variant into FedAvg."""
+    coordinator, trainer = (build.architecture.roles[kind] for kind in ("coordinator", "trainer"))
+    if coordinator is not Coordinator and not issubclass(build.role_class("coordinator"), coordinator):
+        problem = f"{build.role_class('coordinator').__name__} lacks the server's part of {build.name}"
+        raise ConfigError("coordinator", problem, hint=f"Derive it from {build.name}.{coordinator.__name__}")
+    own, plain = build.role_class("trainer"), constructor_options(Trainer)
+    takes_any = any(each.kind is each.VAR_KEYWORD for each in signature_of(own).parameters.values())
+    for name, declared in constructor_options(trainer).items():
+        if declared.owner is Trainer or name not in build.defaults:
+            continue
+        if not takes_any and constructor_options(own).get(name) == plain.get(name):
+            problem = f"{own.__name__} has no option {name} of its own, so it does not train as {build.name} does"
+            raise ConfigError("trainer", problem, hint=f"Derive it from {build.name}.{trainer.__name__}")
+        if build.is_changed(name) and getattr(build["trainer"], "options", {}).get(name, build[name]) != build[name]:
+            raise ConfigError(name, "the RoleSpec of the trainer overrides it", hint="Give each setting in one place")
+    return assemble_rounds(build, aggregation)
+
+
+FEDAVG = ROUNDS.variant("fedavg", assemble_variant)
 
 
 @FEDAVG.builder

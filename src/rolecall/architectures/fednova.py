@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Unpack
 
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
-from rolecall.architectures.base.building.parameters import without_privacy
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, AnyRole
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, mean_metrics
 
@@ -30,7 +29,7 @@ class CountingTrainer(Trainer):
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         update = await super().fitted(params, step, seed)
         all_batches = step.epochs * math.ceil(len(self.data) / step.batch_size)  # for models that do not say
-        steps = self.steps_made or update.metrics.get("steps") or all_batches
+        steps = self.steps_made or update.metrics.get("steps") or self.local_steps or all_batches
         return structs.replace(update, metrics={**update.metrics, "steps": steps})
 
 
@@ -55,7 +54,15 @@ def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.Rol
     return found
 
 
-def app(model: AnyModel, data: AnyData, *, trainer: AnyRole = CountingTrainer, **options: Any) -> rc.App:
-    """Build an application; `options` are those of `fedavg.app`."""
-    plain = fedavg.app(model, data, trainer=trainer, **without_privacy("fednova", options))
-    return structs.replace(rc.replace(plain, "server/coordinator", NormalizingCoordinator), name="fednova")
+FEDNOVA = fedavg.FEDAVG.variant(
+    "fednova",
+    coordinator=NormalizingCoordinator,
+    trainer=CountingTrainer,
+    refuses=dict.fromkeys(("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"),
+)
+
+
+@FEDNOVA.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.FedNova]) -> rc.App:
+    """Build an application for `rc.run` from a model and data, as `fedavg.app` does."""
+    return FEDNOVA.build(model, data, given)

@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 class Common(TypedDict, total=False):
     rounds: int
-    lr: LearningRate
-    test_every: int
     deadline_s: float | None
+    lr: LearningRate
     transforms: Sequence[Transform]
     clients: int | None
     partition: Partition
     test: AnyTest | None
+    test_every: int
     early_stopping: EarlyStopping | int | None
     devices: Devices | None
     network: Networks | None
@@ -92,6 +92,31 @@ class HFL(FedSGD, total=False):
     cells: int
 
 
+class FedNova(Rounds, total=False):
+    epochs: int
+    batch_size: int
+    keep_optimizer: bool
+    local_steps: int | None
+    fraction: float
+    selector: AnyRole | None
+    rule: Rule | None
+    optimizer: ServerOptimizer | None
+
+
+class QFedAvg(Rounds, total=False):
+    q: float
+    epochs: int
+    batch_size: int
+    keep_optimizer: bool
+    local_steps: int | None
+    fraction: float
+    selector: AnyRole | None
+    optimizer: ServerOptimizer | None
+
+
+Scaffold = FedNova
+
+
 class ETree(Rounds, total=False):
     organize_every: int | None
     epochs: int
@@ -104,22 +129,23 @@ class ETree(Rounds, total=False):
     nodes: int | None
 
 
-class FedAvg(Rounds, total=False):
-    epochs: int
-    batch_size: int
-    keep_optimizer: bool
-    local_steps: int | None
-    fraction: float
-    selector: AnyRole | None
+class FedAvg(FedNova, total=False):
     secure: AnySecure
     privacy: AnyPrivacy
-    rule: Rule | None
-    optimizer: ServerOptimizer | None
 
 
 class FedAsync(Servers, total=False):
     mixing: float
     halve_at: Sequence[int]
+
+
+class FedProx(FedAvg, total=False):
+    mu: float
+
+
+class DiLoCo(FedAvg, total=False):
+    outer_lr: float
+    outer_momentum: float
 
 
 class FedBuff(Servers, total=False):

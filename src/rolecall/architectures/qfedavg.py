@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Unpack
 
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges, without_privacy
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, AnyRole
-from rolecall.core.errors import ConfigError
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, weighted_mean
 from rolecall.learn.model import computation
@@ -37,13 +35,10 @@ class LossReportingTrainer(Trainer):
         return structs.replace(update, metrics={**update.metrics, "initial_loss": score.loss, "lr": step.lr})
 
 
-class FairCoordinator(Coordinator):
+class FairCoordinator(Coordinator, takes="rounds q quorum deadline_s"):
     """Aggregates the updates with the q-FedAvg step."""
 
-    def __init__(self, rounds: int, q: float = 1.0, quorum: int | float = 0.5, deadline_s: float | None = None) -> None:
-        super().__init__(rounds, quorum, deadline_s)
-        check_ranges(self, q=q)
-        self.q = q
+    q: float = rc.option(1.0, "the exponent of the losses; a larger one favours clients with a high loss", minimum=0)
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         loss, lr = (sent.metrics.get(name, math.nan) for name in ("initial_loss", "lr"))
@@ -72,17 +67,16 @@ def fair_step(updates: Sequence[Update], params: Tensors, q: float) -> Tensors:
     return weighted_mean(updates).replace(Tensors.mean([start, *models], [curvature, *weights]))
 
 
-def app(
-    model: AnyModel, data: AnyData, *, q: float = 1.0, trainer: AnyRole = LossReportingTrainer, **options: Any
-) -> rc.App:
-    """Build an application; a larger `q` gives more weight to clients with a high loss.
+QFEDAVG = fedavg.FEDAVG.variant(
+    "qfedavg",
+    coordinator=FairCoordinator,
+    trainer=LossReportingTrainer,
+    refuses={"rule": "q-FedAvg has its own aggregation rule. Remove rule="}
+    | dict.fromkeys(("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"),
+)
 
-    `options` are those of `fedavg.app`, except `rule`.
-    """
-    if options.get("rule") is not None:
-        raise ConfigError("rule", "q-FedAvg has its own aggregation rule", hint="Remove rule=")
-    parameters = BuilderParameters("qfedavg")
-    own = parameters.refer(q=q)
-    plain = fedavg.app(model, data, trainer=trainer, **without_privacy("qfedavg", options))
-    plain = structs.replace(plain, name="qfedavg", parameters={**plain.parameters, **parameters.values})
-    return rc.replace(plain, "server/coordinator", FairCoordinator, **own)
+
+@QFEDAVG.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.QFedAvg]) -> rc.App:
+    """Build an application for `rc.run` from a model and data, as `fedavg.app` does."""
+    return QFEDAVG.build(model, data, given)

@@ -8,16 +8,14 @@ each client sent, so that neither a restarted client nor a lost update corrupts 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Unpack
 
 import msgspec
-from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
-from rolecall.architectures.base.building.parameters import without_privacy
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, AnyRole
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ResumableModel, Update
@@ -87,7 +85,15 @@ def differences(
     return {who: mean - variates[who].gradient if who in variates else nothing for who in clients}
 
 
-def app(model: AnyModel, data: AnyData, *, trainer: AnyRole = ControlledTrainer, **options: Any) -> rc.App:
-    """Build an application with the options of `fedavg.app`. The model must be a `ResumableModel` or a torch module."""
-    plain = fedavg.app(model, data, trainer=trainer, **without_privacy("scaffold", options))
-    return structs.replace(rc.replace(plain, "server/coordinator", ControlledCoordinator), name="scaffold")
+SCAFFOLD = fedavg.FEDAVG.variant(
+    "scaffold",
+    coordinator=ControlledCoordinator,
+    trainer=ControlledTrainer,
+    refuses=dict.fromkeys(("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"),
+)
+
+
+@SCAFFOLD.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.Scaffold]) -> rc.App:
+    """Build an application as `fedavg.app` does. The model must be a `ResumableModel` or a torch module."""
+    return SCAFFOLD.build(model, data, given)
