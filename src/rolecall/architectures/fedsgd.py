@@ -11,45 +11,14 @@ from typing import Unpack
 
 import rolecall as rc
 from rolecall.architectures import keywords
-from rolecall.architectures.base import ClientCoordinator, GradientAggregator, GradientTrainer
+from rolecall.architectures.base import GradientAggregator, GradientTrainer
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, model_element
 from rolecall.architectures.base.families.rounds import ROUNDS, assemble_rounds
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, ask_optional, overrides
-from rolecall.core.tensors import Tensors
-from rolecall.learn import FULL_BATCH_SIZE, Gradient
+from rolecall.architectures.base.rounds.coordinators import GradientCoordinator
+from rolecall.learn import FULL_BATCH_SIZE
 
 __all__ = ("GradientCoordinator", "app")
-
-
-class GradientCoordinator(ClientCoordinator[Gradient]):
-    """Collects gradients from the selected clients; the aggregator applies their mean.
-
-    Gradients are added to a running mean as they arrive, and released, unless a subclass of the coordinator or of the
-    aggregator overrides a method that receives them.
-    """
-
-    aggregator: GradientAggregator = rc.one()
-    trainers: rc.Group[GradientTrainer] = rc.many()
-
-    async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Gradient]:
-        return await self.call_round(self.trainers.only(chosen), GradientTrainer.gradient, params, round)
-
-    async def merged(self, sent: dict[rc.RoleId, Gradient], params: Tensors) -> Tensors:
-        return await self.aggregator.apply(sent, params, self.state.round + 1)
-
-    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
-        needs_all = overrides(self, GradientCoordinator, ("ask", "merged", *UPDATE_HOOKS))
-        accepts_mean = not needs_all and await ask_optional(lambda: self.aggregator.accepts_mean())
-        chosen = self._drop_departed(chosen)
-        if not accepts_mean:
-            return await super()._train_round(chosen, round, params)
-        call = self.call_round(self.trainers.only(chosen), GradientTrainer.gradient, params, round)
-        with self._skipping_empty_round(round):
-            mean, sent = await self.average_gradients(call, params, round)
-            params = await self.merged({self.id: mean}, params)
-            self.log_means(round, "train", sent.values(), clients=len(sent))
-        return params
 
 
 def _assemble(build: Build) -> rc.App:

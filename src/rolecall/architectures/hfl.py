@@ -6,10 +6,10 @@ models and sends the mean back to them.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import pairwise
-from typing import Any, Unpack
+from typing import Any, ClassVar, Unpack
 
 import anyio
 
@@ -18,10 +18,11 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base import GradientTrainer, Learner, RoundCoordinator, TrainingReport
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.needs import Need
 from rolecall.architectures.base.families.common import finish
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, prepare_workload
 from rolecall.architectures.base.families.rounds import ROUNDS, aggregation_elements, make_coordinator, make_trainer
-from rolecall.architectures.base.rounds.aggregators import STEP_HOOKS, GradientStepper
+from rolecall.architectures.base.rounds.aggregators import GradientStepper
 from rolecall.architectures.base.rounds.compression import (
     CompressingClient,
     CompressingRelay,
@@ -29,12 +30,13 @@ from rolecall.architectures.base.rounds.compression import (
     with_codecs,
 )
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
+from rolecall.learn.transforms import Stage
 
 __all__ = ("Cell", "CellKeeper", "CompressingCell", "app", "divided", "lr_of_step")
 
@@ -46,6 +48,8 @@ class Cell(Learner, TreeHead, GradientStepper):
     """
 
     devices: rc.Group[GradientTrainer] = rc.many()
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
+    _hook_needs: ClassVar[Mapping[str, Need]] = {**UPDATE_HOOKS, "stepped": "all_updates"}
 
     steps: int = rc.option(4, "the steps in a cell between two global averages, the paper's H", minimum=1)
     lr: LearningRate = options.LR
@@ -73,7 +77,7 @@ class Cell(Learner, TreeHead, GradientStepper):
         """Return the model after a step, and the devices' results; their tensors are kept only for overridden hooks."""
         params = await self.prepare_download(params, step)
         call = self.call_round(self.with_assigned(self.devices), GradientTrainer.gradient, params, step)
-        if overrides(self, Cell, (*STEP_HOOKS, *UPDATE_HOOKS)):
+        if not self._accepts_mean():
             gradients = await self.usable(call, params, round)
             return await self.stepped(gradients, params, round, equal=True), gradients
         mean, gradients = await self.average_gradients(call, params, round, equal=True)

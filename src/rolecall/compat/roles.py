@@ -47,16 +47,6 @@ def set_bad(role: Any, bad: str) -> None:
     role.bad = bad
 
 
-async def call_screened(method: Any, role: Any, updates: Any, params: Tensors, *args: Any, **kwargs: Any) -> Any:
-    """Validate the updates as the option `bad` says, and merge the rest."""
-    valid = await role.compute(screened, updates, params, role.bad)
-    for who in updates:
-        if who not in valid:
-            role.log(left_out=who)
-            role.logger.warning("The update of %s is invalid and is excluded", who)
-    return await method(role, valid, params, *args, **kwargs)
-
-
 # -------------------------------------------------------------------------------------------------- servers and clients
 
 

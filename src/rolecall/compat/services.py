@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextvars import ContextVar
 from typing import Any, Final
 
 import msgspec
 
-from rolecall.compat.members import inherited_method
+from rolecall.compat.members import inherited_method, resolve
 from rolecall.core.deprecation import warn_deprecated
 from rolecall.core.errors import message_of
 from rolecall.core.ids import RoleId
@@ -19,8 +18,6 @@ from rolecall.learn.merging import InvalidUpdate
 
 _FATAL: Final = "(the option `bad` is 'fail')"
 """Ends the message of an `InvalidUpdate` that no role above may tolerate; the message is what crosses nodes."""
-
-_invalid: Final[ContextVar[list[InvalidUpdate] | None]] = ContextVar("rolecall_invalid_updates", default=None)
 
 
 async def fails_on_invalid(self: Any) -> bool:
@@ -38,31 +35,33 @@ def _as_fatal(error: InvalidUpdate) -> InvalidUpdate:
     return error
 
 
-def leave_out(method: Any, role: Any, failures: Mapping[RoleId, BaseException], *args: Any, **kwargs: Any) -> None:
-    """Report failed members; raise for an invalid update if this role, or one below it, has `bad="fail"`."""
-    method(role, failures, *args, **kwargs)
+def fail_if_set(role: Any, failures: Mapping[RoleId, BaseException]) -> None:
+    """Raise for an invalid update if this role, or one below it, has `bad="fail"`."""
     for error in failures.values():
         if _FATAL in message_of(error):
             raise error
-        if isinstance(error, InvalidUpdate):
-            if _is_set_to_fail(role):
-                raise _as_fatal(error)
-            if (invalid := _invalid.get()) is not None:
-                invalid.append(error)
+        if isinstance(error, InvalidUpdate) and _is_set_to_fail(role):
+            raise _as_fatal(error)
 
 
-async def collect_updates(method: Any, role: Any, *args: Any, **kwargs: Any) -> Any:
-    """Collect the updates of a round; raise for an invalid one if the role's aggregator has `bad="fail"`."""
-    invalid: list[InvalidUpdate] = []
-    token = _invalid.set(invalid)
-    try:
-        result = await method(role, *args, **kwargs)
-    finally:
-        _invalid.reset(token)
-    ask = getattr(role.aggregator, "fails_on_invalid", None) if invalid else None
-    if ask is not None and await ask():
-        raise _as_fatal(invalid[0])
-    return result
+async def fail_if_aggregator_says(role: Any, failures: Mapping[RoleId, BaseException]) -> None:
+    """Raise for an invalid update if the role's aggregator has `bad="fail"`."""
+    invalid = next((error for error in failures.values() if isinstance(error, InvalidUpdate)), None)
+    ask = getattr(getattr(role, "aggregator", None), "fails_on_invalid", None) if invalid else None
+    if invalid is not None and ask is not None and await ask():
+        raise _as_fatal(invalid)
+
+
+async def screen(role: Any, updates: Any, params: Tensors) -> Any:
+    """Return the updates that an aggregator merges: with the option `bad`, the valid ones, or else all."""
+    if not isinstance(vars(role).get("bad", getattr(type(role), "bad", None)), str):
+        return updates
+    valid = await role.compute(resolve("rolecall.compat.roles:screened"), updates, params, role.bad)
+    for who in updates:
+        if who not in valid:
+            role.log(left_out=who)
+            role.logger.warning("The update of %s is invalid and is excluded", who)
+    return valid
 
 
 # -------------------------------------------------------------------------------------------------------------- WAGMA

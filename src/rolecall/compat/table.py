@@ -314,21 +314,13 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Keyword("GradientAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
         Default("UpdateAggregator", "bad", "fail", _BAD),
         Default("GradientStepper", "bad", "fail", _BAD),
-        Wrapped("UpdateAggregator", "merged", marker="bad", call="roles:call_screened"),
         AddedService("CollectiveAggregator", "fails_on_invalid", "services:fails_on_invalid"),
         AddedService("GradientAggregator", "fails_on_invalid", "services:fails_on_invalid"),
         OptionalElement("GradientStepper", "model"),
-        Wrapped("GradientStepper", "stepped", marker="bad", call="roles:call_screened"),
         ChangedHook(
             "GradientStepper", "stepped", ("gradients", "params"), "roles:step", "it is now `async` and takes `round`"
         ),
         ChangedHook("GradientAggregator", "apply", ("gradients", "params"), "roles:apply", "it now takes `round`"),
-    ],
-    "rolecall.architectures.base.tolerance": [
-        Wrapped("Tolerant", "leave_out", call="services:leave_out"),
-        Wrapped("Tolerant", "usable", marker="aggregator", call="services:collect_updates"),
-        Wrapped("Tolerant", "average_gradients", marker="aggregator", call="services:collect_updates"),
-        Wrapped("Tolerant", "average_updates", marker="aggregator", call="services:collect_updates"),
     ],
     "rolecall.architectures.base": [
         FallbackAttribute("ClientTester", "trainers", "testers"),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import importlib
 import sys
 import threading
 import warnings
 from types import FrameType
-from typing import Final
+from typing import Any, Final
 
 _LIBRARIES: Final = frozenset({"rolecall", "anyio", "click", "typer", "uvloop"})
 
@@ -24,6 +25,12 @@ def warn_deprecated(old: str, advice: str) -> None:
         module=frame.f_globals.get("__name__", "<unknown>"),
         registry=frame.f_globals.setdefault("__warningregistry__", {}),
     )
+
+
+def load_adapter(path: str) -> Any:
+    """Return the function `module:name` of `rolecall.compat` that implements a deprecated behavior."""
+    module, _, name = path.partition(":")
+    return getattr(importlib.import_module(f"rolecall.compat.{module}"), name)
 
 
 def _user_frame(frame: FrameType | None) -> FrameType | None:

@@ -162,6 +162,10 @@ class Role(Configurable, metaclass=ABCMeta):
             where = f"{self.id}: self.log({name}=...)"
             raise WrongType(where, "a number, text, or true or false", str(error)) from None
 
+    def _guard_handler(self, channel: Channel[Any, Any], handler: Callable[..., Any]) -> Callable[..., Any]:
+        """Return what handles the messages of a channel; a role can wrap it outside of every override."""
+        return handler
+
     def leave(self) -> None:
         """Stop this role: cancel its handlers and main routine, run `teardown()`, and leave all relationships."""
         self._host.leave()

@@ -11,25 +11,32 @@ from typing import Any, Final, TypeVar, cast
 import anyio
 
 import rolecall as rc
+from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import explain_silence, merging, record_wait
+from rolecall.architectures.base.training.transforming import has_transforms, require_transformed, transform_result
 from rolecall.core.channels import Unbound
+from rolecall.core.deprecation import load_adapter
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.groups import Late, Within
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update, WeightedMean
-from rolecall.learn.merging import InvalidUpdate, split_updates
+from rolecall.learn.merging import InvalidUpdate, split_updates, update_fault
 from rolecall.learn.metrics import Measured, mean_metrics, metrics_spread, odd_metrics
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.privacy import SecureSumFailed
 
 __all__ = ("RoundHooks", "Tolerant")
 
 WARNINGS = 10
 RETURN_WAIT_S: Final = 60.0
 """How long a role with a quorum of 0 waits for a member to return when all are lost."""
-UPDATE_HOOKS: Final = ("answers", "usable", "fault", "log_means", "name_odd_metrics")
+UPDATE_HOOKS: Final[Mapping[str, Need]] = {
+    **dict.fromkeys(("usable", "fault"), "single_updates"),
+    **dict.fromkeys(("answers", "log_means", "name_odd_metrics"), "all_replies"),
+}
 """The methods of `Tolerant` that receive updates. A role that overrides one gets them whole, and all at once."""
 T = TypeVar("T")
 Member = TypeVar("Member")
@@ -103,12 +110,29 @@ class Tolerant(rc.Role):
             QuorumMissed: fewer replies are valid than the quorum needs.
         """
         replies = await self.answers(call, round)
-        good, invalid = await self.compute(split_updates, replies, like, cost=0)
+        received = {who: await self._receive_result(who, sent, like, round) for who, sent in replies.items()}
+        good, invalid = await self.compute(split_updates, received, like, cost=0)
+        if invalid and await self._accepts_other_shapes():
+            good, invalid = await self.compute(_split_by_own_shapes, received, like, cost=0)
         problems = {who: self.fault(sent, like) for who, sent in good.items()}
         invalid |= {who: InvalidUpdate(who, problem) for who, problem in problems.items() if problem is not None}
         good = {who: sent for who, sent in good.items() if who not in invalid}
-        self._close_round(good, {**replies.failures, **invalid}, round)
+        await self._close_collection(good, {**replies.failures, **invalid}, round)
         return good
+
+    async def _receive_result(self, who: rc.RoleId, sent: Sent, like: Tensors, round: int) -> Sent:
+        """Return a member's decoded result as it is validated and combined: after the transforms `on_server`."""
+        if has_transforms(self, "on_server") and await merging(self, like, update_fault, sent, like) is None:
+            return await transform_result(self, "on_server", sent, like, round, who)
+        return sent
+
+    async def _accepts_other_shapes(self) -> bool:
+        return "other_shapes" in find_needs(self)
+
+    def _require_server_transforms(self) -> None:
+        """Raise `ConfigError` after a round whose updates were collected by an override, without the transforms."""
+        if not self._most_called:
+            require_transformed(self, "on_server")
 
     async def average_updates(
         self, call: GroupCall[Update], like: Tensors, round: int, rule: WeightedMean
@@ -161,12 +185,19 @@ class Tolerant(rc.Role):
                 good[who] = add(valid[who])
 
         async def receive(who: rc.RoleId, sent: Sent) -> None:
-            await merging(self, like, lambda: add_if_valid(who, sent))
+            await merging(self, like, add_if_valid, who, await self._receive_result(who, sent, like, round))
 
         replies = await self.answers(call.fold(receive), round)
         result = await self.compute(lambda: finish() if good else None, cost=0)
-        self._close_round(good, {**replies.failures, **invalid}, round)  # raises if none is good
+        await self._close_collection(good, {**replies.failures, **invalid}, round)  # raises if none is good
         return cast(T, result), good
+
+    async def _close_collection(
+        self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int
+    ) -> None:
+        self._close_round(good, failures, round)
+        if failures:
+            await load_adapter("services:fail_if_aggregator_says")(self, failures)
 
     def _close_round(self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int) -> None:
         """Report the members that failed; raise `QuorumMissed` if too few are left."""
@@ -184,10 +215,13 @@ class Tolerant(rc.Role):
         """With a quorum of 0, leave the block without an error if the round has too few updates to merge."""
         try:
             yield
-        except rc.errors.QuorumMissed as missed:
-            if self.quorum:
+        except (rc.errors.QuorumMissed, SecureSumFailed) as missed:
+            if not self._may_skip_rounds():
                 raise
             self._report_empty_round(round, summary_of(missed))
+
+    def _may_skip_rounds(self) -> bool:
+        return not self.quorum
 
     def _report_empty_round(self, round: int, why: str) -> None:
         self._empty_rounds += 1
@@ -252,6 +286,8 @@ class Tolerant(rc.Role):
             level = logging.WARNING if new and len(self._warned) < WARNINGS else logging.INFO
             self.logger.log(level, "%s failed in round %d: %s%s", who, round, summary_of(error), trace)
             self._warned |= {(who, kind)}
+        if failures:
+            load_adapter("services:fail_if_set")(self, failures)
 
 
 def without_waiting(group: rc.Group[Member], late: Late = "ignore") -> rc.Group[Member]:
@@ -275,6 +311,18 @@ async def ask_optional(call: Callable[[], Awaitable[T]]) -> T | None:
 def overrides(role: rc.Role, base: type[rc.Role], names: Iterable[str]) -> bool:
     """Return whether a role, or one of its extensions, replaces any of these methods of a base class."""
     return any(getattr_static(role, name) is not getattr_static(base, name) for name in names)
+
+
+def _split_by_own_shapes(
+    updates: Mapping[rc.RoleId, Sent], like: Tensors
+) -> tuple[dict[rc.RoleId, Sent], dict[rc.RoleId, InvalidUpdate]]:
+    """Like `split_updates`, but an update may have any names and shapes."""
+    good, invalid = dict[rc.RoleId, Sent](), dict[rc.RoleId, InvalidUpdate]()
+    for who, sent in updates.items():
+        own = getattr(sent, "params", None)
+        valid, refused = split_updates({who: sent}, own if isinstance(own, Tensors) else like)
+        good, invalid = good | valid, invalid | refused
+    return good, invalid
 
 
 def _odd(models: Mapping[rc.RoleId, Any], like: Tensors) -> dict[rc.RoleId, Tensors]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import KW_ONLY, dataclass
-from typing import Final, Literal
+from typing import ClassVar, Final, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -121,6 +121,8 @@ class CentralDP(GaussianPrivacy):
             same number of clients, which gives a larger epsilon for the same noise.
     """
 
+    hides: ClassVar[tuple[str, ...]] = ("all_updates", "client_reports", "sample_weights", "other_shapes")
+
     sampling: Literal["poisson", "fixed"] = "poisson"
 
     def __post_init__(self) -> None:
@@ -134,6 +136,8 @@ class LocalDP(GaussianPrivacy):
 
     It takes the arguments of `GaussianPrivacy`.
     """
+
+    hides: ClassVar[tuple[str, ...]] = ("own_calls", "client_reports", "sample_weights", "other_shapes")
 
 
 def clip_change(change: npt.NDArray[np.float64], bound: float) -> float:

@@ -6,7 +6,7 @@ import functools
 import math
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final
+from typing import ClassVar, Final
 
 from rolecall.core.errors import ConfigError
 from rolecall.learn.privacy.fixed_point import FixedPoint
@@ -35,6 +35,15 @@ class SecureSum:
         step: the resolution of the sum; by default 2**-24 with 64 bits, and 2**-16 with 32. With `CentralDP`,
             it is by default as fine as the clipping bound allows.
     """
+
+    hides: ClassVar[tuple[str, ...]] = (
+        "all_updates",
+        "single_updates",
+        "own_calls",
+        "client_reports",
+        "other_shapes",
+        "compression",
+    )
 
     corrupt: float = 0.1
     dropouts: float = 0.2

@@ -184,7 +184,8 @@ class RoleInstance(ElementOwner):
     def mailbox(self, name: str) -> Mailbox:
         """Return a new mailbox for a channel."""
         channel = self.declared.channels[name]
-        signature, handler = channel.signature(self.declared.role_class), channel.handler.__get__(self.role)
+        signature = channel.signature(self.declared.role_class)
+        handler = self.role._guard_handler(channel, channel.handler.__get__(self.role))
         if self.is_dormant:
             handler = partial(self._stream_when_active if channel.kind == "stream" else self._call_when_active, handler)
         return Mailbox(self, name, channel.kind, signature, handler, self._options(channel.options))

@@ -20,7 +20,7 @@ from rolecall.architectures.base.families.elements import (
     prepare_workload,
     server_optimizer,
 )
-from rolecall.architectures.base.privacy.building import Protection, with_privacy
+from rolecall.architectures.base.privacy.building import Protection, check_parts, with_privacy
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator
 from rolecall.architectures.base.rounds.compression import Codecs, with_codecs
 from rolecall.architectures.base.rounds.coordinators import Coordinator
@@ -141,6 +141,7 @@ def assemble_rounds(build: Build, aggregation: Mapping[str, rc.ElementSpec] | No
     server = {"coordinator": coordinator, "selector": build.role("selector"), "aggregator": aggregator}
     app = connect_clients(build, server, make_trainer(build, workload, coordinator), workload.clients)
     app = with_codecs(app, build["upload"], build["download"])
+    check_parts(app)
     return with_privacy(app, secure=build.get("secure"), privacy=build.get("privacy"))
 
 

@@ -5,23 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import role_class
+from rolecall.architectures.base.building.needs import check_combination
 from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.privacy.rounds import (
-    PrivateRounds,
-    PrivateTraining,
-    SecretSampling,
-    check_selector,
-    refuse_codecs,
-)
+from rolecall.architectures.base.privacy.rounds import PrivateRounds, PrivateTraining, SecretSampling
 from rolecall.architectures.base.privacy.secure_sum import SecureTraining
-from rolecall.core.errors import ConfigError
+from rolecall.core.declarations import combined
 from rolecall.core.options import Configurable
-from rolecall.learn import WeightedMean
 from rolecall.learn.codecs import make_codec
 from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum, make_privacy, make_secure
 from rolecall.learn.privacy.names import to_text
@@ -48,10 +42,7 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
         return app
     secure, privacy = make_secure(secure), make_privacy(privacy)
     server = dict(app.roles["server"])
-    _check_server(server, secure, privacy)
-    if secure is not None:
-        codecs = (_get_given(app, server["coordinator"], f"{name}_codec", name) for name in ("upload", "download"))
-        refuse_codecs(*map(make_codec, codecs))
+    check_parts(app, secure=secure, privacy=privacy)
     parameters = BuilderParameters(app.name)
     elements = {
         "secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure)),
@@ -66,19 +57,17 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
 
 
-def _check_server(
-    server: Mapping[str, rc.RoleSpec], secure: SecureSum | None, privacy: CentralDP | LocalDP | None
-) -> None:
-    element = server["aggregator"].elements.get("rule")
-    rule = element.value if element is not None and element.class_ is None and element.factory is None else None
-    if rule is not None and type(rule) is not WeightedMean and (secure or isinstance(privacy, CentralDP)):
-        name = f"rule={rule!r}" if isinstance(rule, str) else type(rule).__name__
-        problem = f"{name} needs each client's update, and gets only their sum"
-        raise ConfigError("secure" if secure else "privacy", problem, hint="Remove rule=, or use LocalDP alone")
-    if privacy and isinstance(rule, WeightedMean) and rule.weighting != "equal":
-        problem = f"weights by {rule.weighting} would let one client's data exceed the clipping bound"
-        raise ConfigError("privacy", problem, hint="Remove rule=; all clients then have the same weight")
-    check_selector(role_class(server["selector"]), secure, privacy)
+def check_parts(app: rc.App, **more: Any) -> None:
+    """Raise `ConfigError` unless the roles of a server, their rule, transforms and codecs, and `more` combine."""
+    parts = dict(more)
+    for kind, spec in app.roles["server"].items():
+        parts[kind] = combined(role_class(spec), tuple(map(role_class, spec.extensions)))
+        for word, slot in {"rule": "rule", "optimizer": "optimizer", "transforms": "update_transforms"}.items():
+            if slot in spec.elements and spec.elements[slot].value is not UNSET:
+                parts[word] = spec.elements[slot].value
+    for word in "upload", "download":
+        parts[word] = make_codec(_get_given(app, app.roles["server"]["coordinator"], f"{word}_codec", word))
+    check_combination(**parts)
 
 
 def _get_given(app: rc.App, role: rc.RoleSpec, element: str, option: str) -> Any:

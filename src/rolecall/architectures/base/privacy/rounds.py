@@ -10,19 +10,23 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
+from rolecall.architectures.base.building.needs import check_combination, find_needs
 from rolecall.architectures.base.host import merging, record_release
 from rolecall.architectures.base.privacy.secure_sum import SecureSummation
-from rolecall.architectures.base.rounds.coordinators import Coordinator
-from rolecall.architectures.base.rounds.selectors import ClientSelector, LossSelector, RandomSelector
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent, answered, ask_optional, overrides
+from rolecall.architectures.base.rounds.coordinators import Collected, Coordinator
+from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomSelector
+from rolecall.architectures.base.tolerance import Sent, answered, ask_optional
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
-from rolecall.core.errors import ConfigError, summary_of
+from rolecall.architectures.base.training.transforming import keeps_state
+from rolecall.core.channels import Unbound
+from rolecall.core.endpoints import GroupCall
+from rolecall.core.errors import ConfigError
 from rolecall.core.privacy_account import PrivacyRelease
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update, mean_metrics
 from rolecall.learn.merging import Weighting, validate_updates
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, SecureSumFailed, clip_change
+from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, clip_change
 from rolecall.learn.privacy.accounting import PrivacyLedger
 from rolecall.learn.privacy.changes import (
     AVERAGED,
@@ -52,7 +56,7 @@ class SecretSampling(rc.Extension, ClientSelector):
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
-        check_selector(type(self), self.secure, self.privacy)
+        check_combination(selector=self, secure=self.secure, privacy=self.privacy)
         sampling = await self.describe_sampling(clients)
         if sampling is None or self.privacy is None:
             return await super().select(round, clients)  # type: ignore[safe-super]
@@ -82,6 +86,12 @@ class ClippingState(msgspec.Struct):
         return privacy.clip if privacy.quantile is None or self.bound is None else self.bound
 
 
+class NoisyUpdate(Update, frozen=True, omit_defaults=True):
+    """An update with `LocalDP`, and the noise that its client has added."""
+
+    noise_multiplier: float = 0.0
+
+
 class PrivateTraining(rc.Extension, Learner):
     """Extends a trainer: with `LocalDP`, clips its change and adds noise, and reports no loss or metrics."""
 
@@ -93,19 +103,24 @@ class PrivateTraining(rc.Extension, Learner):
         """Set the adaptive clipping bound. The noise is proportional to it, so the guarantee holds for any bound."""
         self.clipping.bound = bound
 
-    @rc.task
-    async def train(self, params: Tensors, round: int) -> Update:
-        update = await super().train(params, round)  # type: ignore[safe-super]
+    def _name_protection(self) -> str | None:
+        return "privacy" if isinstance(self.privacy, LocalDP) else super()._name_protection()
+
+    async def _release(self, result: Sent, params: Tensors, round: int, *, is_masked: bool = False) -> Sent:
+        result = await super()._release(result, params, round, is_masked=is_masked)
         if not isinstance(self.privacy, LocalDP):
-            return update
-        return await merging(self, params, self._privatize, self.privacy, update, params, round)
+            return result
+        if not isinstance(result, Update):
+            raise ConfigError("privacy", f"{self.id} would send a gradient without noise", hint="Return an update")
+        return cast(Sent, await merging(self, params, self._privatize, self.privacy, result, params, round))
 
     def _privatize(self, privacy: LocalDP, update: Update, params: Tensors, round: int) -> Update:
         bound = self.clipping.get_bound(privacy)
         change = compute_change(validate_updates({self.id: update}, params)[self.id].params, freeze_buffers(params))
         vote = privacy.add_noise(change, clip_change(change, bound), bound, 1, str(self.id), round)
         metrics = {} if privacy.quantile is None else {UNCLIPPED: 0.5 + vote}
-        return Update(apply_noisy_change(params, change), 1, None, metrics)
+        noise = float(privacy.noise_multiplier)
+        return NoisyUpdate(apply_noisy_change(params, change), 1, None, metrics, noise_multiplier=noise)
 
     async def report(
         self, round: int, samples: int, loss: float | None, began_s: float, metrics: Mapping[str, float] | None = None
@@ -128,9 +143,54 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     ledger = PrivacyLedger()
     _mean_vote: float | None = None
     _population: list[rc.RoleId] = []
+    _protected_rounds = 0
+    _calls_left: float = 0
+    """How often the clients may be called; with local noise, once in a round that has been charged."""
     _has_named_buffers = False
     _has_recorded_no_privacy = False
     _given_warnings: frozenset[str] = frozenset()
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        is_due = self.state.round < self.rounds
+        await super().run()
+        if is_due and not self._protected_rounds:
+            self._refuse_bypass()
+
+    async def _run_round(self, round: int, params: Tensors) -> Tensors:
+        """Run a round; fail unless it has passed the mechanism, whatever overrides there are."""
+        parts = {name: getattr(self, f"{name}_codec", None) for name in ("upload", "download")}
+        parts |= {"transforms": getattr(self, "update_transforms", None), "secure": self.secure}
+        check_combination(coordinator=self, privacy=self.privacy, **parts)
+        before, self._mean_vote = self._protected_rounds, None
+        params = await super()._run_round(round, params)
+        if self._protected_rounds == before:
+            self._refuse_bypass()
+        if self.privacy is not None:
+            bound, vote = float(self.clipping.get_bound(self.privacy)), self._mean_vote
+            self.clipping.bound = bound if vote is None else self.privacy.adapt_bound(bound, vote)
+        return params
+
+    def call_round(
+        self,
+        members: rc.Group[Any],
+        channel: Unbound[Any, ..., Sent],
+        params: Tensors,
+        round: int,
+        extra: Mapping[rc.RoleId, Tensors] | None = None,
+    ) -> GroupCall[Sent]:
+        self._calls_left -= 1
+        if self._calls_left < 0:
+            self._refuse_bypass()
+        return super().call_round(members, channel, params, round, extra)
+
+    def _refuse_bypass(self) -> None:
+        if word := "privacy" if self.privacy else "secure" if self.secure else None:
+            problem = (
+                f"{type(self).__name__.partition('+')[0]} runs a round in its own way, which {word}= cannot protect"
+            )
+            hint = f"Call super().round(), use transforms= or an aggregator with `needs = ()`, or remove {word}="
+            raise ConfigError(word, problem, hint=hint)
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         if self.privacy and not self._has_named_buffers:
@@ -164,27 +224,28 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             names = ", ".join(fixed[:3]) + (f" and {len(fixed) - 3} more" if len(fixed) > 3 else "")
             self.logger.warning("with privacy=, these buffers are not updated by training: %s", names)
 
-    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
-        privacy = self.privacy
-        if privacy is None:
-            if not self._has_recorded_no_privacy:  # one such round makes epsilon infinite
-                self.ledger = PrivacyLedger(await record_release(self, PrivacyRelease(str(self.id), round, "none"), 0))
-                self._has_recorded_no_privacy = True
-            if self.ledger.spending is not None and self.ledger.spending.has_private_rounds:
-                self.log(round=round, epsilon=math.inf)  # or the last finite one would seem to hold for this model
-            return await self._average_round(chosen, round, params)
-        noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
-        if isinstance(privacy, CentralDP):
-            sampling = await self._describe_sampling(privacy, chosen)
-            await self._spend(privacy, PrivacyRelease(str(self.id), round, "central", noise, bound, sampling))
-            params = await self._central_round(privacy, bound, sampling.expected or 1, chosen, round, params)
-        else:
-            clients = list(map(str, chosen))  # one that seems to have failed may have sent its update
-            await self._spend(privacy, PrivacyRelease(str(self.id), round, "local", noise, bound, clients=clients))
-            params = await self._local_round(privacy, bound, chosen, round, params)
-        vote, self._mean_vote = self._mean_vote, None
-        self.clipping.bound = bound if vote is None else privacy.adapt_bound(bound, vote)
-        return params
+    async def _collect(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Collected[Update]:
+        self._protected_rounds += 1
+        self._calls_left = math.inf if isinstance(self.privacy, CentralDP) else 1
+        try:
+            if isinstance(self.privacy, CentralDP):
+                return await self._collect_with_central_noise(self.privacy, chosen, round, params)
+            if self.privacy is None:
+                await self._record_no_privacy(round)
+            else:
+                await self._prepare_local_noise(self.privacy, chosen, round)
+            if self.secure is None:
+                return await super()._collect(chosen, round, params)
+            return await self._collect_masked_mean(self.secure, self._drop_departed(chosen), round, params)
+        finally:
+            self._calls_left = 0
+
+    async def _record_no_privacy(self, round: int) -> None:
+        if not self._has_recorded_no_privacy:  # one such round makes epsilon infinite
+            self.ledger = PrivacyLedger(await record_release(self, PrivacyRelease(str(self.id), round, "none"), 0))
+            self._has_recorded_no_privacy = True
+        if self.ledger.spending is not None and self.ledger.spending.has_private_rounds:
+            self.log(round=round, epsilon=math.inf)  # or the last finite one would seem to hold for this model
 
     async def _spend(self, privacy: CentralDP | LocalDP, release: PrivacyRelease) -> None:
         """Record a round and log its epsilon before any client is called, so that no crash can hide it."""
@@ -192,44 +253,60 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         epsilon = await self.compute(self.ledger.compute_epsilon, privacy, release.round, cost=0)
         self.log(round=release.round, epsilon=epsilon, clip=release.clip or 0.0)
 
-    async def _average_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
-        """Run a round without noise at the server."""
-        if self.secure is None:
-            return await super()._train_round(chosen, round, params)
+    async def _collect_masked_mean(
+        self, secure: SecureSum, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> Collected[Update]:
         weighting = await self._get_weighting("secure")
-        try:
-            total = await self._sum_masked(self.secure, weighting, None, chosen, round, params)
-        except (rc.errors.QuorumMissed, SecureSumFailed) as error:
-            if self.quorum:
-                raise
-            self._report_empty_round(round, summary_of(error))
-            return params
+        total = await self._sum_masked(secure, weighting, None, chosen, round, params)
         self._mean_vote = _read_vote(total.metrics)
         mean = await merging(self, params, total.compute_mean, params)
         loss = total.metrics.get("loss", 1.0 if weighting == "loss" else None)  # one too large for the sum is omitted
-        return await self.merged({self.id: Update(mean, total.samples, loss)}, params)
+        return Collected({self.id: Update(mean, total.samples, loss)}, None)
 
-    async def _local_round(
-        self, privacy: LocalDP, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
-    ) -> Tensors:
-        self._require_own_methods("privacy", "ask")  # another call than `train` would return updates without noise
+    async def _prepare_local_noise(self, privacy: LocalDP, chosen: list[rc.RoleId], round: int) -> None:
+        noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
+        names = list(map(str, chosen))  # one that seems to have failed may have sent its update
+        await self._spend(privacy, PrivacyRelease(str(self.id), round, "local", noise, bound, clients=names))
         if privacy.quantile is not None:
             self._check_vote_noise(privacy, privacy.split_noise(1)[1] / math.sqrt(max(1, len(chosen))))
             clients = self.private_trainers.only(self._drop_departed(chosen))
             patient = clients.within(quorum=0, deadline_s=self.deadline_s)
             await answered(self, patient.call(PrivateTraining.set_clipping_bound, bound))
-        return await self._average_round(self._drop_departed(chosen), round, params)
+
+    async def _receive_result(self, who: rc.RoleId, sent: Sent, like: Tensors, round: int) -> Sent:
+        await self._check_noise({who: getattr(sent, "noise_multiplier", 0.0)}, round)
+        sent = await super()._receive_result(who, sent, like, round)
+        if isinstance(self.privacy, CentralDP) and keeps_state(self, "on_server"):
+            problem = "a transform keeps state in `on_server`, through which one client could exceed the clipping bound"
+            raise ConfigError("privacy", problem, hint="Keep state in `on_client` or `on_result` instead")
+        return sent
+
+    async def _check_noise(self, added: Mapping[rc.RoleId, float], round: int) -> None:
+        """Charge what clients with less noise than the round was charged for have revealed, and end the run."""
+        if not isinstance(privacy := self.privacy, LocalDP) or not added:
+            return
+        who = min(added, key=added.__getitem__)
+        if (noise := added[who]) < privacy.noise_multiplier:
+            names = [str(each) for each in added if added[each] < privacy.noise_multiplier]
+            bound = float(self.clipping.get_bound(privacy))
+            await self._spend(privacy, PrivacyRelease(str(self.id), round, "local", noise, bound, clients=names))
+            problem = f"{who} has added noise with the multiplier {noise:g}, not {privacy.noise_multiplier:g}"
+            raise ConfigError("privacy", problem, hint="Give the coordinator and all trainers the same `privacy`")
 
     def _close_round(self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int) -> None:
         super()._close_round(good, failures, round)
         self._mean_vote = _read_vote(mean_metrics(good.values()))
 
-    async def _central_round(
-        self, privacy: CentralDP, bound: float, expected: float, chosen: list[rc.RoleId], round: int, params: Tensors
-    ) -> Tensors:
-        """Run a round of DP-FedAvg. The divisor is fixed, so a client that fails counts as one without a change."""
+    async def _collect_with_central_noise(
+        self, privacy: CentralDP, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> Collected[Update]:
+        """Return the noisy mean of DP-FedAvg. The divisor is fixed, so a failed client counts as one without change."""
+        noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
+        sampling = await self._describe_sampling(privacy, chosen)
+        await self._spend(privacy, PrivacyRelease(str(self.id), round, "central", noise, bound, sampling))
         if await self._get_weighting("privacy") == "loss":
             raise ConfigError("privacy", "weights by loss depend on private data", hint="Remove rule=")
+        expected = sampling.expected or 1
         self._check_vote_noise(privacy, privacy.split_noise(expected)[1] / expected)
         selected, chosen = len(chosen), self._drop_departed(chosen)
         if self.secure is not None and chosen:
@@ -244,7 +321,11 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             return apply_noisy_change(params, change / expected), noisy_votes / expected
 
         mean, self._mean_vote = await merging(self, params, add_noise)
-        return await self.merged({self.id: Update(mean, 1)}, params)
+        return Collected({self.id: Update(mean, 1)}, None)
+
+    def _may_skip_rounds(self) -> bool:
+        # With central noise, one client would then decide whether the others count.
+        return super()._may_skip_rounds() and not isinstance(self.privacy, CentralDP)
 
     async def _sum_clipped(
         self, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
@@ -262,12 +343,11 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
 
         sent: dict[rc.RoleId, Update] = {}
         try:
-            if chosen and overrides(self, Coordinator, ("ask", *UPDATE_HOOKS)):
+            if chosen and find_needs(self):
                 sent = await self.usable(self.ask(chosen, round, params), params, round)
                 await self.compute(lambda: [add(update) for update in sent.values()])
             elif chosen:
-                call = self.call_round(self.trainers.only(chosen), Learner.train, params, round)
-                _, sent = await self._fold(call, params, round, add, lambda: None)
+                _, sent = await self._fold(self._call_trainers(chosen, round, params), params, round, add, lambda: None)
         except rc.errors.QuorumMissed:
             if self.quorum:
                 raise
@@ -283,8 +363,6 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         round: int,
         params: Tensors,
     ) -> UpdateSum:
-        self._require_own_methods("secure", "ask", "usable", "fault")
-        refuse_codecs(getattr(self, "upload_codec", None), getattr(self, "download_codec", None))
         count = max(1, len(chosen))
         format = SummandFormat(secure.fit_fixed_point(bound, count), count, weighting, bound)
         total = await self.sum_securely(chosen, round, params, secure, format)
@@ -309,37 +387,15 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
 
     async def _get_weighting(self, option: str) -> Weighting:
         weighting = await ask_optional(lambda: self.aggregator.streamed_weighting())
-        if weighting is None or overrides(self, Coordinator, ("merged",)):
+        if weighting is None:
             problem = "the rule or aggregator needs each client's update, and gets only their sum"
             raise ConfigError(option, problem, hint="Remove rule= and aggregator=, or use LocalDP alone")
         return weighting
-
-    def _require_own_methods(self, option: str, *names: str) -> None:
-        for name in names:
-            if overrides(self, Coordinator, (name,)):
-                problem = f"{type(self).__name__} overrides `{name}`, which handles the clients' individual updates"
-                raise ConfigError(option, problem, hint=f"Use the packaged coordinator, or remove {option}=")
 
 
 def _read_vote(metrics: Mapping[str, float]) -> float | None:
     """Return the mean vote in the mean metrics of clients with `LocalDP`; None if no client has voted."""
     return metrics[UNCLIPPED] - 0.5 if UNCLIPPED in metrics else None
-
-
-def check_selector(selector: type[rc.Role], secure: SecureSum | None, privacy: CentralDP | LocalDP | None) -> None:
-    """Raise `ConfigError` for a selector that reads what secure aggregation or differential privacy hides."""
-    if (secure or privacy) and issubclass(selector, LossSelector):
-        problem = "LossSelector selects by each client's loss, which is private"
-        raise ConfigError("secure" if secure else "privacy", problem, hint="Choose another selector")
-
-
-def refuse_codecs(upload: object, download: object) -> None:
-    """Raise `ConfigError` if there is a codec beside a secure sum."""
-    if upload is not None:
-        problem = "masks cancel only in dense vectors of integers, which an upload codec would not keep"
-        raise ConfigError("secure", problem, hint="Remove upload=; bits=32 halves uploads, in a smaller range")
-    if download is not None:
-        raise ConfigError("secure", "a secure round sends the model uncompressed", hint="Remove download=")
 
 
 def _require_large_samples(sampling: ClientSampling, least: int, accepted: float) -> None:

@@ -18,9 +18,10 @@ import numpy.typing as npt
 
 import rolecall as rc
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.architectures.base.tolerance import Sent, Tolerant
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.core.endpoints import ItemStream
+from rolecall.core.errors import ConfigError
 from rolecall.core.groups import Within
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
@@ -53,6 +54,7 @@ class SecureReply(msgspec.Struct, frozen=True, omit_defaults=True):
     shares: dict[str, bytes] = {}
     vectors: list[npt.NDArray[Any]] = []
     overflow: str | None = None
+    noise_multiplier: float = 0.0
 
 
 class SecureTraining(rc.Extension, Learner):
@@ -69,11 +71,12 @@ class SecureTraining(rc.Extension, Learner):
         """Train, then take part in the stages of a secure sum. Training comes first, as most failures happen there."""
         self.secure_orders.drain()  # of sums that this client dropped out of
         self._unreported = 0
-        update = await self.train(params, round)
+        update = await self._release(await self.train(params, round), params, round, is_masked=True)
+        noise: float = getattr(update, "noise_multiplier", 0.0)
         update = (await merging(self, params, validate_updates, {self.id: update}, params))[self.id]
         if format.needs_scale:
             magnitude = format.encode_magnitude(update)
-            async for reply in self._take_part(token, [], lambda metrics: magnitude):
+            async for reply in self._take_part(token, noise, [], lambda metrics: magnitude):
                 yield reply
             format = msgspec.structs.replace(format, weight_scale=(await self.secure_orders.take(token)).weight_scale)
         try:
@@ -83,17 +86,26 @@ class SecureTraining(rc.Extension, Learner):
             return
         for name in summand.omitted:
             self.logger.warning("its metric %r is not finite, or too large for a secure sum; not averaged", name)
-        replies = self._take_part(token, list(summand.metrics), partial(format.to_vectors, summand))
+        replies = self._take_part(token, noise, list(summand.metrics), partial(format.to_vectors, summand))
         del update, summand
         async for reply in replies:
             yield reply
 
+    def _name_protection(self) -> str | None:
+        return "secure" if self.secure else super()._name_protection()
+
+    async def _release(self, result: Sent, params: Tensors, round: int, *, is_masked: bool = False) -> Sent:
+        if self.secure is not None and not is_masked:
+            hint = "Let the packaged round call it, or remove secure="
+            raise ConfigError("secure", f"{self.id} sends its update only as part of a secure sum", hint=hint)
+        return await super()._release(result, params, round, is_masked=is_masked)
+
     async def _take_part(
-        self, token: bytes, metrics: list[str], get_vectors: Callable[[list[str]], list[Array]]
+        self, token: bytes, noise: float, metrics: list[str], get_vectors: Callable[[list[str]], list[Array]]
     ) -> AsyncIterator[SecureReply]:
         """Yield the replies of one sum; `get_vectors` is called with the names of the metrics of all clients."""
         client = MaskingClient(str(self.id))
-        yield SecureReply(keys=client.public_keys, metrics=metrics)
+        yield SecureReply(keys=client.public_keys, metrics=metrics, noise_multiplier=noise)
 
         order = await self.secure_orders.take(token)
         neighbourhood = order.neighbourhood or Neighbourhood({}, 0)
@@ -153,6 +165,9 @@ class SecureSummation(Tolerant):
             self.logger.info("%s dropped out of round %d after its upload, which counts: %s", who, round, error)
         return await self.compute(lambda: format.decode(server.unmask(), metrics), cost=0)
 
+    async def _check_noise(self, added: Mapping[rc.RoleId, float], round: int) -> None:
+        """Check the multipliers of the noise that clients have added themselves."""
+
     async def _find_scale(
         self, stages: _Stages, round: int, token: bytes, settings: SecureSum, format: SummandFormat
     ) -> dict[str, SecureOrder]:
@@ -173,7 +188,7 @@ class SecureSummation(Tolerant):
     ) -> tuple[UnmaskingServer, list[str]]:
         """Run the stages up to the upload; return the server's side of the sum, and the names of the metrics in it."""
         keys, names = dict[str, PublicKeys](), set[str]()
-        overflows: dict[rc.RoleId, str] = {}
+        overflows, noises = dict[rc.RoleId, str](), dict[rc.RoleId, float]()
 
         def add_keys(who: rc.RoleId, reply: SecureReply) -> None:
             if reply.overflow is not None:
@@ -183,10 +198,11 @@ class SecureSummation(Tolerant):
                 raise InvalidUpdate(who, "its public keys are invalid")
             if (problem := metrics_fault(dict.fromkeys(reply.metrics, 0.0))) is not None:
                 raise InvalidUpdate(who, problem)
-            keys[str(who)] = reply.keys
+            keys[str(who)], noises[who] = reply.keys, reply.noise_multiplier
             names.update(reply.metrics)
 
         await stages.run(orders, add_keys)
+        await self._check_noise(noises, round)
         if overflows:  # excluding them would bias the model against the clients with the most data
             who = min(overflows)
             cause = "Each change is multiplied by its client's weight, by default the number of samples."

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from functools import partial
+from typing import ClassVar
 
 import msgspec
 
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, overrides
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS
 from rolecall.architectures.base.training.trainers import Learner
+from rolecall.architectures.base.training.transforming import require_transformed, transform_change, transform_result
+from rolecall.core.deprecation import load_adapter
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import (
     InvalidUpdate,
@@ -25,6 +29,7 @@ from rolecall.learn.merging import (
     update_fault,
 )
 from rolecall.learn.metrics import mean_metrics
+from rolecall.learn.transforms import Stage
 
 __all__ = (
     "CollectiveAggregator", "CumulativeAggregator", "GradientAggregator", "LayeredCollectiveAggregator",
@@ -39,60 +44,91 @@ class MergingState(msgspec.Struct):
     expected: int = 0
 
 
-class UpdateAggregator(rc.Role):
+class _Combiner(rc.Role):
+    """Base of the roles that combine the results of a round with a rule, and apply the transforms `on_result`."""
+
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_result",)
+    _round = 0
+    _warned_tolerances: frozenset[int] = frozenset()
+
+    @rc.service
+    async def begin_round(self, round: int) -> None:
+        """Tell the transforms of the result which round it is."""
+        self._round = round
+
+    @rc.service
+    async def end_round(self) -> None:
+        """Raise `ConfigError` if the result of the round has not passed the transforms."""
+        require_transformed(self, "on_result")
+
+    @rc.service
+    async def list_needs(self) -> dict[str, str]:
+        """Return what the role needs of the updates, each with the class or the hook that needs it."""
+        return find_needs(self)
+
+    def _choose_rule(self, rule: learn.Rule, count: int, expected: int) -> learn.Rule:
+        """Return the rule for `count` updates; raise `QuorumMissed` if more are missing than it tolerates."""
+        needed, name = count_needed_updates(rule), type(rule).__name__
+        if not 0 < count < expected or expected < needed:
+            return rule
+        adapted = adapt_rule(rule, count, expected)
+        if adapted is None:
+            where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
+            hint = "Select more clients in each round, or set quorum=0 to skip such rounds"
+            raise rc.errors.QuorumMissed(where, needed, count, {}, hint=hint)
+        before, now = count_tolerated(rule, expected), count_tolerated(adapted, count)
+        if now < before and now not in self._warned_tolerances:
+            self._warned_tolerances |= {now}
+            text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
+            self.logger.warning(text, name, count, expected, before, now or "none", "Select more clients in each round")
+        return adapted
+
+
+class UpdateAggregator(_Combiner):
     """Merges updates with an aggregation rule, and applies the server optimizer.
 
-    The updates must be valid, as `Tolerant.usable` returns them.
+    The updates must be valid, as `Tolerant.usable` returns them. A subclass that overrides `merged` or `aggregate` gets
+    all updates of a round. With `needs = ()` it gets their mean instead, so it also works with `secure=` and
+    `privacy=`; with `needs = ("other_shapes",)`, the updates may have other names and shapes than the model.
     """
 
     rule: learn.Rule = rc.element(default=learn.WeightedMean)
     optimizer: learn.ServerOptimizer | None = rc.element(optional=True)
     state = rc.State(MergingState)
-    _warned_tolerances: frozenset[int] = frozenset()
+    _hook_needs: ClassVar[Mapping[str, Need]] = {"merged": "all_updates"}
 
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
-        merged, optimizer = await self.compute(self._merged, list(updates.values()), params, cost=0)
+        updates = await load_adapter("services:screen")(self, updates, params)
+        rule = self._choose_rule(self.rule, len(updates), self.state.expected)
+        merged = await self.compute(rule, list(updates.values()), cost=0)
+        samples = sum(update.samples for update in updates.values())
+        merged = await transform_change(self, "on_result", merged, params, round=self._round, samples=samples)
+        state = self.state.optimizer
+        if self.optimizer is not None:
+            merged, state = await self.compute(self._optimize, self.optimizer, params, merged, cost=0)
         if not await merging(self, merged, merged.isfinite):  # a coordinator of the user's may not have validated them
             await self.compute(learn.validate_updates, updates, params, cost=0)
-        self.state.optimizer = optimizer
+        self.state.optimizer = state
         return merged
+
+    def _optimize(
+        self, optimizer: learn.ServerOptimizer, params: Tensors, mean: Tensors
+    ) -> tuple[Tensors, learn.OptimizerState]:
+        mean = mean.of_spec(params.spec, f"{self.id}: the merged model")
+        trained = params.only("trained"), mean.only("trained")  # also for an optimizer that does not look at parts
+        moved, state = optimizer.step(*trained, self.state.optimizer)
+        return mean.replace(moved), state
 
     def _streamed_rule(self) -> learn.WeightedMean | None:
         """Return the rule if updates may be averaged one at a time before they are merged, else None."""
-        if type(self.rule) is learn.WeightedMean and not overrides(self, UpdateAggregator, ("merged", "_merged")):
-            return self.rule
-        return None
-
-    def _merged(self, updates: list[learn.Update], params: Tensors) -> tuple[Tensors, learn.OptimizerState]:
-        mean = self._choose_rule(len(updates))(updates)
-        if self.optimizer is None:
-            return mean, self.state.optimizer
-        mean = mean.of_spec(params.spec, f"{self.id}: the merged model")
-        trained = params.only("trained"), mean.only("trained")  # also for an optimizer that does not look at parts
-        moved, state = self.optimizer.step(*trained, self.state.optimizer)
-        return mean.replace(moved), state
-
-    def _choose_rule(self, count: int) -> learn.Rule:
-        """Return the rule for `count` updates; raise `QuorumMissed` if more are missing than it tolerates."""
-        needed, expected, name = count_needed_updates(self.rule), self.state.expected, type(self.rule).__name__
-        if not 0 < count < expected or expected < needed:
-            return self.rule
-        rule = adapt_rule(self.rule, count, expected)
-        if rule is None:
-            where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
-            hint = "Select more clients in each round, or set quorum=0 to skip such rounds"
-            raise rc.errors.QuorumMissed(where, needed, count, {}, hint=hint)
-        before, now = count_tolerated(self.rule, expected), count_tolerated(rule, count)
-        if now < before and now not in self._warned_tolerances:
-            self._warned_tolerances |= {now}
-            text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
-            self.logger.warning(text, name, count, expected, before, now or "none", "Select more clients in each round")
-        return rule
+        return self.rule if type(self.rule) is learn.WeightedMean and not find_needs(self) else None
 
 
 class CollectiveAggregator(UpdateAggregator):
     """Merges the updates of a round into the next model."""
+
+    _hook_needs: ClassVar[Mapping[str, Need]] = dict.fromkeys(("merged", "aggregate"), "all_updates")
 
     @rc.service
     async def aggregate(self, updates: dict[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
@@ -110,7 +146,7 @@ class CollectiveAggregator(UpdateAggregator):
 
         Returns None if the aggregator needs the individual updates, because of its rule or an overridden method.
         """
-        rule = None if overrides(self, CollectiveAggregator, ("aggregate",)) else self._streamed_rule()
+        rule = self._streamed_rule()
         return None if rule is None else rule.weighting
 
 
@@ -118,6 +154,8 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
     """An inner node of a tree: merges its children's updates into one, and acts as a learner toward its parent."""
 
     children: rc.Group[Learner] = rc.many()
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
+    _hook_needs: ClassVar[Mapping[str, Need]] = {**UPDATE_HOOKS, "merged": "all_updates", "gathered": "own_calls"}
 
     steps: int = rc.option(1, "the number of the children's rounds in one of its own", minimum=1)
     layer: int = rc.option(1, "its layer in the tree; the leaves are layer 0")
@@ -130,19 +168,21 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
         samples, means = 0, dict[str, float]()
         with self.busy():
             for step in range(self.steps):
-                child_round = (round - 1) * self.steps + step + 1
+                self._round = child_round = (round - 1) * self.steps + step + 1
                 params = await self.prepare_download(params, child_round)
                 with self._skipping_empty_round(child_round):
                     updates = await self._collect_updates(params, child_round)
                     self.state.expected = max(self.state.expected, self._most_called)
                     params = await self.merged(updates, params)
+                    self._require_server_transforms()
+                    require_transformed(self, "on_result")
                     samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
         return learn.Update(params, samples, means.pop("loss", None), means)
 
     async def _collect_updates(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
         """Return the updates of the children, or their running mean alone where nothing needs them all."""
         rule = self._streamed_rule()
-        if rule is None or overrides(self, LayeredCollectiveAggregator, ("gathered", *UPDATE_HOOKS)):
+        if rule is None:
             return await self.gathered(params, round)
         call = self.call_round(self._current_children(), Learner.train, params, round)
         mean, _ = await self.average_updates(call, params, round, rule)
@@ -232,41 +272,55 @@ class CumulativeAggregator(rc.Role):
             raise rc.Refused(f"{source} has already sent an update based on version {version} or later.")
 
 
-STEP_HOOKS: Final = ("stepped", "_step")
-"""The methods of `GradientStepper` that receive gradients. A role that overrides one gets them all."""
-
-
 class SteppingState(msgspec.Struct):
-    """The memory of the optimizer of the model."""
+    """The memory of the optimizer of the model, and how many gradients a step without failures has."""
 
     memory: Tensors | None = None
+    expected: int = 0
 
 
-class GradientStepper(rc.Role):
+class GradientStepper(_Combiner):
     """Makes steps of the model's optimizer, whose state goes on from step to step, along the mean of gradients."""
 
     model: learn.Differentiable = rc.element()
+    rule: learn.Rule | None = rc.element(optional=True)
     state = rc.State(SteppingState)
     lr: learn.LearningRate = 0.1
+    _hook_needs: ClassVar[Mapping[str, Need]] = {"stepped": "all_updates"}
 
     async def stepped(
         self, gradients: Mapping[rc.RoleId, learn.Gradient], params: Tensors, round: int, *, equal: bool = False
     ) -> Tensors:
-        """Return `params` after a step in a round (from 1); gradients are weighted by their samples, or all `equal`."""
-        lr = learn.lr_at(self.lr, round)
-        found = await self.compute(self._step, list(gradients.values()), params, lr, equal, cost=0)
+        """Return `params` after a step in a round (from 1).
+
+        Without a `rule`, the gradients are weighted by their samples, or all `equal`.
+        """
+        gradients = await load_adapter("services:screen")(self, gradients, params)
+        mean = await self.compute(self._combine, list(gradients.values()), equal, cost=0)
+        mean = await transform_result(self, "on_result", mean, params, round)
+        step = partial(learn.apply_gradient, lr=learn.lr_at(self.lr, round), memory=self.state.memory)
+        found = await self.compute(step, self.model, params, mean, cost=0)
         self.state.memory = found.memory
         return found.update.params
 
-    def _step(self, gradients: list[learn.Gradient], params: Tensors, lr: float, equal: bool) -> learn.Trained:
+    def _combine(self, gradients: list[learn.Gradient], equal: bool) -> learn.Gradient:
         mean = learn.mean_gradient(gradients, equal=equal)
-        return learn.apply_gradient(self.model, params, mean, lr=lr, memory=self.state.memory)
+        if self.rule is None:
+            return mean
+        rule = self._choose_rule(self.rule, len(gradients), self.state.expected)
+        merged = rule([learn.Update(each.values.replace(each.buffers), each.samples, each.loss) for each in gradients])
+        buffers = merged.select({name: name for name in mean.buffers})
+        return msgspec.structs.replace(mean, values=mean.values.replace(merged.only("trained")), buffers=buffers)
+
+    def _accepts_mean(self) -> bool:
+        return self.rule is None and not find_needs(self)
 
 
 class GradientAggregator(GradientStepper):
     """Takes one optimizer step per round, along the mean gradient weighted by samples."""
 
     lr: learn.LearningRate = options.LR
+    _hook_needs: ClassVar[Mapping[str, Need]] = dict.fromkeys(("stepped", "apply"), "all_updates")
 
     @rc.service
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
@@ -274,6 +328,11 @@ class GradientAggregator(GradientStepper):
         return await self.stepped(gradients, params, round)
 
     @rc.service
+    async def expect_updates(self, count: int) -> None:
+        """Set the number of gradients in a round without failures, which decides how many a robust rule tolerates."""
+        self.state.expected = max(self.state.expected, count)
+
+    @rc.service
     async def accepts_mean(self) -> bool:
-        """Return whether `apply` accepts pre-averaged gradients; False if a subclass overrides a method."""
-        return not overrides(self, GradientAggregator, ("apply", *STEP_HOOKS))
+        """Return whether `apply` accepts pre-averaged gradients; False with a rule, or if a subclass needs them all."""
+        return self._accepts_mean()

@@ -24,6 +24,7 @@ from rolecall.architectures.base.encoding import (
 )
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import Sent, Tolerant, regroup
+from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.core.channels import Unbound
 from rolecall.core.endpoints import GroupCall
@@ -81,7 +82,7 @@ class _Codecs(rc.Role):
         return self.upload_codec is not None or self.download_codec is not None
 
 
-class CompressingClient(Worker, _Codecs):
+class CompressingClient(Worker, ReleasingClient, _Codecs):
     """Extends a worker: decodes the model that it receives, and encodes the change or gradient that it returns."""
 
     uplink = rc.State(UplinkState)
@@ -95,7 +96,7 @@ class CompressingClient(Worker, _Codecs):
             self.uplink.copy, self.uplink.version = params, download.version
         self._decoded_calls += 1
         try:
-            result = await getattr(self, work)(params, round, *extra)
+            result = await self._release(await getattr(self, work)(params, round, *extra), params, round)
         finally:
             self._decoded_calls -= 1
         codec, rng = self.upload_codec or Uncompressed(), self.rng("upload", round)

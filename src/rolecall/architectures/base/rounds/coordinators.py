@@ -1,26 +1,41 @@
-"""Coordinators: run the rounds of an architecture with a server."""
+"""Coordinators: run the rounds of an architecture with a server.
+
+A round is this sequence, which `ClientCoordinator.round` runs:
+
+    select > download > train > on_client > upload > on_server > combine > on_result > server optimizer > test
+
+Codecs act in `download` and `upload`. Local noise and masks are added on the client, after `on_client`; a secure sum
+and central noise replace the running mean between `on_server` and `combine`.
+"""
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import Generic
+from collections.abc import Collection, Mapping
+from typing import Any, ClassVar, Generic, NamedTuple
 
 import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import get_work_ahead_check
-from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator
+from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator, GradientAggregator
 from rolecall.architectures.base.rounds.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, ask_optional, overrides
-from rolecall.architectures.base.training.trainers import Learner, Worker
+from rolecall.architectures.base.training.trainers import GradientTrainer, Learner, Worker
+from rolecall.architectures.base.training.transforming import has_transforms
+from rolecall.core.endpoints import GroupCall
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Parametric, Update, WeightedMean
+from rolecall.learn import Gradient, Parametric, Update, WeightedMean
 from rolecall.learn.stopping import StoppingState
+from rolecall.learn.transforms import Stage
 
-__all__ = ("ClientCoordinator", "Coordinator", "FederationState", "RoundCoordinator")
+__all__ = ("ClientCoordinator", "Coordinator", "FederationState", "GradientCoordinator", "RoundCoordinator")
+
+_HOOK_NEEDS: Mapping[str, Need] = {"ask": "own_calls", "merged": "all_updates", **UPDATE_HOOKS}
 
 
 class FederationState(msgspec.Struct):
@@ -73,40 +88,87 @@ class RoundCoordinator(RoundHooks):
         """Return the model after round `round` (from 1), which begins with `params`."""
 
 
+class Collected(NamedTuple, Generic[Sent]):
+    """What a round combines, which may be one mean, and the clients' measurements, unless they have been logged."""
+
+    sent: dict[rc.RoleId, Sent]
+    measured: Collection[Sent] | None
+
+
 class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     """Calls a selection of clients in each round, and merges their results.
 
-    `quorum` is how many of the selected clients a round needs, and `deadline_s` how long it waits; see `Tolerant`.
+    Results are added to a running mean as they arrive, and then released. They are all kept in memory only if they are
+    needed together: by a rule such as `Median`, or by a subclass that overrides a method that receives them. One that
+    overrides only `merged` can declare `needs = ()` to get their mean instead.
     """
 
     selector: ClientSelector = rc.one()
     clients: rc.Group[Worker] = rc.many("trainers")
-
     quorum: int | float = options.QUORUM
     deadline_s: float | None = options.DEADLINE_S
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
 
     async def round(self, round: int, params: Tensors) -> Tensors:
-        """Select clients, call them, and merge their results."""
+        """Select clients, call them, merge their results, and test the new model."""
         if not self.quorum and not self.clients:
             await self._await_member(self.clients, round)
-        chosen = await self.selector.select(round, list(self.clients))
-        params = await self.prepare_download(params, round)
-        self._selected = present = self._drop_departed(chosen)
-        params = await self._train_round(present, round, params)
-        await self.after_round(round, params)
+        chosen = await self.selector.select(round, list(self.clients))  # select
+        params = await self.prepare_download(params, round)  # download
+        self._selected = self._drop_departed(chosen)
+        with self._skipping_empty_round(round):
+            sent, measured = await self._collect(self._selected, round, params)  # train > ... > on_server
+            params = await self.merged(sent, params)  # combine > on_result > server optimizer
+            if measured is not None:
+                self.log_means(round, "train", measured, clients=len(measured))
+        await self.after_round(round, params)  # test
         return params
+
+    async def _collect(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Collected[Sent]:
+        """Return the valid results of the selected clients: as their running mean where nothing needs them all."""
+        averaged = None if find_needs(self) else await self._average(chosen, round, params)
+        if averaged is not None:
+            return Collected({self.id: averaged[0]}, averaged[1].values())
+        sent = await self.usable(self.ask(self._drop_departed(chosen), round, params), params, round)
+        return Collected(sent, sent.values())
+
+    async def _average(
+        self, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> tuple[Sent, dict[rc.RoleId, Sent]] | None:
+        """Return the clients' mean, and their results without tensors; None if the aggregator needs them all."""
+        return None
 
     def _drop_departed(self, chosen: list[rc.RoleId]) -> list[rc.RoleId]:
         """Return the clients that are still members; one may leave during any `await`."""
         clients = self.clients
         return [who for who in chosen if who in clients]
 
-    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
-        with self._skipping_empty_round(round):
-            sent = await self.usable(self.ask(chosen, round, params), params, round)
-            params = await self.merged(sent, params)
-            self.log_means(round, "train", sent.values(), clients=len(sent))
+    async def _run_round(self, round: int, params: Tensors) -> Tensors:
+        """Run a round, and fail if an override has bypassed a transform."""
+        empty_rounds, has_result_transforms = self._empty_rounds, has_transforms(self, "on_result")
+        if has_result_transforms:
+            await self._aggregator.begin_round(round)
+        params = await super()._run_round(round, params)
+        if self._empty_rounds == empty_rounds and self._selected != []:  # a Poisson sample may be empty
+            self._require_server_transforms()
+            if has_result_transforms:
+                await self._aggregator.end_round()
         return params
+
+    @property
+    def _aggregator(self) -> Any:
+        return getattr(self, "aggregator", None)
+
+    async def _announce_failures(self, sent: Mapping[rc.RoleId, Sent]) -> None:
+        if len(sent) < self._most_called and self.id not in sent:  # else they are all there, or already averaged
+            await ask_optional(lambda: self._aggregator.expect_updates(self._most_called))
+
+    async def _find_aggregator_needs(self) -> dict[str, str]:
+        has_channel = hasattr(self._aggregator, "list_needs")
+        return (await ask_optional(lambda: self._aggregator.list_needs()) if has_channel else None) or {}
+
+    async def _accepts_other_shapes(self) -> bool:
+        return "other_shapes" in {**find_needs(self), **await self._find_aggregator_needs()}
 
     @abstractmethod
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Sent]:
@@ -118,32 +180,54 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
 
 
 class Coordinator(ClientCoordinator[Update]):
-    """Trains the model on the selected clients, and averages their updates.
-
-    Updates are added to a running mean as they arrive, and then released. They are all kept in memory only if they are
-    needed together: by a rule such as `Median`, or by a subclass that overrides a method that receives them.
-    """
+    """Trains the model on the selected clients, and averages their updates."""
 
     aggregator: CollectiveAggregator = rc.one()
     trainers: rc.Group[Learner] = rc.many()
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
+    _hook_needs: ClassVar[Mapping[str, Need]] = _HOOK_NEEDS
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
-        return await self.call_round(self.trainers.only(chosen), Learner.train, params, round)
+        return await self._call_trainers(chosen, round, params)
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
-        if len(sent) < self._most_called and self.id not in sent:  # else they are all there, or already averaged
-            await ask_optional(lambda: self.aggregator.expect_updates(self._most_called))
+        await self._announce_failures(sent)
         return await self.aggregator.aggregate(sent, params)
 
-    async def _train_round(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Tensors:
-        needs_all = overrides(self, Coordinator, ("ask", "merged", *UPDATE_HOOKS))
-        weighting = None if needs_all else await ask_optional(lambda: self.aggregator.streamed_weighting())
-        chosen = self._drop_departed(chosen)
-        if weighting is None:
-            return await super()._train_round(chosen, round, params)
-        call = self.call_round(self.trainers.only(chosen), Learner.train, params, round)
-        with self._skipping_empty_round(round):
-            mean, sent = await self.average_updates(call, params, round, WeightedMean(weighting))
-            params = await self.merged({self.id: mean}, params)
-            self.log_means(round, "train", sent.values(), clients=len(sent))
-        return params
+    def _call_trainers(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> GroupCall[Update]:
+        return self.call_round(self.trainers.only(self._drop_departed(chosen)), Learner.train, params, round)
+
+    async def _average(
+        self, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> tuple[Update, dict[rc.RoleId, Update]] | None:
+        if (weighting := await ask_optional(lambda: self.aggregator.streamed_weighting())) is None:
+            return None
+        call = self._call_trainers(chosen, round, params)
+        return await self.average_updates(call, params, round, WeightedMean(weighting))
+
+
+class GradientCoordinator(ClientCoordinator[Gradient]):
+    """Collects gradients from the selected clients; the aggregator applies their mean."""
+
+    aggregator: GradientAggregator = rc.one()
+    trainers: rc.Group[GradientTrainer] = rc.many()
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
+    _hook_needs: ClassVar[Mapping[str, Need]] = _HOOK_NEEDS
+
+    async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Gradient]:
+        return await self._call_trainers(chosen, round, params)
+
+    async def merged(self, sent: dict[rc.RoleId, Gradient], params: Tensors) -> Tensors:
+        await self._announce_failures(sent)
+        return await self.aggregator.apply(sent, params, self.state.round + 1)
+
+    def _call_trainers(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> GroupCall[Gradient]:
+        called = self.trainers.only(self._drop_departed(chosen))
+        return self.call_round(called, GradientTrainer.gradient, params, round)
+
+    async def _average(
+        self, chosen: list[rc.RoleId], round: int, params: Tensors
+    ) -> tuple[Gradient, dict[rc.RoleId, Gradient]] | None:
+        if not await ask_optional(lambda: self.aggregator.accepts_mean()):
+            return None
+        return await self.average_gradients(self._call_trainers(chosen, round, params), params, round)

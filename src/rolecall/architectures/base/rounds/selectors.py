@@ -73,6 +73,7 @@ class LossSelector(_ShareSelector):
     """
 
     trainers: rc.Group[Worker] = rc.many()
+    needs = ("client_reports",)
 
     _losses: Mapping[rc.RoleId, float | None] = {}
     _events: rc.types.Subscription[TrainingReport] | None = None

@@ -17,9 +17,11 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
+from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import computation, resolve_batch_size
+from rolecall.learn.transforms import Stage
 
 __all__ = (
     "ContinuousTrainer", "GradientTrainer", "LayeredPlannedTrainer", "Learner", "LocalTester", "PlannedTrainer",
@@ -88,8 +90,10 @@ class Worker(rc.Role):
         await self.trained.emit(TrainingReport(round, samples, loss, seconds, self.layer))
 
 
-class Learner(Worker):
+class Learner(Worker, ReleasingClient):
     """Base class of roles that train a model and return an update: trainers, and aggregators with learners below."""
+
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_client",)
 
     @rc.task
     @abstractmethod
@@ -234,7 +238,7 @@ class Trainer(Learner, LocalTester):
 # ----------------------------------------------------------------------------------------------------------- gradients
 
 
-class GradientTrainer(Worker):
+class GradientTrainer(Worker, ReleasingClient):
     """Computes the gradient of one batch of local data per round; the batches of an epoch do not overlap.
 
     Args:
@@ -245,6 +249,7 @@ class GradientTrainer(Worker):
     model: learn.Differentiable = rc.element()
     data: learn.Dataset = rc.element()
     computed = rc.Topic(learn.Gradient)
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_client",)
     activate_on_call: ClassVar[bool] = True
 
     batch_size: int | None = options.BATCH_SIZE

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -56,8 +55,9 @@ class Transforming(rc.Extension):
 
 def has_transforms(role: rc.Role, stage: Stage) -> bool:
     """Return whether a role has a transform that acts in a stage."""
-    transforms: Sequence[Transform] = role.update_transforms if isinstance(role, Transforming) else ()
-    return any(stage in transform.list_stages() for transform in transforms)
+    if not isinstance(role, Transforming) or stage not in getattr(role, "transform_stages", ()):
+        return False
+    return any(stage in transform.list_stages() for transform in role.update_transforms)
 
 
 async def transform_change(
@@ -104,6 +104,11 @@ async def transform_result(
         return result if values is result.values else structs.replace(result, values=values)
     params = await transform_change(role, stage, result.params, start, **known)
     return result if params is result.params else structs.replace(result, params=params)
+
+
+def keeps_state(role: rc.Role, stage: Stage) -> bool:
+    """Return whether a transform has kept anything in its `context.state` of a stage."""
+    return isinstance(role, Transforming) and any(key.endswith(stage) for key in role.transform_state.tensors)
 
 
 def require_transformed(role: rc.Role, *stages: Stage) -> None:

@@ -1,0 +1,77 @@
+"""The one exit of a client's results: whichever channel returns an update, it passes `Worker._release` first.
+
+So no override of a trainer or of its coordinator can omit the client's transforms, its noise or its masks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import aclosing
+from typing import Any, Final, cast
+
+import msgspec
+
+import rolecall as rc
+from rolecall.architectures.base.training.transforming import Sent, Transforming, transform_result
+from rolecall.core.annotations import signature_of
+from rolecall.core.channels import Channel
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import Gradient, Update
+
+_RELEASING_CHANNELS: Final = ("work_compressed", "train_securely")
+"""The channels that call `_release` themselves, since they encode its result."""
+_DEPTH: Final = 4
+
+
+class ReleasingClient(rc.Role):
+    """Base of the roles whose channels return updates or gradients."""
+
+    async def _release(self, result: Sent, params: Tensors, round: int, *, is_masked: bool = False) -> Sent:
+        """Return a result that was computed from `params` as it may leave the client; extensions add to this."""
+        return await transform_result(self, "on_client", result, params, round)
+
+    def _name_protection(self) -> str | None:
+        """Return the keyword under which the client sends no plain tensors, if there is one."""
+        return None
+
+    def _guard_handler(self, channel: Channel[Any, Any], handler: Callable[..., Any]) -> Callable[..., Any]:
+        may_protect = type(self)._name_protection is not ReleasingClient._name_protection
+        if channel.name in _RELEASING_CHANNELS or not (may_protect or isinstance(self, Transforming)):
+            return handler
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            result = await handler(*args, **kwargs)
+            if not isinstance(result, Update | Gradient):
+                return self._require_no_tensors(channel.name, result)
+            given = signature_of(handler).bind(*args, **kwargs).arguments
+            params = next((value for value in given.values() if isinstance(value, Tensors)), None)
+            round = given.get("round", next((value for value in given.values() if type(value) is int), None))
+            if params is None or round is None:
+                problem = "it returns an update, but does not get the model and the round that it was computed from"
+                raise ConfigError(f"{self.id}.{channel.name}", problem, hint="Add the arguments `params` and `round`")
+            return await self._release(cast(Any, result), params, round)
+
+        async def stream(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            async with aclosing(handler(*args, **kwargs)) as items:
+                async for item in items:
+                    yield self._require_no_tensors(channel.name, item)
+
+        return stream if channel.kind == "stream" else call
+
+    def _require_no_tensors(self, channel: str, value: object) -> object:
+        if (word := self._name_protection()) is not None and _holds_tensors(value, _DEPTH):
+            problem = f"{self.id}.{channel} would send tensors that {word}= does not protect"
+            raise ConfigError(word, problem, hint=f"Return them as the update of `train`, or remove {word}=")
+        return value
+
+
+def _holds_tensors(value: Any, depth: int) -> bool:
+    if isinstance(value, Tensors):
+        return bool(value)
+    items: Iterable[Any] = ()
+    if isinstance(value, msgspec.Struct):
+        items = msgspec.structs.astuple(value)
+    elif isinstance(value, Mapping | list | tuple):
+        items = cast(Any, value).values() if isinstance(value, Mapping) else cast(Any, value)
+    return depth > 0 and any(_holds_tensors(item, depth - 1) for item in items)
