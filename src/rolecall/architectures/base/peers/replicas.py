@@ -87,6 +87,8 @@ class Replica(RoundHooks, Worker):
     uses_changing_graph: ClassVar[bool] = False
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client",)
     state = rc.State(PeerState)
+    transforms_each_call = True
+    """If False, steps and gradients are not transformed; the subclass calls `transform_trained` once in a round."""
     left_out: int | None = None  # the last round whose steps were discarded
     _bad_gradients = 0  # in a row
     _has_trained = False
@@ -139,15 +141,16 @@ class Replica(RoundHooks, Worker):
     async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
         """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data."""
         data = self.data if data is None else data
-        self._has_trained = True
+        self._has_trained |= self.transforms_each_call
         with self.busy():
             found = await compute_gradient(
                 self, self.model, params, data, step=step, **self._batch_settings(data, step)
             )
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
-        what = f"{self.id}: the gradient of step {step}"
-        await merging(self, params, require_finite, found.values, what)
-        values = await self._transform(found.values, None, what, self.state.round, found.samples, step)
+        await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
+        if not self.transforms_each_call:
+            return found
+        values = await self.transform_trained(found.values, None, self.state.round, found.samples, step)
         return found if values is found.values else msgspec.structs.replace(found, values=values)
 
     async def try_gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient | None:
@@ -191,7 +194,7 @@ class Replica(RoundHooks, Worker):
 
     async def _run_training(self, params: Tensors, round: int, data: Dataset, **extent: Any) -> Tensors:
         kept: dict[str, Any] = {"keep_optimizer": self.local_training.keep_optimizer, "memory": self.state.memory}
-        self._has_trained = True
+        self._has_trained |= self.transforms_each_call
         with self.busy():
             found = await train_locally(
                 self, self.model, params, data, **self._batch_settings(data, round), **kept, **extent
@@ -200,8 +203,9 @@ class Replica(RoundHooks, Worker):
         what = f"{self.id}: the model after the steps of round {round}"
         try:
             trained = await merging(self, params, require_finite, found.update.params, what, found.memory)
-            step = extent["steps"].start if "steps" in extent else round
-            trained = await self._transform(trained, params, what, round, found.update.samples, step)
+            if self.transforms_each_call:
+                step = extent["steps"].start if "steps" in extent else round
+                trained = await self.transform_trained(trained, params, round, found.update.samples, step)
         except NotFinite as error:
             if self.left_out == round - 1:
                 raise
@@ -211,13 +215,15 @@ class Replica(RoundHooks, Worker):
         self.state.memory = found.memory
         return trained
 
-    async def _transform(
-        self, values: Tensors, start: Tensors | None, what: str, round: int, samples: int, step: int
+    async def transform_trained(
+        self, values: Tensors, start: Tensors | None, round: int, samples: int, step: int | None = None
     ) -> Tensors:
         """Return a model that was trained from `start`, or else a gradient, after the transforms `on_client`."""
+        self._has_trained = True
         known: dict[str, Any] = {"round": round + 1, "samples": samples, "is_gradient": start is None, "step": step}
         found = await transform_change(self, "on_client", values, start, **known)
-        return found if found is values else await merging(self, found, require_finite, found, f"{what}, transformed,")
+        what = f"{self.id}: the result of its transforms in round {round + 1}"
+        return found if found is values else await merging(self, found, require_finite, found, what)
 
     def _batch_settings(self, data: Dataset, round: int) -> dict[str, Any]:
         return {
@@ -228,7 +234,8 @@ class Replica(RoundHooks, Worker):
 
     async def finish_round(self, params: Tensors) -> None:
         """Store `params` as the node's model, and advance to the next round."""
-        if not self._has_trained and self.is_test_round(self.state.round + 1):  # some rounds may have no training
+        is_due = "on_client" in self.transform_stages and self.is_test_round(self.state.round + 1)
+        if is_due and not self._has_trained:  # not in every round, since a subclass may train only in some
             require_transformed(self, "on_client")
         self.state.params = params
         self.state.round += 1
