@@ -29,7 +29,7 @@ class TransformContext:
         samples: the number of samples behind the change.
         is_gradient: whether the change is a gradient, which points against the direction of the step.
         state: `Tensors` and numbers that the transform keeps for this stage on this role. They are checkpointed.
-        rng: a generator that depends only on the run's seed, the role, the stage, the client and the step.
+        rng: a generator that depends only on the run's seed, the stage, the client, the round and the receiver.
     """
 
     round: int

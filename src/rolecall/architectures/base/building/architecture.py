@@ -25,9 +25,26 @@ ROLE_KINDS: Final = ("coordinator", "trainer", "aggregator", "selector")
 """The roles that a keyword of the same name replaces."""
 COMMON_WORDS: Final = (
     "epochs", "local_steps", "keep_optimizer", "fraction", "upload", "download", "rule", "optimizer", "secure",
-    "privacy",
+    "privacy", "transforms",
 )  # fmt: skip
 """The keywords that every builder either applies or refuses with a reason."""
+
+
+class UnknownKeyword(TypeError):
+    """Raised by a builder for a `keyword` that it does not know."""
+
+    def __init__(self, builder: str, keyword: str, known: Collection[str]) -> None:
+        super().__init__(f"{builder} got an unexpected keyword argument {keyword!r}.{nearest(keyword, known)}")
+        self.keyword, self.reason = keyword, ""
+
+
+class RefusedKeyword(ConfigError):
+    """Raised by a builder for a `keyword` that it refuses; `reason` is its entry in `Architecture.refusals`."""
+
+    def __init__(self, builder: str, keyword: str, reason: str) -> None:
+        problem, _, hint = reason.partition(". ")
+        super().__init__(keyword, f"{builder} does not take {keyword}=: {problem}", hint=hint or "Remove it")
+        self.keyword, self.reason = keyword, reason
 
 
 @dataclasses.dataclass(frozen=True)
@@ -222,11 +239,10 @@ class Build:
         architecture = self.architecture
         if name not in architecture.refusals:
             known = [*self.defaults, *(name for options in self.own_options.values() for name in options)]
-            raise TypeError(f"{self.name} got an unexpected keyword argument {name!r}.{nearest(name, known)}")
+            raise UnknownKeyword(self.name, name, known)
         inherited = (getattr(role, name) for role in architecture.roles.values() if hasattr(role, name))
         if not any(_is_same(value, neutral) for neutral in (None, "none", *inherited)):
-            problem, _, hint = architecture.refusals[name].partition(". ")
-            raise ConfigError(name, f"{self.name} does not take {name}=: {problem}", hint=hint or "Remove it")
+            raise RefusedKeyword(self.name, name, architecture.refusals[name])
 
 
 def role_class(role: Any) -> Any:

@@ -40,7 +40,8 @@ class Transforming(rc.Extension):
                 continue
             key, where = f"{number} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
-            rng = self.rng(f"transform {key} {known['client']}", step)
+            draw = self.common_rng if stage == "on_result" else self.rng  # the members of a group share one result
+            rng = draw(f"transform {key} {known['client']}", step)
             found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
             if not isinstance(found, Tensors):
                 raise CallerError(f"{where} returned a {type(found).__name__}. Return the change as rc.Tensors.")
