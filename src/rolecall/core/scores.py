@@ -6,10 +6,13 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-SCORED_METRICS: Final = ("stopping_score", "accuracy", "client_accuracy", "loss", "client_loss")
+SCORED_METRICS: Final = (
+    "stopping_score", "personal_accuracy", "accuracy", "client_accuracy", "personal_loss", "loss", "client_loss",
+)  # fmt: skip
 """The metrics that can rank rounds. The first one that was logged counts.
 
-`stopping_score` is logged by early stopping, whose metric may be any other; higher is better.
+`stopping_score` is logged by early stopping, whose metric may be any other; higher is better. `personal_accuracy` and
+`personal_loss` repeat the clients' scores where their own models are the purpose, and a server tests its model too.
 """
 
 RUN_MODEL: Final = "is_run_model"

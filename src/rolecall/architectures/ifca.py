@@ -1,0 +1,115 @@
+"""IFCA (Ghosh et al. 2020, algorithm 1 with model averaging): federated averaging within clusters of similar clients.
+
+The server keeps `clusters` models. Each selected client trains the one with the lowest loss on its training data. The
+paper starts them from different random weights. Here they start equal, so that a pretrained model works too, and ties
+are broken in turn. The model of the run is that of the cluster with the most clients.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Unpack
+
+import msgspec
+
+import rolecall as rc
+from rolecall.architectures import keywords
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.training.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.training.testers import PeriodicTests
+from rolecall.architectures.fedavg import FEDAVG
+from rolecall.core.tensors import Tensors
+from rolecall.learn import PlanStep, Update, personal
+
+__all__ = ("ClusterCoordinator", "ClusterTrainer", "app")
+
+
+class Clusters(msgspec.Struct):
+    """The model of each cluster, and the cluster that each client has chosen last."""
+
+    models: list[Tensors] = []
+    of: dict[rc.RoleId, int] = {}
+
+
+class ClusterTrainer(PersonalTrainer):
+    """Trains its cluster's model. The update is that change added to `params`, as codecs and transforms expect."""
+
+    @rc.task
+    async def choose(self, models: list[Tensors], preferred: int) -> int:
+        """Keep the model with the lowest loss, and return its index; ties go to `preferred` or the next."""
+        mine = [personal(model, self.training.memory) for model in models]
+        losses = [(await self.compute(self.model.evaluate, m, self.data, cost=len(self.data) / 3)).loss for m in mine]
+        if not (known := [index for index, loss in enumerate(losses) if not math.isnan(loss)]):
+            raise rc.errors.CallerError(f"{self.id}: no cluster's model has a loss. The model's test must return one.")
+        index = min(known, key=lambda index: (losses[index], (index - preferred) % len(models)))
+        self.own.params = models[index]
+        return index
+
+    async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
+        start = self.own.params or params
+        update = await super().fitted(start, step, seed)
+        return msgspec.structs.replace(update, params=await merging(self, params, _move, update.params, start, params))
+
+
+class ClusterCoordinator(PersonalCoordinator):
+    """Lets clients choose a cluster before they train or test, and merges the updates of each cluster separately."""
+
+    trainers: rc.Group[ClusterTrainer] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
+    clustering = rc.State(Clusters)
+
+    clusters: int = rc.option(2, "the number of models", minimum=1)
+
+    async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
+        state = self.clustering
+        state.models = [*state.models, *[params] * self.clusters][: self.clusters]
+        choices = await self._offer(self.patient(self.trainers.only(chosen)), round)
+        state.of |= {who: index % self.clusters for who, index in choices.items()}
+        return await super().ask([who for who in chosen if who in choices], round, params)
+
+    async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
+        state, models, round = self.clustering, list(self.clustering.models), self.state.round + 1
+        for index, model in enumerate(state.models):
+            if updates := {who: update for who, update in sent.items() if state.of[who] == index}:
+                mean = await self.aggregator.aggregate(updates, params)
+                models[index] = await merging(self, params, _move, mean, params, model)
+        state.models = models
+        if isinstance(self, PeriodicTests) and self.is_test_due(round):  # clients are tested with their choice
+            await self._offer(self.trainers.within(quorum=0, deadline_s=self.deadline_s), round)
+        return models[max(range(self.clusters), key=[*state.of.values()].count)]
+
+    def get_client_model(self, who: rc.RoleId) -> Tensors | None:
+        """Return the model of the cluster in which a client has trained last, if any."""
+        return self.clustering.models[self.clustering.of[who]] if who in self.clustering.of else None
+
+    async def _offer(self, clients: rc.Group[ClusterTrainer], round: int) -> rc.Replies[int]:
+        models, turns = self.clustering.models, {who: turn for turn, who in enumerate(clients)}
+        call = clients.call_each(lambda who: ClusterTrainer.choose.bind(models, turns[who]))
+        replies = await self.answers(call, round)
+        self.leave_out(replies.failures, round)
+        return replies
+
+
+def _move(model: Tensors, origin: Tensors, target: Tensors) -> Tensors:
+    """Return `target` plus the change from `origin` to `model`, with the running statistics of `model`."""
+    return model.replace(target.only("trained") + (model.only("trained") - origin.only("trained")))
+
+
+_REVEALS = "the server learns each client's cluster, which depends on its data. Use ditto or fedrep"
+IFCA = FEDAVG.variant(
+    "ifca",
+    coordinator=ClusterCoordinator,
+    trainer=ClusterTrainer,
+    refuses={
+        "secure": _REVEALS,
+        "privacy": _REVEALS,
+        "download": "a codec follows one model, and clients receive those of all clusters. Compress with upload=",
+        "optimizer": "a server optimizer has the state of one model, and each cluster has its own. Remove it",
+    },
+)
+
+
+@IFCA.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.Ifca]) -> rc.App:
+    """Build an application as `fedavg.app` does. `client_accuracy` is that of each client's cluster."""
+    return IFCA.build(model, data, given)
