@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from rolecall.architectures.base.privacy.building import AnyPrivacy, AnySecure
     from rolecall.architectures.base.rounds.compression import AnyCodec
     from rolecall.learn import EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
+    from rolecall.learn.objectives import Objective
     from rolecall.learn.transforms import Transform
 
 
@@ -21,6 +22,7 @@ class Common(TypedDict, total=False):
     rounds: int
     deadline_s: float | None
     lr: LearningRate
+    objective: Objective | Sequence[Objective] | None
     transforms: Sequence[Transform]
     clients: int | None
     partition: Partition

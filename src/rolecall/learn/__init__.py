@@ -60,6 +60,7 @@ from rolecall.learn.model import (
     train,
 )
 from rolecall.learn.models import CNN, MLP, LeNet5, LogisticRegression, ResNet8
+from rolecall.learn.objectives import Objective, ObjectiveContext, ProximalTerm
 from rolecall.learn.plans import (
     DEFAULT_BATCH_SIZE,
     FULL_BATCH_SIZE,
@@ -103,6 +104,8 @@ __all__ = (
     "MatrixFactorization",
     "Median",
     "Model",
+    "Objective",
+    "ObjectiveContext",
     "OptimizerState",
     "Parametric",
     "Partition",
@@ -110,6 +113,7 @@ __all__ = (
     "Predictable",
     "Proximal",
     "ProximalModel",
+    "ProximalTerm",
     "RedditLSTM",
     "ResNet8",
     "Resumable",

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import (
     TYPE_CHECKING,
     Any,
     NamedTuple,
     Protocol,
+    Self,
     SupportsFloat,
     TypeAlias,
     TypeGuard,
@@ -26,6 +27,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
+from rolecall.learn.objectives import AnyObjective, ObjectiveCall, list_objectives, require_support
 
 if TYPE_CHECKING:
     import torch
@@ -72,17 +74,27 @@ class Gradient(msgspec.Struct, frozen=True):
 class Trained(msgspec.Struct, frozen=True):
     """The result of training that can be continued: the update, and the state for the next call.
 
-    `memory` holds one client's optimizer state and personal layers. The caller keeps it, since models are stateless.
-    `steps` is the number of optimizer steps, or None if they were not counted.
+    `memory` holds one client's optimizer state, personal layers and `context.state`. The caller keeps it, since models
+    are stateless. `steps` is the number of optimizer steps, or None if they were not counted. `layer_steps` has the
+    number for each parameter that made fewer, which happens with several optimizers.
     """
 
     update: Update
     memory: Tensors = NO_TENSORS
     steps: int | None = None
+    layer_steps: dict[str, int] = {}
 
 
 LOCAL = "local."
 """Prefix of the names of personal layers in a memory."""
+STATE = "state."
+"""Prefix of the names of `context.state` in a memory."""
+
+
+def select_state(memory: Tensors | None) -> Tensors:
+    """Return the entries of a memory that hold `context.state`."""
+    names = {name: name for name in memory or () if name.startswith(STATE)}
+    return memory.select(names) if memory and names else NO_TENSORS
 
 
 def personal(params: Tensors, memory: Tensors | None) -> Tensors:
@@ -102,13 +114,7 @@ def resolve_batch_size(data: Dataset, batch_size: int | None) -> int:
     return batch_size
 
 
-class TrainingContext(NamedTuple):
-    """The settings that your own training or evaluation function gets, besides the module and the data.
-
-    `lr`, `epochs` and `batch_size` come from the builder; without a batch size there, it is that of your `DataLoader`.
-    `round` counts from 1, and is 0 in tests. `seed` is below 2**32, so numpy accepts it. `client` is the node's name.
-    """
-
+class _TrainingSettings(NamedTuple):
     round: int
     epochs: int
     batch_size: int
@@ -116,6 +122,25 @@ class TrainingContext(NamedTuple):
     seed: int
     device: torch.device
     client: str
+
+
+class TrainingContext(_TrainingSettings):
+    """The settings that your own training or evaluation function gets, besides the module and the data.
+
+    `lr`, `epochs` and `batch_size` come from the builder; without a batch size there, it is that of your `DataLoader`.
+    `round` counts from 1, and is 0 in tests. `seed` is below 2**32, so numpy accepts it. `client` is the node's name.
+    It unpacks to `round, epochs, batch_size, lr, seed, device, client`.
+    """
+
+    @cached_property
+    def state(self) -> dict[str, Any]:
+        """What the client's training keeps between rounds; see `ObjectiveContext`. It is empty in tests."""
+        return {}
+
+    def _replace(self, **changes: Any) -> Self:  # type: ignore[override]
+        changed = super()._replace(**changes)
+        changed.state = self.state
+        return changed
 
     @classmethod
     def of(
@@ -318,6 +343,7 @@ def train(
     keep_optimizer: bool = False,
     memory: Tensors | None = None,
     control: Tensors | None = None,
+    objective: AnyObjective | None = None,
 ) -> Trained:
     """Train from `params`, for `epochs` or for the given `steps`. All included roles train through this function.
 
@@ -333,11 +359,15 @@ def train(
         memory: the `Trained.memory` of an earlier call.
         control: a correction that is added to each gradient. The update's `extra` is then the mean of the uncorrected
             gradients. This needs a `Resumable` model.
+        objective: one `Objective` or several. This needs a `TorchModel`.
     """
     data = dataset_of(data)
     batch_size = resolve_batch_size(data, batch_size)
+    if objectives := list_objectives(objective):
+        require_support(model, objectives)
     if _is_resumable(model):
-        trained = model.train(
+        call = partial(ObjectiveCall(objectives).pass_to, model, "train") if objectives else model.train
+        trained = call(
             params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed, round=round,
             keep_optimizer=keep_optimizer, memory=memory, control=control,
         )  # fmt: skip
@@ -347,7 +377,10 @@ def train(
         raise ConfigError(type(model).__name__, "it cannot add control variates to its gradients", hint=hint)
     settings: Any = {"batch_size": batch_size, "seed": seed}
     if steps is not None:
-        return _descended(cast(Differentiable, model), params, data, steps, lr, settings)
+        if not hasattr(model, "gradient"):
+            problem = f"{type(model).__name__} has no method `gradient`, so it cannot train on single batches"
+            raise ConfigError("local_steps", problem, hint="Give epochs= instead, or see rolecall.learn.Differentiable")
+        return _descended(cast(Differentiable, model), params, data, steps, lr, mu, settings)
     settings |= {"epochs": epochs, "lr": lr}
     if mu:
         return _require_frozen(params, Trained(cast(Proximal, model).fit_proximal(params, data, mu=mu, **settings)))
@@ -380,6 +413,8 @@ def _require_frozen(params: Tensors, trained: Trained) -> Trained:
 def training(model: Parametric, params: Tensors, data: Dataset, **settings: Any) -> Callable[[], Trained]:
     """Return a call of `train` for `Role.compute`; where the model is `batched`, it may share a pass with others."""
     together = getattr(model, "train_together", None)
+    if together is None and settings.get("objective"):  # the user's code may need a thread
+        return partial(train, model, params, data, **settings)
     if together is None:
         return computation(partial(train, model, params, data, **settings), model, data)
     call = Batchable(train, model, params, dataset_of(data), **{**(train.__kwdefaults__ or {}), **settings})
@@ -388,12 +423,21 @@ def training(model: Parametric, params: Tensors, data: Dataset, **settings: Any)
 
 
 def _descended(
-    model: Differentiable, params: Tensors, data: Dataset, steps: range, lr: float, settings: Mapping[str, Any]
+    model: Differentiable,
+    params: Tensors,
+    data: Dataset,
+    steps: range,
+    lr: float,
+    mu: float,
+    settings: Mapping[str, Any],
 ) -> Trained:
-    """Make steps of plain SGD."""
-    samples, loss = 0, 0.0
+    """Make steps of plain SGD, with a proximal term of weight `mu`."""
+    start, samples, loss = params, 0, 0.0
     for step in steps:
         gradient = model.gradient(params, data, step=step, **settings)
+        if mu:
+            held = gradient.values.only("trained") + (params.only("trained") - start.only("trained")) * mu
+            gradient = msgspec.structs.replace(gradient, values=gradient.values.replace(held))
         params = apply_gradient(model, params, gradient, lr=lr).update.params
         samples += gradient.samples
         loss += (gradient.loss or 0.0) * gradient.samples
@@ -410,17 +454,26 @@ def gradient_at(
     lr: float,
     seed: int,
     round: int = 1,
+    objective: ObjectiveCall | None = None,
 ) -> Gradient:
     """Return the gradient of batch number `step`, from 0.
 
     A model with its own training function is trained on the batch instead, and its change divided by `lr` counts as the
-    gradient.
+    gradient. Roles pass their objectives as `objective`, whose `memory` is replaced by the new one.
     """
     data = dataset_of(data)
     settings: Any = {"batch_size": resolve_batch_size(data, batch_size), "seed": seed}
     if not getattr(model, "has_own_training", False):
-        return model.gradient(params, data, step=step, **settings)
-    update = train(model, params, data, steps=range(step, step + 1), lr=lr, round=round, **settings).update
+        call = partial(objective.pass_to, model, "gradient") if objective else model.gradient
+        return call(params, data, step=step, **settings)
+    settings |= {"objective": objective, "memory": objective.memory} if objective else {}
+    trained = train(model, params, data, steps=range(step, step + 1), lr=lr, round=round, **settings)
+    update, state = trained.update, select_state(trained.memory)
+    if objective:
+        objective.memory = state
+    elif state:
+        problem = "the function train= has written to it, but clients that compute gradients keep no state by default"
+        raise ConfigError("context.state", problem, hint="Give the builder objective=rolecall.learn.Objective()")
     moved = (params.only("trained") - update.params.only("trained")) / (lr or 1.0)  # with 0, none moves
     buffers = update.params.only("statistics", "counter")
     return Gradient((params * 0).replace(moved), update.samples, update.loss, buffers)

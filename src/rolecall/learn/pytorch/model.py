@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import logging
 import math
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -27,7 +27,9 @@ from rolecall.learn.model import (
     Update,
     personal,
     resolve_batch_size,
+    select_state,
 )
+from rolecall.learn.objectives import AnyObjective, Objective, ObjectiveCall, list_objectives, overrides
 
 if TYPE_CHECKING:
     import torch
@@ -39,7 +41,7 @@ if TYPE_CHECKING:
     from rolecall.learn.pytorch.functions import Function
     from rolecall.learn.pytorch.losses import Criterion, Loss
     from rolecall.learn.pytorch.measuring import Metrics
-    from rolecall.learn.pytorch.optimizers import OptimizerFactory
+    from rolecall.learn.pytorch.optimizers import OptimizerFactory, Steering
     from rolecall.learn.pytorch.stacking import StackableModel
     from rolecall.learn.pytorch.technique import Precision
 
@@ -365,40 +367,44 @@ class TorchModel:
         keep_optimizer: bool = False,
         memory: Tensors | None = None,
         control: Tensors | None = None,
+        objective: AnyObjective | None = None,
     ) -> Trained:
         """Train as `fit` does, or on the batches `steps` of the endless sequence given by `seed`.
 
         With `keep_optimizer`, the optimizer continues from its state in `memory`. `control` is added to each gradient;
         see `rolecall.learn.train`.
         """
+        from rolecall.learn.pytorch.client_state import pack_state
+
         data = dataset_of(data)
+        first = steps.start if isinstance(steps, range) else 0  # all rounds of numbered batches have one seed
+        epochs_seen = 1 if steps else epochs
+        context = TrainingContext.of(data, batch_size, self._device_here, round, epochs_seen, lr, seed + first)
+        lend = partial(self._steered, personal(params, memory), data, context, objective, memory, mu, control)
         if self.has_own_training or self._is_lightning:
             from rolecall.learn.pytorch.lightning import Training
 
-            first = steps.start if isinstance(steps, range) else 0  # all rounds of numbered batches have one seed
-            epochs = 1 if steps else epochs
-            context = TrainingContext.of(data, batch_size, self._device_here, round, epochs, lr, seed + first)
             replacement = None if self._has_own_optimizer else self._optimizer
             own = Training(replacement, self._technique, keep_optimizer, memory, by_steps=isinstance(steps, range))
-            found = self._trained_by(self._train or own, params, data, steps, context, seed, mu, control, memory)
-            return Trained(found.update, own.state | found.memory, found.steps)
+            found = self._trained_by(self._train or own, lend, data, steps, context, seed)
+            kept = own.state | found.memory | pack_state(context.state, found.update.params)
+            return Trained(found.update, kept, found.steps, found.layer_steps)
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.layout import pool_channels_last
         from rolecall.learn.pytorch.measuring import Measurement, accumulators
-        from rolecall.learn.pytorch.optimizers import Resumed, Steering, Stepper
+        from rolecall.learn.pytorch.optimizers import Resumed, Stepper
         from rolecall.learn.pytorch.reading import explain_failure
 
         batch_size = self._batching.batch_size(data, batch_size)
         metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
         with (
-            self._borrowed(personal(params, memory), data) as module,
+            lend() as (module, steering),
             explain_failure(module),
             pool_channels_last(module) if self._channels_last else nullcontext(),
         ):
             parameters = [*module.parameters()]
             optimizer = self._optimizer(parameters.copy(), lr)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
-            steering = Steering(module, self._entries.shared, mu, control) if mu or control is not None else None
             made, samples, loss, measured = training.train(
                 module,
                 data,
@@ -407,45 +413,83 @@ class TorchModel:
                 optimizer=Stepper(optimizer, module, parameters),
                 measure=partial(Measurement, metrics, self._loss),
                 technique=self._technique._replace(part_size=batch_size, repairs=self._batching.find_repairs(data)),
-                steering=steering,
+                steering=steering if steering.is_needed else None,
             )
+            steering.finish()
             read = samples if isinstance(steps, range) else len(data)
-            mean = steering.mean() if steering else NO_TENSORS
-            update = Update(self._entries.state(module), read, loss, measured, mean)
-            return Trained(update, (resumed.state() if resumed else NO_TENSORS) | self._entries.personal(module), made)
+            update = Update(self._entries.state(module), read, loss, measured, steering.mean())
+            state = pack_state(context.state, update.params) if objective else select_state(memory)
+            kept = (resumed.state() if resumed else NO_TENSORS) | self._entries.personal(module) | state
+            return Trained(update, kept, made)
+
+    def check_objectives(self, objectives: Sequence[Objective]) -> None:
+        """Raise `ConfigError` for an objective that this model cannot apply."""
+        penalizing = [each for each in objectives if overrides(each, "penalty")]
+        if penalizing and (self.has_own_training or self._is_lightning):
+            own = "train=" if self.has_own_training else f"{type(self._module).__name__}.training_step"
+            problem = f"{type(penalizing[0]).__name__}.penalty needs the built-in loop, which {own} replaces"
+            hint = "Add the term to your own loss, or override `adjust_gradients`, which works in any loop"
+            raise ConfigError("objective", problem, hint=hint)
+
+    @contextmanager
+    def _steered(
+        self,
+        params: Tensors,
+        data: Dataset,
+        context: TrainingContext,
+        objective: AnyObjective | None,
+        memory: Tensors | None,
+        mu: float = 0.0,
+        control: Tensors | None = None,
+    ) -> Iterator[tuple[nn.Module, Steering]]:
+        """Lend a module to train, and what changes its gradients; fill `context.state`, and start the objectives."""
+        from rolecall.learn.pytorch.client_state import unpack_state
+        from rolecall.learn.pytorch.minimizing import Minimization
+        from rolecall.learn.pytorch.optimizers import Steering
+
+        objectives = list_objectives(objective)
+        self.check_objectives(objectives)
+        is_own = self.has_own_training or self._is_lightning
+        if objectives or is_own:
+            context.state.update(unpack_state(memory, context.device))
+        with self._borrowed(params, data, may_write=is_own, reuse=not objectives) as module:
+            minimization = None
+            if objectives or mu:
+                template, entries = self._module, self._entries
+                minimization = Minimization(objectives, mu, module, template, entries, params, context, len(data))
+                minimization.call_hooks("on_start")
+            yield module, Steering(module, minimization, control)
+        if isinstance(objective, ObjectiveCall):
+            objective.is_applied = True
 
     def _trained_by(
         self,
         function: Function,
-        params: Tensors,
+        lend: Callable[[], AbstractContextManager[tuple[nn.Module, Steering]]],
         data: Dataset,
         steps: int | range | None,
         context: TrainingContext,
         seed: int,
-        mu: float,
-        control: Tensors | None,
-        memory: Tensors | None,
     ) -> Trained:
         """Train by a function of the user's."""
         from rolecall.learn.pytorch.functions import trained_by
         from rolecall.learn.pytorch.loaders import make_loader
         from rolecall.learn.pytorch.notices import warn_once
-        from rolecall.learn.pytorch.optimizers import Steering
 
         first = steps.start if isinstance(steps, range) else 0
         batches = self._batching.epochs(data, self._number_batches(steps), context.batch_size, seed)
         stream = self._batching.stream(data, seed, first)
-        with self._borrowed(personal(params, memory), data, may_write=True) as module:
+        with lend() as (module, steering):
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first, stream=stream)
-            steering = Steering(module, self._entries.shared, mu, control)
             with stream.drawing():
                 found = trained_by(function, module, loader, context, steering)
+            steering.finish()
             if self._train is not None and isinstance(steps, range) and steering.has_state:
                 problem = "a round is a few steps here, after which the optimizer that train= makes loses its state"
                 warn_once(f"TorchModel: {problem}. To keep Adam's moments or momentum, give optimizer= and no train=.")
             read = sum(map(len, batches)) if isinstance(steps, range) and not callable(batches) else len(data)
             update = Update(self._entries.state(module), read, found.pop("loss", None), found, steering.mean())
-            return Trained(update, self._entries.personal(module), steering.steps or None)
+            return Trained(update, self._entries.personal(module), steering.steps or None, steering.layer_steps)
 
     def _number_batches(self, steps: int | range | None) -> range | None:
         """Return the numbers of the batches that these steps read, with `accumulate` batches in each."""
@@ -455,14 +499,21 @@ class TorchModel:
         return range(steps.start * self._technique.accumulate, steps.stop * self._technique.accumulate)
 
     def gradient(
-        self, params: Tensors, data: AnyDataset, *, batch_size: int | None = None, step: int = 0, seed: int = 0
+        self,
+        params: Tensors,
+        data: AnyDataset,
+        *,
+        batch_size: int | None = None,
+        step: int = 0,
+        seed: int = 0,
+        objective: ObjectiveCall | None = None,
     ) -> Gradient:
         """Return the mean gradient at `params` of batch number `step`, in the sequence of batches given by `seed`.
 
         Raises `ConfigError` for a model with personal layers, which the receiver of the gradient could not train.
         """
         from rolecall.learn.pytorch import training
-        from rolecall.learn.pytorch.reading import explain_failure
+        from rolecall.learn.pytorch.client_state import pack_state
 
         data = dataset_of(data)
         batch_size = self._batching.batch_size(data, batch_size)
@@ -470,37 +521,50 @@ class TorchModel:
             problem = f"local: {next(iter(self._entries.local))!r} would never be trained where gradients are exchanged"
             hint = "Use an architecture whose nodes make steps, such as fedavg, etree, gossip or dpsgd, or leave it out"
             raise ConfigError("TorchModel", problem, hint=hint)
-        if self._is_lightning:
-            return self._compute_gradient_by_lightning(params, data, batch_size, step, seed)
-        with self._borrowed(params, data) as module, explain_failure(module):
+        call = objective or ObjectiveCall(())
+        context = TrainingContext.of(data, batch_size, self._device_here, call.round, 1, call.lr, seed + step)
+        backward = self._backward_by_lightning if self._is_lightning else self._backward
+        with self._steered(params, data, context, call, call.memory) as (module, steering):
+            samples, loss = backward(module, steering, data, batch_size, step, seed)
+            if call:
+                steering.add(module.parameters())
+                steering.finish()
+            values = training.read_gradients(module, self._entries.shared)
+            call.memory = pack_state(context.state, values)
+            return Gradient(values, samples, loss, training.buffers(module, self._entries.shared))
+
+    def _backward(
+        self, module: nn.Module, steering: Steering, data: Dataset, batch_size: int, step: int, seed: int
+    ) -> tuple[int, float | None]:
+        """Leave the gradient of a batch in the module; return the number of samples and their loss."""
+        from rolecall.learn.pytorch import training
+        from rolecall.learn.pytorch.reading import explain_failure
+
+        with explain_failure(module):
             batch = self._batching.batch(data, batch_size * self._technique.accumulate, step, seed)
-            shared = self._entries.shared
-            values, loss = training.gradients(
+            return len(batch), training.compute_gradients(
                 module,
                 data,
                 batch,
                 loss=self._loss.on(self._device_here),
                 stream=self._batching.stream(data, seed, step),
                 technique=self._technique._replace(part_size=batch_size, repairs=self._batching.find_repairs(data)),
-                parts=shared,
+                minimization=steering.minimization,
             )
-            return Gradient(values, samples=len(batch), loss=loss, buffers=training.buffers(module, shared))
 
-    def _compute_gradient_by_lightning(
-        self, params: Tensors, data: Dataset, batch_size: int, step: int, seed: int
-    ) -> Gradient:
-        from rolecall.learn.pytorch import lightning, training
+    def _backward_by_lightning(
+        self, module: nn.Module, steering: Steering, data: Dataset, batch_size: int, step: int, seed: int
+    ) -> tuple[int, float | None]:
+        from rolecall.learn.pytorch import lightning
         from rolecall.learn.pytorch.loaders import make_loader
 
         context = TrainingContext.of(data, batch_size, self._device_here, step + 1, epochs=1, lr=0.0, seed=seed + step)
         numbers = self._number_batches(range(step, step + 1)) or ()
         batches = [self._batching.batch(data, batch_size, number, seed) for number in numbers]
-        stream, shared = self._batching.stream(data, seed, step), self._entries.shared
-        with self._borrowed(params, data, may_write=True) as module, stream.drawing():
+        stream = self._batching.stream(data, seed, step)
+        with stream.drawing():
             loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step, stream=stream)
-            loss = lightning.compute_gradients(self._technique, module, loader, context)
-            values = training.read_gradients(module, shared)
-            return Gradient(values, sum(map(len, batches)), loss, training.buffers(module, shared))
+            return sum(map(len, batches)), lightning.compute_gradients(self._technique, module, loader, context)
 
     def apply_gradient(
         self, params: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None
@@ -718,7 +782,7 @@ class TorchModel:
         return FrozenWeights(self._module, self._entries.changing, has_functions=has_functions, is_private=is_private)
 
     def _borrowed(
-        self, params: Tensors, data: Dataset, *, may_write: bool = False
+        self, params: Tensors, data: Dataset, *, may_write: bool = False, reuse: bool = True
     ) -> AbstractContextManager[nn.Module]:
         """Return a copy of the module in the state `params`, the calling thread's own for as long."""
         from rolecall.learn.pytorch import training
@@ -728,7 +792,7 @@ class TorchModel:
         training.one_thread()
         if (self._is_shared or not self._copies.frozen.is_private) and self._batching.writes_constants(data):
             self._unshare(with_frozen=True)
-        return self._copies.borrowed(params, self._device_here, may_write=may_write)
+        return self._copies.borrowed(params, self._device_here, may_write=may_write, reuse=reuse)
 
     @property
     def _device_here(self) -> torch.device:

@@ -6,12 +6,12 @@ Plain SGD is our own: the first step of any of torch's imports its compiler, whi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol, TypeAlias
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 import torch
 from torch import nn
@@ -22,6 +22,8 @@ from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.pytorch.internals import count_writes
+from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, warn_of_seeded_noise
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
@@ -162,55 +164,77 @@ class Stepper:
 class Steering:
     """Add to the gradients of each step what an architecture asks for; count the steps, and know their mean gradient.
 
-    That is the gradient of `mu / 2 * ||w - w_now||^2`, which holds what travels of a module near to where it is now
-    (FedProx), and a control variate, which takes out of a client's gradients what sets them apart from those of all
-    (SCAFFOLD). It is added to the gradient that a step is made with: once, however many parts that was computed in, and
-    after it was clipped. The mean is without it.
+    That is a control variate, which takes out of a client's gradients what sets them apart from those of all
+    (SCAFFOLD), and then whatever the objectives change, such as FedProx's term. It is added to the gradient that a step
+    is made with: once, however many parts that was computed in, and after it was clipped. The mean is without it.
     """
 
-    def __init__(self, module: nn.Module, shared: Container[str], mu: float, control: Tensors | None) -> None:
+    def __init__(self, module: nn.Module, minimization: Minimization | None, control: Tensors | None) -> None:
         known = dict(module.named_parameters())
         if control is not None:
             kinds = ((name, str(known[name].dtype)[6:], tuple(known[name].shape)) for name in control if name in known)
             control.require_spec(tuple(TensorSpec(*kind) for kind in kinds), "control")
-        held = {name: value for name, value in known.items() if mu and name in shared}  # frozen ones may be unfrozen
-        self._names, self._mu = dict[torch.Tensor, str]((value, name) for name, value in known.items()), mu
-        self._starts = {name: value.detach().clone() for name, value in held.items()}
+        self._names = dict[torch.Tensor, str]((value, name) for name, value in known.items())
+        self.minimization = minimization
         self._added = {name: value.to(known[name]) for name, value in (control.torch() if control else {}).items()}
         self._totals = {name: _zeros_to_sum(value) for name, value in self._added.items()}
-        self._made, self._within = Counter[str](), list[torch.optim.Optimizer]()
+        self._made, self._summed = Counter[str](), Counter[str]()
+        self._within: list[tuple[torch.optim.Optimizer, set[torch.Tensor]]] = []
+        """The optimizers whose `step` is running, outermost first, and the parameters that are steered for each."""
+        self._last: dict[torch.Tensor, tuple[torch.optim.Optimizer, ref[torch.Tensor], int]] = {}
+        """For each parameter, the optimizer that stepped it last, the gradient, and the number of writes to that."""
         self.foreign = WeakValueDictionary[int, torch.Tensor]()
         """The parameters of other modules that steps were made for, as long as they exist."""
         self.has_state = False
         """Whether an optimizer that has made a step remembers anything, such as momentum."""
 
+    @property
+    def is_needed(self) -> bool:
+        """Whether there is a control variate or an objective."""
+        return bool(self._added) or self.minimization is not None
+
+    def finish(self) -> None:
+        """Tell the objectives that training has ended."""
+        if self.minimization is not None:
+            self.minimization.call_hooks("on_end")
+
     @torch.no_grad()
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Add to the gradients of these parameters, with which a step is about to be made."""
+        stepped: dict[str, Any] = {}
         for parameter in parameters:
-            name = self._names.get(parameter)
-            if name is None:
+            if (name := self._names.get(parameter)) is None:
                 self.foreign[id(parameter)] = parameter
-            if name is None or parameter.grad is None:
-                continue
-            self._made[name] += 1
-            if name in self._added or name in self._starts:
+            elif parameter.requires_grad or parameter.grad is not None:
+                stepped[name] = parameter
+        if all(parameter.grad is None for parameter in stepped.values()):
+            return
+        for name, parameter in stepped.items():
+            if name in self._added and parameter.grad is not None:
                 parameter.grad = parameter.grad.to_dense()  # nn.Embedding(sparse=True)
-            if name in self._added:
+                self._summed[name] += 1
                 self._totals[name] += parameter.grad.to(self._totals[name])
                 parameter.grad += self._added[name].to(parameter)
-            if name in self._starts:
-                parameter.grad.add_(parameter - self._starts[name].to(parameter), alpha=self._mu)
+        self._made.update(stepped.keys())
+        if self.minimization is not None:
+            self.minimization.adjust_gradients(stepped)
+            self.minimization.context.step = self.steps
 
     @property
     def steps(self) -> int:
         """How many steps were made; optimizers that share the parameters between them make one together."""
         return max(self._made.values(), default=0)
 
+    @property
+    def layer_steps(self) -> dict[str, int]:
+        """The number of steps of each parameter that has made some, but fewer than `steps`."""
+        most = self.steps
+        return {name: count for name, count in self._made.items() if count < most}
+
     def mean(self) -> Tensors:
-        """Return the mean gradient of the steps, without what was added, where there was a control variate."""
-        steps = max(1, self.steps)
-        return Tensors({name: (total / steps).to(self._added[name].dtype) for name, total in self._totals.items()})
+        """Return each parameter's mean gradient over the steps that its control variate was added to, without that."""
+        means = {name: total / max(1, self._summed[name]) for name, total in self._totals.items()}
+        return Tensors({name: mean.to(self._added[name].dtype) for name, mean in means.items()})
 
     @contextmanager
     def of_any_optimizer(self) -> Iterator[None]:
@@ -223,36 +247,52 @@ class Steering:
 
     def require_steps(self) -> None:
         """Raise `CallerError` where something was to be added to gradients, and no optimizer has made a step."""
-        if not self.steps and (self._starts or self._added):
+        if not self.steps and (self._added or (self.minimization and self.minimization.adjusting)):
             problem = "train= made no step of a torch optimizer, so the algorithm could not correct its gradients"
             raise CallerError(f"TorchModel: {problem}. Make the steps with one of torch.optim.")
 
     def before(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
-        """Add before a step of an optimizer, or after each call of the closure that computes its gradients."""
-        is_part = optimizer in self._within  # a subclass calls the step() of its base, and torch tells of both
-        self._within.append(optimizer)
-        if is_part:
-            return None
-        if not self.steps:
+        """Add before a step of an optimizer, or after each call of the closure that computes its gradients.
+
+        A `step` may call that of its base class or of an inner optimizer. The outermost one steers a parameter.
+        """
+        outer = [covered for _, covered in self._within]
+        if not self.steps and all(optimizer is not each for each, _ in self._within):
             check_calling_optimizer(optimizer)
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        parameters = [each for each in parameters if not any(each in covered for covered in outer)]
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        is_waiting = closure is None and all(each.grad is None for each in parameters)  # its step may compute them
+        self._within.append((optimizer, set() if is_waiting else set(parameters)))
         if closure is None:
-            self.add(parameters)
-            restore_sparse_gradients(optimizer)
+            self._add_once(optimizer, parameters)
             return None
 
         def steered() -> Any:
             loss = closure()
-            self.add(parameters)
-            restore_sparse_gradients(optimizer)
+            self._add_once(optimizer, parameters)
             return loss
 
         return (optimizer, steered, *args[2:]), {name: value for name, value in kwargs.items() if name != "closure"}
 
+    def _add_once(self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
+        """Add to the gradients, except to those that another optimizer has just made its step with."""
+
+        def is_reused(parameter: torch.Tensor) -> bool:
+            if parameter.grad is None or parameter not in self._last:
+                return False
+            other, gradient, writes = self._last[parameter]
+            return other is not optimizer and gradient() is parameter.grad and count_writes(parameter.grad) == writes
+
+        self.add([each for each in parameters if not is_reused(each)])
+        restore_sparse_gradients(optimizer)
+        if self.is_needed:
+            own = (each for each in parameters if each in self._names)
+            self._last |= {p: (optimizer, ref(p.grad), count_writes(p.grad)) for p in own if p.grad is not None}
+
     def after(self) -> None:
         """Know that a step is over."""
-        self.has_state |= any(self._within.pop().state.values())
+        self.has_state |= any(self._within.pop()[0].state.values())
 
 
 def _zeros_to_sum(like: torch.Tensor) -> torch.Tensor:

@@ -21,13 +21,14 @@ from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.data.items import ItemDataset
-from rolecall.learn.model import NO_TENSORS, Trained, Update, personal, stop_if_cancelled
+from rolecall.learn.model import NO_TENSORS, Trained, TrainingContext, Update, personal, select_state, stop_if_cancelled
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.internals import has_step_hooks, tree_map
 from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Measurement, Metrics, accumulators
+from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, Steering, Steps
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
@@ -77,6 +78,8 @@ class ClientTraining:
     def __init__(self, model: StackableModel, params: Tensors, data: Dataset, settings: Mapping[str, Any]) -> None:
         self.model, self.data, self.settings = model, data, settings
         memory: Tensors | None = settings["memory"]
+        if settings["objective"] or select_state(memory):
+            raise CallerError("an objective works on the module of one client")
         self.state = model.copies.completed(personal(params, memory))
         self.memory = memory if settings["keep_optimizer"] and memory else None
         self.control: Tensors | None = settings["control"]
@@ -146,7 +149,9 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
             tensor.data = rows.to(device)
         memory, control = _stacked([c.memory for c in clients]), _stacked([c.control for c in clients])
         resumed = Resumed(optimizer, memory) if first.settings["keep_optimizer"] else None
-        steering = Steering(module, model.entries.shared, mu, control) if mu or control is not None else None
+        settings = TrainingContext.of(first.data, None, device, round=0, epochs=1, lr=first.settings["lr"], seed=0)
+        proximal = Minimization((), mu, module, model.module, model.entries, first.state, settings, 0) if mu else None
+        steering = Steering(module, proximal, control) if mu or control is not None else None
         losses, metrics = _descend(module, state, clients, readers, optimizer, steering)
         params = _rows(model.entries.state(module), count)
         memories = _rows((resumed.state() if resumed else NO_TENSORS) | model.entries.personal(module), count)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, Literal, NamedTuple
 
 import numpy as np
@@ -46,11 +47,17 @@ class Technique(NamedTuple):
         inputs = self.repairs.apply(inputs)
         if self.autocast is None:
             return run_channels_last(module, inputs) if self.channels_last else run(module, inputs)
-        device = next((parameter.device.type for parameter in module.parameters()), "cpu")
-        with torch.autocast(device, _PRECISIONS[self.autocast]):
+        with self.casting(module):
             found = run(module, inputs)
         half = _PRECISIONS[self.autocast]
         return tree_map_only(torch.Tensor, lambda value: value.float() if value.dtype == half else value, found)
+
+    def casting(self, module: nn.Module) -> AbstractContextManager[Any]:
+        """Return the context in which the module computes with mixed precision, if it does."""
+        if self.autocast is None:
+            return nullcontext()
+        device = next((parameter.device.type for parameter in module.parameters()), "cpu")
+        return torch.autocast(device, _PRECISIONS[self.autocast])
 
     def clip(self, module: nn.Module) -> None:
         """Scale the gradients down together, where their norm is larger than `clip_norm`."""

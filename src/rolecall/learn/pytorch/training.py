@@ -28,6 +28,7 @@ from rolecall.learn.pytorch.internals import BatchNorm
 from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
+from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import DrawStream, memories
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
@@ -115,6 +116,7 @@ def train(
     _set_training_mode(module)
     reader = BatchReader(data, module)
     parameters = [] if steering is None else [*module.parameters()]
+    minimization = None if steering is None else steering.minimization
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
     with closing(_hold_generators(module, batches)) as held:
         for epoch, batch, stream in held:
@@ -123,7 +125,7 @@ def train(
                 mean, measurement, current = _Mean(), measure(), epoch
             samples += len(batch)
             optimizer.zero_grad()
-            mean.add(*_backward(module, reader, batch, loss, stream, technique, measurement))
+            mean.add(*_backward(module, reader, batch, loss, stream, technique, minimization, measurement))
             technique.clip(module)
             if steering is not None:
                 steering.add(parameters)
@@ -155,7 +157,7 @@ def _set_training_mode(module: nn.Module) -> None:
         module.train()
 
 
-def gradients(
+def compute_gradients(
     module: nn.Module,
     data: Dataset,
     batch: Indices,
@@ -163,12 +165,11 @@ def gradients(
     loss: Criterion,
     stream: DrawStream,
     technique: Technique,
-    parts: Mapping[str, Part],
-) -> tuple[Tensors, float]:
-    """Return the batch's mean gradient, by the names of `state` (zeros for what has none), and loss."""
+    minimization: Minimization | None,
+) -> float:
+    """Leave the batch's mean gradient in the module; return its loss."""
     _set_training_mode(module)
-    value, _ = _backward(module, BatchReader(data, module), batch, loss, stream, technique)
-    return read_gradients(module, parts), value
+    return _backward(module, BatchReader(data, module), batch, loss, stream, technique, minimization)[0]
 
 
 def read_gradients(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
@@ -213,15 +214,17 @@ def _backward(
     loss: Criterion,
     stream: DrawStream,
     technique: Technique,
+    minimization: Minimization | None,
     measurement: Measurement | None = None,
 ) -> tuple[float, float]:
     """Add the batch's gradients to the module; return its mean loss, and how much that counts."""
     parts = technique.parts(batch)
     if len(parts) == 1:
-        return _backward_part(module, reader, batch, loss, stream, technique, measurement)
+        return _backward_part(module, reader, batch, loss, stream, technique, minimization, measurement)
     total, weight = 0.0, 0.0  # of all parts: known after the last
     for part in parts:
-        value, counted = _backward_part(module, reader, part, loss, stream, technique, measurement, is_part=True)
+        share = len(part) / len(batch)
+        value, counted = _backward_part(module, reader, part, loss, stream, technique, minimization, measurement, share)
         total, weight = total + (value * counted if counted else 0.0), weight + counted
     if loss.is_sum:
         return total, len(batch)
@@ -238,11 +241,15 @@ def _backward_part(
     loss: Criterion,
     stream: DrawStream,
     technique: Technique,
+    minimization: Minimization | None,
     measurement: Measurement | None,
-    *,
-    is_part: bool = False,
+    share: float = 1.0,
 ) -> tuple[float, float]:
-    """Add the gradients of a batch, or of a part of one times what that counts; return the loss and what it counts."""
+    """Add the gradients of a batch, or of a `share` of one times what that counts; return the loss and what it counts.
+
+    The penalty of a step is the mean of those of its parts, also where their losses are summed.
+    """
+    is_part = share < 1
     with stream.drawing():
         with stream.reading():
             inputs, targets = reader.read(batch)
@@ -255,8 +262,13 @@ def _backward_part(
         loss = loss.for_batch(inputs, targets)
         value = loss(outputs, targets)
         weight = loss.counted(outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
-        if value.requires_grad:
-            (value if weight == 1 else value * weight).backward()  # type: ignore[no-untyped-call]
+        total = value
+        if minimization is not None:
+            with technique.casting(module):
+                given = technique.repairs.apply(inputs)
+                total = minimization.add_penalties(value, given, outputs, targets, share if loss.is_sum else 1.0)
+        if total.requires_grad:
+            (total if weight == 1 else total * weight).backward()  # type: ignore[no-untyped-call]
     if all(parameter.grad is None for parameter in module.parameters()):
         raise _untrained(module)
     if measurement is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 from typing import cast
 
 from msgspec import structs
@@ -11,16 +12,22 @@ import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import Build, role_class
 from rolecall.architectures.base.families.elements import instance, show
+from rolecall.architectures.base.training.local import Minimizing
 from rolecall.architectures.base.training.transforming import Transforming
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range
 from rolecall.core.options import Configurable
+from rolecall.learn import Trainable
+from rolecall.learn.objectives import Objective, check_methods, list_objectives, require_support
 from rolecall.learn.transforms import Transform, is_same_client, list_chosen_clients
 
 
 class Seams(Configurable):
     """The keywords that change local training, and what happens to its result."""
 
+    objective: Objective | Sequence[Objective] | None = rc.option(
+        None, "what each client minimizes besides its loss: an `Objective`, or a list of them"
+    )
     transforms: Sequence[Transform] = rc.option(
         (), "what happens to each update on its client, on the server and to the result, such as `[ClipNorm(0.5)]`"
     )
@@ -28,7 +35,34 @@ class Seams(Configurable):
 
 def with_seams(build: Build, app: rc.App, trainers: str) -> rc.App:
     """Return an application with the objective and the transforms of a call; `trainers` is their pattern."""
+    if objectives := list_objectives(build.get("objective")):
+        app = _with_objectives(build, app, trainers, objectives, local_objective=rc.ElementSpec(value=objectives))
     return _with_transforms(app, build.get("transforms") or ())
+
+
+def with_algorithm_objective(build: Build, app: rc.App, kind: type[Objective], *names: str) -> rc.App:
+    """Return an application whose `trainer` roles also minimize `kind`; the keywords `names` are its arguments."""
+    element = rc.ElementSpec(kind, options=build.refer(*names))
+    app = with_fields(app, parameters={**app.parameters, **build.parameters.values})
+    return _with_objectives(build, app, "*/trainer", [kind()], algorithm_objective=element)
+
+
+def _with_objectives(
+    build: Build, app: rc.App, trainers: str, objectives: Sequence[Objective], **elements: rc.ElementSpec
+) -> rc.App:
+    for objective in objectives:
+        check_methods(objective)
+    if isinstance(build.model, Trainable) and not isinstance(build.model, type) and not hasattr(build.model, "forward"):
+        require_support(build.model, objectives)
+
+    def extend(name: str, spec: rc.RoleSpec) -> rc.RoleSpec:
+        if not fnmatchcase(name, trainers.partition("/")[2]):
+            return spec
+        extensions = [*(each for each in spec.extensions if each is not Minimizing), Minimizing]
+        return structs.replace(spec, elements={**spec.elements, **elements}, extensions=extensions)
+
+    roles = {nodes: {name: extend(name, spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}
+    return with_fields(app, roles=roles)
 
 
 def _with_transforms(app: rc.App, given: object) -> rc.App:

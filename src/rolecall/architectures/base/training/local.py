@@ -5,10 +5,45 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import msgspec
+
 import rolecall as rc
 from rolecall import learn
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import computation, training
+from rolecall.learn.objectives import ObjectiveCall, list_objectives
+
+
+class ObjectiveState(msgspec.Struct):
+    """The `context.state` of gradient computations, which have no memory; `params` says that it is no model."""
+
+    params: None = None
+    kept: Tensors | None = None
+
+
+class Minimizing(rc.Extension):
+    """Extends a role that trains: holds the objective of its architecture, and those of the option `objective`."""
+
+    algorithm_objective: learn.Objective | list[learn.Objective] = rc.element(default=list)
+    local_objective: list[learn.Objective] = rc.element(default=list)
+    objective_state = rc.State(ObjectiveState)
+    has_used_objectives = False
+
+
+def use_objectives(role: rc.Role) -> list[learn.Objective]:
+    """Return the objectives of a role, which the caller has to apply."""
+    if not isinstance(role, Minimizing):
+        return []
+    role.has_used_objectives = True
+    return [*list_objectives(role.algorithm_objective), *role.local_objective]
+
+
+def require_objectives_used(role: rc.Role) -> None:
+    """Raise `ConfigError` if a role has trained without its objectives, as an override can."""
+    if isinstance(role, Minimizing) and not role.has_used_objectives:
+        problem = f"an override in {type(role).__name__.partition('+')[0]} trains without it"
+        raise ConfigError("objective", problem, hint="Call the overridden method with super(), or remove the objective")
 
 
 async def train_locally(
@@ -20,9 +55,15 @@ async def train_locally(
     batch_size: int,
     epochs: int = 1,
     steps: range | None = None,
+    also: learn.Objective | None = None,
     **settings: Any,
 ) -> learn.Trained:
-    """Train in a worker thread, for `epochs` or on the batches `steps`; `settings` are those of `learn.train`."""
+    """Train in a worker thread, for `epochs` or on the batches `steps`; `settings` are those of `learn.train`.
+
+    The role's objectives apply, and after them `also`, unless `settings` has an `objective`.
+    """
+    if "objective" not in settings:
+        settings["objective"] = [*use_objectives(role), *list_objectives(also)]
     size = min(batch_size, len(data))
     samples = epochs * len(data) if steps is None else len(steps) * size
     train = training(model, params, data, epochs=epochs, steps=steps, batch_size=batch_size, **settings)
@@ -43,4 +84,10 @@ async def compute_gradient(
     """Compute in a worker thread the gradient of the role's batch number `step`, counted from 0."""
     size = min(batch_size, max(1, len(data)))
     gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=role.seed("batches"), round=round)
-    return await role.compute(computation(gradient, model, data), model, params, data, cost=rc.Batches(size, size))
+    if not isinstance(role, Minimizing):
+        return await role.compute(computation(gradient, model, data), model, params, data, cost=rc.Batches(size, size))
+    call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=role.objective_state.kept)
+    found = await role.compute(partial(gradient, objective=call), model, params, data, cost=rc.Batches(size, size))
+    if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
+        role.objective_state.kept = call.memory or None
+    return found

@@ -1,0 +1,198 @@
+"""Objectives: what a client minimizes besides its loss, and the state that it keeps between rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from rolecall.core.annotations import signature_of
+from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn.fields import WithFields
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+__all__ = ("Objective", "ObjectiveContext", "ProximalTerm")
+
+_METHODS: Final = {
+    "on_start": ("net", "context"),
+    "penalty": ("net", "inputs", "outputs", "context"),
+    "adjust_gradients": ("parameters", "context"),
+    "on_end": ("net", "context"),
+}
+
+
+class ObjectiveContext:
+    """What an objective knows about one client's training in one round.
+
+    Attributes:
+        round: the round, from 1.
+        lr: the learning rate of the round.
+        client: the name of the client's node.
+        samples: the number of samples that the client holds.
+        device: the device of the module.
+        step: the number of optimizer steps that this training has completed.
+        targets: in `penalty`, the targets of the batch.
+        received_parameters: the values that the exchanged parameters had when training began, by name.
+        state: what the client keeps between rounds: tensors, dicts of tensors, `rc.Tensors` and numbers. All its
+            objectives and its `train=` function share it. It is checkpointed, and never sent to another role.
+    """
+
+    def __init__(
+        self,
+        *,
+        round: int,
+        lr: float,
+        client: str,
+        samples: int,
+        device: torch.device,
+        state: dict[str, Any],
+        received_parameters: Mapping[str, torch.Tensor],
+        changing: Collection[str],
+        freeze: Callable[[Mapping[str, torch.Tensor]], nn.Module],
+    ) -> None:
+        """`freeze` copies the received model with other values for some of the entries that are `changing`."""
+        self.round = round
+        self.lr = lr
+        self.client = client
+        self.samples = samples
+        self.device = device
+        self.state = state
+        self.received_parameters = received_parameters
+        self.step = 0
+        self.targets: Any = None
+        self._changing = changing
+        self._freeze = freeze
+        self._loaded: dict[str, tuple[object, nn.Module]] = {}
+
+    @cached_property
+    def received(self) -> nn.Module:
+        """The model that training began with, frozen and in evaluation mode. It is created on first use."""
+        return self._freeze({})
+
+    def keep_model(self, name: str, net: nn.Module) -> None:
+        """Store a copy of the module's current weights as `state[name]`, except for frozen ones."""
+        self.state[name] = {key: value.clone() for key, value in net.state_dict().items() if key in self._changing}
+
+    def load_model(self, name: str) -> nn.Module | None:
+        """Return the model in `state[name]`, frozen and in evaluation mode, or None if there is none yet.
+
+        Repeated calls return the same module until `state[name]` is assigned again.
+        """
+        if (values := self.state.get(name)) is None:
+            return None
+        if not isinstance(values, Mapping):
+            raise CallerError(f"context.state[{name!r}] is not a model. Store one with context.keep_model(name, net).")
+        if name not in self._loaded or self._loaded[name][0] is not values:
+            self._loaded[name] = values, self._freeze(values.torch() if isinstance(values, Tensors) else values)
+        return self._loaded[name][1]
+
+
+class Objective(WithFields):
+    """Base class of objectives. Override any of the four methods; annotated attributes become arguments.
+
+    Clients share the object and call it from worker threads, so keep values in `context.state`, not in the object.
+    """
+
+    def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
+        """Prepare a client's training. `net` is a private copy, so hooks on it need not be removed."""
+
+    def penalty(self, net: nn.Module, inputs: Any, outputs: Any, context: ObjectiveContext) -> torch.Tensor | None:
+        """Return a scalar to add to the loss of a batch, or None. This needs rolecall's own training loop."""
+        return None
+
+    def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
+        """Change the `.grad` of the parameters that an optimizer is about to update, in any training loop.
+
+        It runs under `torch.no_grad()`, after clipping. Parameters without a gradient are not included.
+        """
+
+    def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
+        """Update `context.state` from the trained module, before its weights are read."""
+
+
+class ProximalTerm(Objective):
+    """Adds the gradient of `mu / 2 * ||w - w_received||^2` (FedProx; Li et al. 2020), in any training loop."""
+
+    mu: float = 0.1
+
+    def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
+        for name, parameter in parameters.items():
+            if name in context.received_parameters and parameter.grad is not None:
+                parameter.grad.add_(parameter - context.received_parameters[name].to(parameter), alpha=self.mu)
+
+
+AnyObjective: TypeAlias = Objective | Sequence[Objective]
+
+
+def overrides(objective: Objective, method: str) -> bool:
+    """Return whether an objective has its own version of a method."""
+    return getattr(getattr(objective, method), "__func__", None) is not getattr(Objective, method)
+
+
+def list_objectives(given: object) -> list[Objective]:
+    """Return None, one objective or several as a list; raise `ConfigError` for anything else."""
+    items = [] if given is None else list(given) if isinstance(given, list | tuple) else [given]
+    for each in items:
+        if not isinstance(each, Objective):
+            found = f"the class {each.__name__}" if isinstance(each, type) else repr(each)
+            raise ConfigError("objective", f"found {found}", hint="Give instances of rolecall.learn.Objective")
+    return items
+
+
+def check_methods(objective: Objective) -> None:
+    """Raise `ConfigError` for a subclass that overrides no method, or one with other parameters."""
+    name = type(objective).__name__
+    own = [method for method in _METHODS if overrides(objective, method)]
+    if not own and type(objective) is not Objective:
+        raise ConfigError("objective", f"{name} has no effect", hint=f"Override one of {', '.join(_METHODS)}")
+    for method in own:
+        try:
+            signature_of(getattr(objective, method)).bind(*_METHODS[method])
+        except TypeError as error:
+            hint = f"Define it as {method}(self, {', '.join(_METHODS[method])})"
+            raise ConfigError("objective", f"{name}.{method} cannot be called: {error}", hint=hint) from None
+
+
+class ObjectiveCall(list[Objective]):
+    """The objectives of one call of a model, which records that it has applied them.
+
+    `gradient` has no round, learning rate or memory of its own, so it reads them here and replaces `memory`.
+    """
+
+    def __init__(
+        self, objectives: Iterable[Objective], *, round: int = 1, lr: float = 0.0, memory: Tensors | None = None
+    ) -> None:
+        super().__init__(objectives)
+        self.round = round
+        self.lr = lr
+        self.memory = memory
+        self.is_applied = False
+
+    def pass_to(self, model: object, method: str, *arguments: Any, **settings: Any) -> Any:
+        """Call a model's method with `objective=`; raise `ConfigError` if it does not apply the objectives."""
+        require_support(model, self, method)
+        result = getattr(model, method)(*arguments, objective=self, **settings)
+        if not self.is_applied:
+            raise _make_bypass_error(model, method)
+        return result
+
+
+def require_support(model: object, objectives: Sequence[Objective], method: str | None = None) -> None:
+    """Raise `ConfigError` if a model, or its `method`, cannot apply these objectives."""
+    if not hasattr(model, "check_objectives"):
+        problem = f"{type(model).__name__} is not a torch model, and objectives work on torch modules"
+        raise ConfigError("objective", problem, hint="Give an nn.Module or a TorchModel, or remove the objective")
+    model.check_objectives(objectives)
+    if method is not None:
+        taken = signature_of(getattr(model, method)).parameters
+        if "objective" not in taken and not any(each.kind is each.VAR_KEYWORD for each in taken.values()):
+            raise _make_bypass_error(model, method)
+
+
+def _make_bypass_error(model: object, method: str) -> ConfigError:
+    hint = f"Take the keyword `objective` and pass it to super().{method}() unchanged, or remove the objective"
+    return ConfigError("objective", f"{type(model).__name__}.{method} bypasses it", hint=hint)

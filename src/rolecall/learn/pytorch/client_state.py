@@ -1,0 +1,65 @@
+"""Converts `context.state` to and from the entries of a client's memory.
+
+"state.a" is the tensor `a` and "state.a=" the number; "state.a/b" is an item of a dict, and "state.a|b" of `Tensors`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import reduce
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from rolecall.core.errors import CallerError
+from rolecall.core.tensors import Tensors
+from rolecall.learn.model import NO_TENSORS, STATE, select_state
+
+_MARK: Final = re.compile(r"([=/|])")
+
+
+def unpack_state(memory: Tensors | None, device: torch.device) -> dict[str, Any]:
+    """Return a writable copy of the state in a memory, with torch tensors on `device`."""
+    state: dict[str, Any] = {}
+    if not (kept := select_state(memory)):
+        return state
+    for name, value in kept.torch().items():
+        key, mark, item, *_ = (*_MARK.split(name.removeprefix(STATE), maxsplit=1), "", "")
+        if mark == "/":
+            state.setdefault(key, {})[item] = value.to(device, copy=True)
+        elif mark != "|":
+            state[key] = value.item() if mark else value.to(device, copy=True)
+        elif key not in state:
+            prefix = f"{STATE}{key}|"
+            state[key] = kept.select({each: each.removeprefix(prefix) for each in kept if each.startswith(prefix)})
+    return state
+
+
+def pack_state(state: Mapping[str, Any], params: Tensors) -> Tensors:
+    """Return a state as entries of a memory; raise `CallerError` for what cannot be kept.
+
+    Roles discard a memory that is not finite. That is only right after training has diverged, which `params` shows.
+    """
+    packed = {key: _pack_value(key, value) for key, value in state.items()}
+    for key, value in packed.items():
+        if not value.isfinite() and params.isfinite():
+            raise CallerError(f"context.state[{key!r}] has NaN or infinite values. Store only finite values.")
+    return reduce(Tensors.__or__, packed.values(), NO_TENSORS)
+
+
+def _pack_value(key: object, value: object) -> Tensors:
+    if not isinstance(key, str) or _MARK.search(key):
+        raise CallerError(f"context.state has the key {key!r}. Use a string without '=', '/' and '|'.")
+    name = STATE + key
+    if isinstance(value, Tensors):
+        return value.select({item: f"{name}|{item}" for item in value})
+    if isinstance(value, torch.Tensor):
+        return Tensors({name: value})
+    if isinstance(value, int | float | np.number):
+        return Tensors({f"{name}=": np.asarray(value)})
+    if isinstance(value, Mapping) and all(isinstance(k, str) and torch.is_tensor(v) for k, v in value.items()):
+        return Tensors({f"{name}/{item}": tensor for item, tensor in value.items()})
+    cure = "Store a torch tensor, a dict of those by name (such as a module's state_dict()), rc.Tensors or a number"
+    raise CallerError(f"context.state[{key!r}] is a {type(value).__name__}, which cannot be kept. {cure}.")

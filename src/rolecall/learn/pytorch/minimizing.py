@@ -1,0 +1,129 @@
+"""Runs the objectives of one training on a module."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from rolecall.core.errors import CallerError
+from rolecall.core.randomness import PrivateRandom
+from rolecall.core.tensors import Tensors
+from rolecall.learn.model import TrainingContext
+from rolecall.learn.objectives import Objective, ObjectiveContext, ProximalTerm, overrides
+from rolecall.learn.pytorch.entries import Entries
+from rolecall.learn.pytorch.modules import duplicate
+
+_OBJECTIVES: Final = 2**40  # a purpose of a seed that no step has
+
+
+class Minimization:
+    """The objectives of one training of `net`, with their context.
+
+    They draw from random number generators of their own, so they do not change the batches or the dropout of training.
+
+    Args:
+        mu: the weight of a `ProximalTerm` that follows the objectives.
+        template: the module that `net` was copied from.
+        received: the values that `net` has loaded.
+    """
+
+    def __init__(
+        self,
+        objectives: Sequence[Objective],
+        mu: float,
+        net: nn.Module,
+        template: nn.Module,
+        entries: Entries,
+        received: Tensors,
+        settings: TrainingContext,
+        samples: int,
+    ) -> None:
+        self._objectives = [*objectives, *([ProximalTerm(mu)] if mu else [])]
+        self._net = net
+        self._random = PrivateRandom.of_purpose(settings.seed, _OBJECTIVES) if objectives else None
+        self._penalizing = self._select("penalty")
+        self.adjusting = self._select("adjust_gradients")
+        shared = ((name, value) for name, value in net.named_parameters() if name in entries.shared)
+        self.context = ObjectiveContext(
+            round=settings.round,
+            lr=settings.lr,
+            client=settings.client,
+            samples=samples,
+            device=settings.device,
+            state=settings.state,
+            received_parameters={name: value.detach().clone() for name, value in shared},
+            changing=entries.changing,
+            freeze=partial(_freeze, template, net, entries, received, settings.device),
+        )
+
+    def _select(self, method: str) -> list[Objective]:
+        return [each for each in self._objectives if overrides(each, method)]
+
+    def _drawing(self) -> AbstractContextManager[None]:
+        return self._random.drawing() if self._random else nullcontext()
+
+    def call_hooks(self, method: str) -> None:
+        """Call `on_start` or `on_end` of each objective."""
+        for objective in self._select(method):
+            with self._drawing():
+                getattr(objective, method)(self._net, self.context)
+
+    def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
+        """Return the loss of a batch plus `share` times each penalty."""
+        self.context.targets = targets
+        for objective in self._penalizing:
+            with self._drawing():
+                found: object = objective.penalty(self._net, inputs, outputs, self.context)
+            if found is None or (isinstance(found, int | float) and found == 0):
+                continue
+            where = f"{type(objective).__name__}.penalty returned"
+            if not isinstance(found, torch.Tensor) or found.numel() != 1:
+                what = f"the shape {tuple(found.shape)}" if isinstance(found, torch.Tensor) else repr(found)
+                raise CallerError(f"{where} {what}. Return a tensor with one value, such as a mean, or None.")
+            if not found.requires_grad and found.item() != 0:
+                cure = "Compute it from `outputs` or the parameters of `net`, without detach() or state_dict()"
+                raise CallerError(f"{where} a tensor that has no gradient, so it would have no effect. {cure}.")
+            loss = loss + found.reshape(()) * share
+        return loss
+
+    def adjust_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:
+        """Let each objective change the gradients of these parameters."""
+        for objective in self.adjusting:
+            current = {name: parameter for name, parameter in parameters.items() if parameter.grad is not None}
+            for name, parameter in current.items():  # nn.Embedding(sparse=True)
+                if parameter.grad is not None and (self._random or name in self.context.received_parameters):
+                    parameter.grad = parameter.grad.to_dense()
+            with self._drawing():
+                returned = objective.adjust_gradients(current, self.context)  # type: ignore[func-returns-value]
+            if returned is not None:
+                where = f"{type(objective).__name__}.adjust_gradients"
+                raise CallerError(f"{where} returned a value, which has no effect. Change each `.grad` instead.")
+
+
+def _freeze(
+    template: nn.Module,
+    net: nn.Module,
+    entries: Entries,
+    received: Tensors,
+    device: torch.device,
+    values: Mapping[str, torch.Tensor],
+) -> nn.Module:
+    """Return the received model with `values` in it. It shares its frozen parameters with `net`, but not its hooks."""
+    if unknown := [name for name in values if name not in entries.whole]:
+        cure = "Store the model with context.keep_model(name, net)"
+        raise CallerError(f"context.load_model: {unknown[0]!r} is not an entry of {type(net).__name__}. {cure}.")
+    changing, own = entries.changing, dict(net.named_parameters())
+    frozen = {name: value for name, value in template.named_parameters() if name not in changing and name in own}
+    module = duplicate(template, {id(value): own[name] for name, value in frozen.items()}).to(device)
+    copied = {*changing, *dict(template.named_buffers())}
+    module.load_state_dict({k: v for k, v in {**received.torch(), **values}.items() if k in copied}, strict=False)
+    for name, parameter in module.named_parameters():
+        if name not in frozen:
+            parameter.requires_grad_(False)
+    module.eval()
+    return module
