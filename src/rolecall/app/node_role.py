@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -76,6 +77,8 @@ class NodeRole(ManagementRole):
     assigned = Topic(RoleInfo)
     contact_added = Topic(Contact)
     links: NodeNetwork | None = None
+    _on_failed: Callable[[RoleId, str | None, Exception], None] | None = None
+    """The deprecated argument `on_failed`."""
 
     def __init__(self, app: App | None = None) -> None:
         super().__init__()
@@ -248,7 +251,9 @@ class NodeRole(ManagementRole):
 
     def _routine_ended(self, role: RoleId, phase: str, error: Exception | None) -> None:
         """Report the end of a main routine, or a failed setup."""
-        if error is not None:
+        if error is not None and phase == "main" and self._on_failed is not None:
+            self._on_failed(role, self._spec_of(role).on_failure, error)
+        elif error is not None:
             self._node.log("error", role, f"failed in {phase}: {summary_of(error)}")
 
     def _require_app(self) -> App:

@@ -39,11 +39,6 @@ logger = logging.getLogger(__name__)
 _INCARNATION_BYTES: Final = 7
 
 
-def add_routes(mapping: Callable[[Any], dict[str, Handler]], current: service.ControlService) -> dict[str, Handler]:
-    """Return today's routes with the old ones; Hello, Call and Stop serve both releases."""
-    return mapping(current) | LegacyRoutes(current).handlers()
-
-
 class LegacyRoutes:
     """Translates the requests of the first release.
 

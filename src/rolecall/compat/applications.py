@@ -38,14 +38,6 @@ def set_on_failed(node: Any, on_failed: Callable[..., None] | None) -> None:
         node._on_failed = on_failed
 
 
-def report_failure(method: Any, node: Any, role: rc.RoleId, phase: str, error: Exception | None) -> None:
-    """Call `on_failed` for a main routine that failed, instead of logging the error."""
-    if error is None or phase != "main":
-        method(node, role, phase, error)
-    else:
-        node._on_failed(role, node._spec_of(role).on_failure, error)
-
-
 def set_deploy(handle: Any, deploy: Callable[..., Any] | None) -> None:
     """Apply `Management(deploy=...)`."""
     handle._deploy = deploy

@@ -18,7 +18,7 @@ from msgspec import UNSET, Struct, structs
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.channels import Channel, service
-from rolecall.core.deprecation import warn_deprecated
+from rolecall.core.deprecation import load_adapter, warn_deprecated
 
 _in_old_override: Final[ContextVar[tuple[object, str] | None]] = ContextVar("rolecall_old_override", default=None)
 """The role and the method of a running override with an old signature, so that its `super()` has that signature too."""
@@ -35,10 +35,6 @@ def resolve(path: str) -> Any:
     """Import the object `module:name`."""
     module, _, name = path.partition(":")
     return getattr(importlib.import_module(module), name)
-
-
-def _adapter(path: str) -> Any:
-    return resolve(f"rolecall.compat.{path}")
 
 
 def _handler(member: Any) -> Any:
@@ -121,7 +117,7 @@ def _with_old_keywords(function: Any) -> Any:
         result = function(*args, **kwargs)
         for keyword, value in given:
             if keyword.apply:
-                _adapter(keyword.apply)(args[0], value)
+                load_adapter(keyword.apply)(args[0], value)
         return result
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
@@ -182,7 +178,7 @@ class Method(Struct, frozen=True):
     def add_to(self, module: ModuleType) -> None:
         def method(*args: Any, **kwargs: Any) -> Any:
             warn_deprecated(f"{self.owner}.{self.old}", self.advice)
-            return _adapter(self.call)(*args, **kwargs)
+            return load_adapter(self.call)(*args, **kwargs)
 
         method.__name__ = self.old
         method.__doc__ = f"Deprecated: {self.advice}."
@@ -222,7 +218,7 @@ class AddedService(Struct, frozen=True):
     bridge: str = ""
 
     def add_to(self, module: ModuleType) -> None:
-        owner, handler = getattr(module, self.owner), _adapter(self.call)
+        owner, handler = getattr(module, self.owner), load_adapter(self.call)
         _set_method(owner, self.name, handler, vars(owner)[self.new] if self.new else service(concurrent=True)(handler))
         if self.new:
             _on_subclass(owner, functools.partial(self._adapt, owner))
@@ -236,7 +232,7 @@ class AddedService(Struct, frozen=True):
 
         @functools.wraps(channel.handler)
         async def bridge(obj: Any, *args: Any, **kwargs: Any) -> Any:
-            return await _adapter(self.bridge)(obj, *args, **kwargs)
+            return await load_adapter(self.bridge)(obj, *args, **kwargs)
 
         vars(bridge)["bridges_to"] = self.name
         _set_method(cls, self.new, bridge, channel)
@@ -308,7 +304,7 @@ class Wrapped(Struct, frozen=True):
         def method(obj: Any, *args: Any, **kwargs: Any) -> Any:
             marker = vars(obj).get(self.marker) or getattr(type(obj), self.marker, None)
             if not self.marker or (marker is not None and not isinstance(marker, Default)):
-                return _adapter(self.call)(function, obj, *args, **kwargs)
+                return load_adapter(self.call)(function, obj, *args, **kwargs)
             return function(obj, *args, **kwargs)
 
         setattr(owner, self.name, method)
@@ -402,7 +398,7 @@ class RenamedHook(Struct, frozen=True):
         def method(obj: Any, *args: Any, **kwargs: Any) -> Any:
             self._warn()
             if self.call:
-                return _adapter(self.call)(obj, *args, **kwargs)
+                return load_adapter(self.call)(obj, *args, **kwargs)
             return inherited_method(obj, self.new)(*args, **kwargs)
 
         method.__name__ = self.old
@@ -426,7 +422,7 @@ class RenamedHook(Struct, frozen=True):
 
         def bridge(obj: Any, *args: Any, **kwargs: Any) -> Any:
             if self.bridge:
-                return _adapter(self.bridge)(obj, *args, **kwargs)
+                return load_adapter(self.bridge)(obj, *args, **kwargs)
             return getattr(obj, self.old)(*args, **kwargs)
 
         vars(bridge)["bridges_to"] = self.old
@@ -462,7 +458,7 @@ class ChangedHook(Struct, frozen=True):
             if not is_old_call and (added or _in_old_override.get() != (obj, self.name)):
                 return function(obj, *args, **kwargs)
             self._warn()
-            return _adapter(self.call)(obj, *list(given.values())[: len(self.parameters)])
+            return load_adapter(self.call)(obj, *list(given.values())[: len(self.parameters)])
 
         async def handler(obj: Any, *args: Any, **kwargs: Any) -> Any:
             return await method(obj, *args, **kwargs)
@@ -509,7 +505,7 @@ class ChangedHook(Struct, frozen=True):
 
     async def _call_override(self, override: Any, arguments: list[Any]) -> Any:
         if self.bridge:
-            result = _adapter(self.bridge)(override, *arguments)
+            result = load_adapter(self.bridge)(override, *arguments)
         else:
             result = override(*arguments[: len(self.parameters)])
         return await result if inspect.isawaitable(result) else result

@@ -283,7 +283,6 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Attribute("NodeRole", "met", "contact_added"),
         RenamedService("NodeRole", "meet", "add_contacts"),
         Keyword("NodeRole.__init__", "on_failed", apply="applications:set_on_failed", advice="pass an observer to run"),
-        Wrapped("NodeRole", "_routine_ended", marker="_on_failed", call="applications:report_failure"),
     ],
     "rolecall.app.spec": [
         # `App.shape` and `NodeSpec.host` are fields there, because the constructor of a struct cannot be wrapped.
@@ -369,7 +368,6 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         ),
     ],
     "rolecall.comparing.measuring": [Attribute("ModelQuality", "solo", "local_only")],
-    "rolecall.control.service": [Wrapped("ControlService", "__mapping__", call="admin:add_routes")],
     "rolecall.engines.handle": [
         Keyword("ControlHandle.__init__", "deploy", apply="applications:set_deploy", advice="use NodeRole.assign"),
         Method("ControlHandle", "deploy", "applications:deploy", "use NodeRole.assign, or run with engine='nodes'"),

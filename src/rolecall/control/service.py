@@ -14,7 +14,7 @@ from contextlib import aclosing, contextmanager
 from typing import Any, Final
 
 import msgspec
-from grpclib.const import Status
+from grpclib.const import Handler, Status
 from grpclib.events import RecvRequest
 from grpclib.exceptions import GRPCError
 
@@ -22,6 +22,7 @@ from rolecall import __version__
 from rolecall.app.structure import calls
 from rolecall.control.log import LogBuffer
 from rolecall.core import errors
+from rolecall.core.deprecation import load_adapter
 from rolecall.core.ids import RoleId
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.node.output import LEVELS
@@ -106,6 +107,11 @@ class ControlService(proto.AdminBase):
 
     def __init__(self, name: str, handle: Callable[[], ControlHandle], log: LogBuffer, admission: Admission) -> None:
         self._name, self._handle, self._log, self._admission = name, handle, log, admission
+
+    def __mapping__(self) -> dict[str, Handler]:
+        """Return today's routes with those of the first release; Hello, Call and Stop serve both."""
+        old: dict[str, Handler] = load_adapter("admin:LegacyRoutes")(self).handlers()
+        return super().__mapping__() | old
 
     async def hello(self, hello_request: proto.HelloRequest) -> proto.HelloReply:
         """Identify the node or run."""
