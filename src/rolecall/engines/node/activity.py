@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from functools import cached_property
-
 import anyio
 import msgspec
 
-from rolecall.core.channels import service
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
-from rolecall.engines.node.restarting import RestartingAgent
+from rolecall.engines.node.saving import list_roles
 from rolecall.runtime.hosting.activity import ActivityProbe, is_occupied
+from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.waits import RoleWait
 
 _HELD = (Status.STARTING, Status.PAUSING, Status.PAUSED)
@@ -35,25 +33,14 @@ class NodeActivity(msgspec.Struct, frozen=True):
     handling: dict[RoleId, bool]
 
 
-class ActivityAgent(RestartingAgent):
-    """Reports the activity of its roles."""
-
-    _conductor: RoleId
-
-    @cached_property
-    def _probe(self) -> ActivityProbe:
-        return ActivityProbe()
-
-    @service(allow="manager", concurrent=True)
-    async def activity(self, least_s: float) -> NodeActivity:
-        """Return what the roles are doing; a wait of a packaged role is work if its deadline is beyond `least_s`."""
-        node, roles = self._node, self._roles
-        is_busy = self._probe.is_any_busy(roles, least_s) or any(instance.status in _HELD for instance in roles)
-        is_busy = is_busy or node.waits.has_deadline_after(anyio.current_time() + least_s)
-        if not is_busy and (network := node.network) is not None:  # a model may take minutes on a slow line
-            peers = [role for role in network.roles if role != self._conductor]
-            is_busy = network.transfer_s(peers) > anyio.current_time() - least_s
-        held = [RoleId(routine.rpartition(".")[0]) for routine in (() if node.gate is None else node.gate.waiting)]
-        steps = node.computations + sum(progress.rounds for progress in self._progress.values())
-        handling = {instance.id: is_occupied(instance) for instance in roles if instance.running}
-        return NodeActivity(is_busy, steps, held, node.waits.current(), handling)
+def read_activity(node: Node, probe: ActivityProbe, conductor: RoleId, rounds: int, least_s: float) -> NodeActivity:
+    """Return what the roles of a node are doing, whose routines have passed `rounds` safe points."""
+    roles = list_roles(node)
+    is_busy = probe.is_any_busy(roles, least_s) or any(instance.status in _HELD for instance in roles)
+    is_busy = is_busy or node.waits.has_deadline_after(anyio.current_time() + least_s)
+    if not is_busy and (network := node.network) is not None:  # a model may take minutes on a slow line
+        peers = [role for role in network.roles if role != conductor]
+        is_busy = network.transfer_s(peers) > anyio.current_time() - least_s
+    held = [RoleId(routine.rpartition(".")[0]) for routine in (() if node.gate is None else node.gate.waiting)]
+    handling = {instance.id: is_occupied(instance) for instance in roles if instance.running}
+    return NodeActivity(is_busy, node.computations + rounds, held, node.waits.current(), handling)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 from abc import abstractmethod
 from collections.abc import Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
 
 import anyio
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from rolecall.app.importing import ImportPolicy, adopt_arguments, modules, sources
 from rolecall.app.node_role import MovedRole
 from rolecall.app.portable import imported, portable, received, together
-from rolecall.app.resolution import Deployment, deployment
+from rolecall.app.resolution import Deployment, deployment, one_more
 from rolecall.app.spec import App, NodeSpec, RoleSpec
 from rolecall.app.structure import calls, pace_of
 from rolecall.core.channels import service, task
@@ -28,30 +29,44 @@ from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import seed_for, seed_process
 from rolecall.core.records import Status
 from rolecall.core.role import Role
-from rolecall.engines.node.activity import ActivityAgent
+from rolecall.core.tensors import Tensors
+from rolecall.engines.node.activity import NodeActivity, read_activity
+from rolecall.engines.node.best import BestModel, BestRound
+from rolecall.engines.node.models import HeldModel
+from rolecall.engines.node.moving import MovingAgent
 from rolecall.engines.node.relaying import RelayedFrames, Relays
 from rolecall.engines.node.reports import (
     ACTIVATION,
     ClassesFound,
+    DeclaredState,
     DeployRequest,
     HostedRole,
+    Legend,
     Reported,
     ReportQueue,
     RoleEnded,
     RoleLocations,
+    RoleState,
     RoutineEnded,
+    RoutineWaits,
     TypedValue,
     packed,
 )
+from rolecall.engines.node.restarting import RoutineProgress, RoutineTimes, reset_state, start_together
+from rolecall.engines.node.saving import RoleStates, list_roles
 from rolecall.engines.node.tracing import start_tracing, stop_tracing
 from rolecall.engines.node.transfers import TransferAgent, set_link_limits
 from rolecall.engines.placement.monitor import MonitoredNode
+from rolecall.runtime.hosting.activity import ActivityProbe
 from rolecall.runtime.hosting.context import NodeOptions, Target
+from rolecall.runtime.hosting.pinning import is_pinned
+from rolecall.runtime.hosting.role_host import snapshot_type
 from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import portable as portable_error
 from rolecall.runtime.messaging.failures import to_wire
+from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.limits import DEFAULT_LIMITS, LimitExceeded, WireLimits
 
 if TYPE_CHECKING:
@@ -100,7 +115,7 @@ class ConductorApi(Role):
         """Carry frames from the caller to another node; return when that has them."""
 
 
-class Agent(ActivityAgent, TransferAgent, MonitoredNode):
+class Agent(MovingAgent, TransferAgent, MonitoredNode):
     """Manages a node for a conductor, which is in its relationship `manager`; `policy` is the node's for imports."""
 
     def __init__(self, conductor: RoleId, policy: ImportPolicy) -> None:
@@ -116,6 +131,22 @@ class Agent(ActivityAgent, TransferAgent, MonitoredNode):
     async def setup(self) -> None:
         self._records, self._reports = ReportQueue(), False
         self._node.observers.append(self.report)
+
+    @cached_property
+    def _states(self) -> RoleStates:
+        return RoleStates(self._node)
+
+    @cached_property
+    def _routines(self) -> RoutineProgress:
+        return RoutineProgress(self._node, self._request_snapshots)
+
+    @cached_property
+    def _probe(self) -> ActivityProbe:
+        return ActivityProbe()
+
+    @property
+    def _roles(self) -> list[RoleInstance]:
+        return list_roles(self._node)
 
     @property
     def linked(self) -> NodeNetwork:
@@ -160,8 +191,8 @@ class Agent(ActivityAgent, TransferAgent, MonitoredNode):
             wire = self._own_limits.with_message_limits(limits.message_bytes, limits.message_arrays)
             set_link_limits(self.links.manager, wire)
         start_tracing(self._node, request, self._conductor, self.report)
-        self._keep_rounds(deployed.app, request)
-        self._follow_routines(request)
+        self._states.begin_run(deployed.app, request, self._report_wait)
+        self._routines.begin_run(deployed.app, request)
         with self._node.directory.bulk():
             for hosting in deployed.hostings[self._node.name]:
                 if hosting.id not in request.elsewhere:
@@ -361,6 +392,12 @@ class Agent(ActivityAgent, TransferAgent, MonitoredNode):
             if instance.has_main and not instance.arrived and (roles is None or instance.id in roles):
                 instance.start_main(partial(self._main_ended, instance))
 
+    def _main_ended(self, instance: RoleInstance, error: Exception | None) -> None:
+        if self._routines.end_main(instance):
+            if error is not None and (state := DeclaredState.of(instance)) is not None:
+                self._states.failed[instance.id] = state
+            super()._main_ended(instance, error)
+
     def _routine_ended(self, role: RoleId, phase: str, error: Exception | None) -> None:
         where = f"{role}.{phase}"
         failure = to_wire(portable_error(error, where), where) if error is not None else None
@@ -395,6 +432,165 @@ class Agent(ActivityAgent, TransferAgent, MonitoredNode):
         """Return the result of a start call, once."""
         return self._results.pop(number)
 
+    # ------------------------------------------------------------------------------------------ states
+
+    def handed_over(self, value: Any, hint: Any, where: str) -> TypedValue:
+        """Return a value for the conductor: encoded, unless that is in this process."""
+        return TypedValue.encoded(value, hint, where)
+
+    @service(allow="manager")
+    async def summarize_states(self, with_failed: bool) -> dict[RoleId, RoleState]:
+        """Summarize the state and the weights of each role; `with_failed`, also of those whose routine has failed."""
+        return await self._states.summarize(with_failed)
+
+    @service(allow="manager")
+    async def states(self, roles: list[RoleId]) -> dict[RoleId, TypedValue]:
+        """Return the declared states of some roles."""
+        found = self._states.declared(with_failed=True)
+        return {
+            role: self.handed_over(copy.deepcopy(found[role].value), found[role].type, f"{role}: state")
+            for role in roles
+            if role in found
+        }
+
+    @service(allow="manager")
+    async def whole_model(self, role: RoleId, held: HeldModel | None = None) -> Tensors | None:
+        """Return the model of a role, or an earlier one; see `RoleStates.whole_model`."""
+        return await self._states.whole_model(role, held)
+
+    @service(allow="manager")
+    async def legend(self, role: RoleId) -> Legend | None:
+        """Return how the data of a role number their features and classes; None while the role is dormant."""
+        from rolecall.learn.data.classes import find_legend  # runs without data need no numpy
+
+        instance = self._instance(role)
+        if instance.is_dormant:
+            return None
+        return find_legend(vars(instance.role).get("data" if "data" in instance.declared.elements else "test_data"))
+
+    @service(allow="manager")
+    async def best_rounds(self, is_between_rounds: bool) -> dict[RoleId, BestRound]:
+        """Return the best tested round of each role that has logged a score here."""
+        return self._states.best.rounds(is_between_rounds=is_between_rounds)
+
+    @service(allow="manager")
+    async def best_model(self, role: RoleId) -> BestModel:
+        """Return the model of the best tested round of a role."""
+        return self._states.best.model_of(role)
+
+    # ------------------------------------------------------------------------------------------ checkpoints
+
+    @service(allow="manager")
+    async def hold_at(self, rounds: int) -> dict[str, int]:
+        """Let routines wait after so many rounds since the last checkpoint; return how many each has begun."""
+        if self._node.gate is None:
+            return {}
+        self._node.gate.hold_at(rounds)
+        return dict(self._node.gate.begun)
+
+    @service(allow="manager")
+    async def end_pauses(self) -> None:
+        """Resume all paused roles, so that the routines of a stopped run reach its last checkpoint."""
+        for instance in self._roles:
+            instance.end_pause()
+
+    @service(allow="manager")
+    async def go_on(self, rounds: int, after_round: int | None = None) -> None:
+        """Let all routines go on together, for so many rounds."""
+        if self._node.gate is not None:
+            self._node.gate.go_on(rounds, after_round)
+
+    @service(allow="manager")
+    async def continue_counting(self, routine: str, rounds: int, limit: int) -> None:
+        """Let a restarted routine, which has begun so many rounds since the last checkpoint, wait for the next."""
+        if self._node.gate is not None:
+            self._node.gate.begun[routine] = rounds
+            self._node.gate.hold_at(limit)
+
+    @service(allow="manager", concurrent=True)
+    async def snapshots(self, roles: list[RoleId] | None = None) -> dict[RoleId, TypedValue]:
+        """Return the snapshots of some roles or of all, except empty ones, once the conductor has all records."""
+        found = self._states.take_snapshots(roles)
+        await self._all_reported()
+        return found
+
+    @service(allow="manager")
+    async def restore_roles(self, saved: dict[RoleId, TypedValue]) -> None:
+        """Give roles their snapshots: for their start, or at once if they have been started and are idle."""
+        for role, value in saved.items():
+            instance = self._instance(role)
+            with restoring_devices():
+                snapshot = value.of_type(snapshot_type(type(instance.role)), f"{role}: state")
+            if self._policy.strict and snapshot.elements is not None:
+                await self._admit_names(role, snapshot.elements.names)
+            instance.hosting = replace(instance.hosting, snapshot=snapshot)
+            if instance.status is not Status.DECLARED:
+                await instance.roll_back(snapshot)
+
+    # ------------------------------------------------------------------------------------------ restarting
+
+    @service(allow="manager", concurrent=True)
+    async def activity(self, least_s: float) -> NodeActivity:
+        """Return what the roles are doing; a wait of a packaged role is work if its deadline is beyond `least_s`."""
+        return read_activity(self._node, self._probe, self._conductor, self._routines.rounds, least_s)
+
+    @service(allow="manager", concurrent=True)
+    async def routine_times(self) -> dict[str, RoutineTimes]:
+        """Return the times of the routines that have passed a safe point."""
+        return self._routines.times()
+
+    @service(allow="manager")
+    async def pinned_roles(self) -> list[RoleId]:
+        """Return the roles that are tied to this node."""
+        return [instance.id for instance in self._roles if is_pinned(instance.role)]
+
+    @service(allow="manager", concurrent=True)
+    async def end_role(self, role: RoleId, why: str) -> None:
+        """End a role that has failed or hangs, if it is still here; return when the conductor has heard of its end."""
+        for instance in [instance for instance in self._roles if instance.id == role]:
+            self._routines.give_up(instance, why)
+        await self._all_reported()
+
+    @service(allow="manager", concurrent=True)
+    async def host_again(
+        self, role: RoleId, written: dict[str, Any] | None, relationships: dict[str, Target]
+    ) -> HostedRole:
+        """Host a role that has ended, here or elsewhere, under its old id; `start_again` starts it.
+
+        `written` is its specification as plain data, unless this node's part of the application has it.
+        """
+        app = self._require_app()
+        if written is None:
+            spec = app.roles[role.home][role.name]
+        else:
+            tree = {"name": app.name, "expanded": True, "roles": {role.home: {role.name: written}}}
+            spec = received(tree).roles[role.home][role.name]
+        self._audit("restart", role=role)
+        if written is not None:
+            await self._admit(app, role, spec)
+        hosting, _ = await anyio.to_thread.run_sync(one_more, app, role, spec)
+        if self.links is not None:  # word of its end may still be on its way
+            self.links.network.unbind(role, RoleLost(role, "it is being restarted", "none"))
+        self._node.relate_all(self._node.local_name(role), relationships)
+        self._specs = {**(self._specs or {}), role: spec}
+        self._states.failed.pop(role, None)
+        return HostedRole(role, self._node.host(hosting).has_main)
+
+    @service(allow="manager", concurrent=True)
+    async def start_again(self, roles: list[RoleId]) -> None:
+        """Set up roles that are hosted again, side by side; raise what the `setup()` of one raises."""
+        await start_together([self._instance(role) for role in roles])
+        await self._heard()
+
+    @service(allow="manager", concurrent=True)
+    async def roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
+        """Take living roles back to their snapshots; one without a snapshot becomes as it started."""
+        for instance in self._roles:
+            if instance.id in saved and saved[instance.id] is None and not instance.is_dormant:
+                await reset_state(instance)
+        living = {instance.id for instance in self._roles}
+        await self.restore_roles({role: value for role, value in saved.items() if value is not None and role in living})
+
     # ------------------------------------------------------------------------------------------ ending
 
     @service(allow="manager")
@@ -424,7 +620,8 @@ class Agent(ActivityAgent, TransferAgent, MonitoredNode):
         self._node.cache = RunCache()
         self._set_closing(False)
         self._app = self._specs = None
-        self._forget_run()
+        self._states.forget_run()
+        self._routines.forget_run()
         self.forget_moves()
         self._arguments.clear()
         self._results.clear()
@@ -450,6 +647,9 @@ class Agent(ActivityAgent, TransferAgent, MonitoredNode):
     def report(self, record: Reported) -> None:
         """Queue a record for the conductor; only on the event loop."""
         self._records.add(record)
+
+    def _report_wait(self, routine: str, rounds: int) -> None:
+        self.report(RoutineWaits(routine, rounds))
 
     async def _all_reported(self) -> None:
         """Wait until the conductor has all records."""

@@ -1,26 +1,20 @@
-"""The agents' part in restarting roles: it reports safe points, ends roles, and hosts them again."""
+"""The agents' part in restarting roles: it follows safe points, ends roles, and starts them again."""
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 import msgspec
 
-from rolecall.app.portable import received
-from rolecall.app.resolution import one_more
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
-from rolecall.core.channels import service
 from rolecall.core.errors import RoleLost
-from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
-from rolecall.engines.node.reports import DeployRequest, HostedRole, TypedValue
-from rolecall.engines.node.saving import SavingAgent
-from rolecall.runtime.hosting.context import Target
-from rolecall.runtime.hosting.pinning import is_pinned
+from rolecall.engines.node.reports import DeployRequest
+from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance, RoleSnapshot
 
 CANCEL_S: Final = 1.0
@@ -46,29 +40,36 @@ class _Progress(msgspec.Struct):
         self.passed_s = now_s
 
 
-class RestartingAgent(SavingAgent):
-    """Lets the conductor take snapshots between rounds, and restart roles from them."""
+class RoutineProgress:
+    """Follows the routines of a node from one safe point to the next, where it has snapshots taken.
 
-    def __init__(self, app: App | None = None) -> None:
-        super().__init__(app)
+    `request_snapshots` gets a routine and the rounds that it has begun since the last checkpoint, and returns when the
+    conductor has the snapshots.
+    """
+
+    __slots__ = ("_given_up", "_node", "_progress", "_request_snapshots", "_snapshot_every", "_start_calls")
+
+    def __init__(self, node: Node, request_snapshots: Callable[[str, int], Awaitable[None]]) -> None:
+        self._node, self._request_snapshots = node, request_snapshots
         self._progress: dict[str, _Progress] = {}
         """By routine, such as `server/coordinator.run`."""
         self._given_up: list[RoleInstance] = []
         """Roles whose end the conductor has judged already, with main routines that have yet to end."""
         self._snapshot_every: int | None = None
+        self._start_calls: tuple[str, ...] = ()
 
-    @abstractmethod
-    async def _request_snapshots(self, routine: str, rounds: int) -> None:
-        """Return when the conductor has the snapshots; `rounds` have been begun since the last checkpoint."""
+    @property
+    def rounds(self) -> int:
+        """The safe points that all routines have passed."""
+        return sum(progress.rounds for progress in self._progress.values())
 
-    # ------------------------------------------------------------------------------------------ safe points
-
-    def _follow_routines(self, request: DeployRequest) -> None:
-        self._snapshot_every = request.snapshot_every
+    def begin_run(self, app: App, request: DeployRequest) -> None:
+        """Follow the main routines and the start calls of an application."""
+        self._snapshot_every, self._start_calls = request.snapshot_every, tuple(call.call for call in calls(app))
         self._node.on_safe_point = self._reach_safe_point
 
-    def _forget_run(self) -> None:
-        super()._forget_run()
+    def forget_run(self) -> None:
+        """Release the roles of a run that has ended."""
         self._progress.clear()
         self._given_up.clear()
         self._node.on_safe_point = None
@@ -76,8 +77,7 @@ class RestartingAgent(SavingAgent):
     async def _reach_safe_point(self, instance: Any, routine: str) -> None:
         progress = self._progress.get(routine)
         if progress is None or progress.instance is not instance:
-            is_main = routine == f"{instance.id}.main"
-            if not is_main and all(call.call != routine for call in calls(self._require_app())):
+            if routine != f"{instance.id}.main" and routine not in self._start_calls:
                 return
             progress = self._progress[routine] = _Progress(instance, anyio.current_time())
             instance.check_fast_forward(routine)
@@ -90,16 +90,23 @@ class RestartingAgent(SavingAgent):
                 await anyio.sleep_forever()
         progress.rounds += 1
 
-    def _main_ended(self, instance: RoleInstance, error: Exception | None) -> None:
+    def give_up(self, instance: RoleInstance, why: str) -> None:
+        """End a role that has failed or hangs."""
+        if instance.main_goes_on:
+            self._given_up.append(instance)
+        instance.mark_lost(why, RoleLost)
+        self._node.loop.call_later(CANCEL_S, instance.abandon_threads)
+
+    def end_main(self, instance: RoleInstance) -> bool:
+        """Note the end of a main routine; return whether the conductor has yet to judge it."""
         if instance in self._given_up:
             self._given_up.remove(instance)
-            return
+            return False
         if (progress := self._progress.get(f"{instance.id}.main")) is not None:
             progress.end_round()
-        super()._main_ended(instance, error)
+        return True
 
-    @service(allow="manager", concurrent=True)
-    async def routine_times(self) -> dict[str, RoutineTimes]:
+    def times(self) -> dict[str, RoutineTimes]:
         """Return the times of the routines that have passed a safe point; one that is held there is not idle."""
         now_s, gate = anyio.current_time(), self._node.gate
         for routine, progress in self._progress.items():
@@ -107,80 +114,26 @@ class RestartingAgent(SavingAgent):
                 progress.passed_s = now_s
         return {name: RoutineTimes(now_s - each.passed_s, each.longest_s) for name, each in self._progress.items()}
 
-    @service(allow="manager")
-    async def continue_counting(self, routine: str, rounds: int, limit: int) -> None:
-        """Let a restarted routine, which has begun so many rounds since the last checkpoint, wait for the next."""
-        if self._node.gate is not None:
-            self._node.gate.begun[routine] = rounds
-            self._node.gate.hold_at(limit)
 
-    # ------------------------------------------------------------------------------------------ restarting
+async def start_together(instances: list[RoleInstance]) -> None:
+    """Set up roles side by side; raise what the `setup()` of one raises."""
+    errors: list[Exception] = []
 
-    @service(allow="manager")
-    async def pinned_roles(self) -> list[RoleId]:
-        """Return the roles that are tied to this node."""
-        return [instance.id for instance in self._roles if is_pinned(instance.role)]
+    async def start(instance: RoleInstance) -> None:
+        try:
+            await instance.start()
+        except Exception as error:  # raised below: a task group would wrap it
+            errors.append(error)
 
-    @service(allow="manager", concurrent=True)
-    async def end_role(self, role: RoleId, why: str) -> None:
-        """End a role that has failed or hangs, if it is still here; return when the conductor has heard of its end."""
-        for instance in [instance for instance in self._roles if instance.id == role]:
-            if instance.main_goes_on:
-                self._given_up.append(instance)
-            instance.mark_lost(why, RoleLost)
-            self._node.loop.call_later(CANCEL_S, instance.abandon_threads)
-        await self._all_reported()
+    async with anyio.create_task_group() as tasks:
+        for instance in instances:
+            tasks.start_soon(start, instance)
+    for error in errors:
+        raise error
 
-    @service(allow="manager", concurrent=True)
-    async def host_again(
-        self, role: RoleId, written: dict[str, Any] | None, relationships: dict[str, Target]
-    ) -> HostedRole:
-        """Host a role that has ended, here or elsewhere, under its old id; `start_again` starts it.
 
-        `written` is its specification as plain data, unless this node's part of the application has it.
-        """
-        app = self._require_app()
-        if written is None:
-            spec = app.roles[role.home][role.name]
-        else:
-            tree = {"name": app.name, "expanded": True, "roles": {role.home: {role.name: written}}}
-            spec = received(tree).roles[role.home][role.name]
-        self._audit("restart", role=role)
-        if written is not None:
-            await self._admit(app, role, spec)
-        hosting, _ = await anyio.to_thread.run_sync(one_more, app, role, spec)
-        if self.links is not None:  # word of its end may still be on its way
-            self.links.network.unbind(role, RoleLost(role, "it is being restarted", "none"))
-        self._node.relate_all(self._node.local_name(role), relationships)
-        self._specs = {**(self._specs or {}), role: spec}
-        self._failed.pop(role, None)
-        return HostedRole(role, self._node.host(hosting).has_main)
-
-    @service(allow="manager", concurrent=True)
-    async def start_again(self, roles: list[RoleId]) -> None:
-        """Set up roles that are hosted again, side by side; raise what the `setup()` of one raises."""
-        errors: list[Exception] = []
-
-        async def start(instance: RoleInstance) -> None:
-            try:
-                await instance.start()
-            except Exception as error:  # raised below: a task group would wrap it
-                errors.append(error)
-
-        async with anyio.create_task_group() as tasks:
-            for role in roles:
-                tasks.start_soon(start, self._instance(role))
-        for error in errors:
-            raise error
-        await self._heard()
-
-    @service(allow="manager", concurrent=True)
-    async def roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
-        """Take living roles back to their snapshots; one without a snapshot becomes as it started."""
-        for instance in self._roles:
-            if instance.id in saved and saved[instance.id] is None and not instance.is_dormant:
-                declared = instance.declared.state
-                state = None if declared is None else declared.read(object.__new__(type(instance.role)))
-                await instance.roll_back(RoleSnapshot(state=state, extra=None))
-        living = {instance.id for instance in self._roles}
-        await self.restore_roles({role: value for role, value in saved.items() if value is not None and role in living})
+async def reset_state(instance: RoleInstance) -> None:
+    """Take a living role back to the state with which it started."""
+    declared = instance.declared.state
+    state = None if declared is None else declared.read(object.__new__(type(instance.role)))
+    await instance.roll_back(RoleSnapshot(state=state, extra=None))
