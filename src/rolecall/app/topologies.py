@@ -38,6 +38,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rolecall.app.edge_lists import MemberNames, parse_edges, parse_pairs
+from rolecall.core.call_text import split_call
 from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.file_formats import read_at_most
@@ -138,13 +139,9 @@ def _graph(topology: _Topology, members: tuple[str, ...], seed: int) -> dict[str
 
 
 def _parsed(text: str) -> _Topology:
-    name, opened, rest = str(text).strip().partition("(")
-    if opened and not rest.endswith(")"):
-        raise ConfigError(f"topology {text!r}", "the closing parenthesis is missing")
-    is_one_argument = name.strip() in ("file", "pairs", "edges", "dynamic")  # which may contain commas
-    given = [item.strip() for item in rest[:-1].split(",", 0 if is_one_argument else -1)] if opened else []
+    name, given = split_call(f"topology {text!r}", str(text), unsplit=("file", "pairs", "edges", "dynamic"))
     forms = {kind.partition("(")[0]: kind for kind in _KINDS}
-    kind = forms.get(name.strip(), "")
+    kind = forms.get(name, "")
     wanted = kind.partition("(")[2].rstrip(")").split(", ") if "(" in kind else []
     topology = _Topology(text, kind, ())
     if not kind:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import heapq
-import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from rolecall.core.call_text import split_call
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, as_float, as_numbers, class_labels, to_numpy
 
@@ -18,8 +18,6 @@ __all__ = ("Partition", "partition")
 Users: TypeAlias = npt.ArrayLike | Callable[[str], Any] | None
 Partition: TypeAlias = str | Callable[[Any, int, np.random.Generator], Sequence[Any]]
 """A scheme of `partition`, or a function of (data set, number of clients, generator) that returns indices for each."""
-
-_FORM: Final = re.compile(r"\s*([a-z][a-z-]{0,30})\s*(?:\(([^()]{0,100000})\))?\s*")
 
 
 def partition(scheme: str, labels: npt.ArrayLike, parts: int, seed: int = 0, *, users: Users = None) -> list[Indices]:
@@ -99,14 +97,13 @@ def _require_enough(where: str, samples: int, parts: int) -> None:
 
 
 def _parsed(where: str, scheme: str) -> tuple[str, list[str]]:
-    match = _FORM.fullmatch(scheme)
-    name = match[1] if match else scheme
-    if match is None or name not in (*_SCHEMES, "users"):
+    name, arguments = split_call(where, scheme)
+    if name not in (*_SCHEMES, "users"):
         known = ", ".join((*_EXAMPLES.values(), "users"))
         raise ConfigError(
             where, "there is no such scheme", hint=f"Choose one of {known}.{nearest(name, (*_SCHEMES, 'users'))}"
         )
-    return name, [part.strip() for part in match[2].split(",")] if match[2] and match[2].strip() else []
+    return name, [] if arguments == [""] else arguments
 
 
 # ------------------------------------------------------------------------------------------------------------- schemes
