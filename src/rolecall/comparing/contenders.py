@@ -6,7 +6,7 @@ import inspect
 import re
 import sys
 import typing
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,10 +20,11 @@ from rolecall.app.conversion import read_value
 from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.app.values import overridden
 from rolecall.architectures import CATALOGUE
+from rolecall.architectures.base.building.architecture import Architecture, RefusedKeyword, UnknownKeyword
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, RolecallError, nearest
 
-_UNEXPECTED: Final = re.compile(r"(?:unexpected keyword argument|multiple values for keyword argument) '([^']+)'")
+_UNBOUND: Final = re.compile(r"(?:unexpected keyword argument|multiple values for keyword argument) '([^']+)'")
 _IMPORTED: Final = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_]")
 
 
@@ -107,11 +108,11 @@ def search_current_directory() -> str:
 
 @dataclass(frozen=True)
 class BuiltApp:
-    """What a builder has made, and the options that it does not take."""
+    """What a builder has made, and the options that it does not take, each with its reason if it gives one."""
 
     contender: Contender
     app: App
-    refused: Collection[str]
+    refused: Mapping[str, str]
 
     def find_level(self, key: str) -> Literal["builder", "role"] | None:
         """Return what takes an option that was offered: the builder or its parameters, a role's class, or nothing."""
@@ -135,6 +136,8 @@ class BuiltApp:
             if key not in self.refused:
                 continue
             level = self.find_level(key)
+            if level is None and self.refused[key]:
+                raise RefusedKeyword(self.contender.name, key, self.refused[key])
             if level is None:
                 known = self.known_options()
                 hint = f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
@@ -145,15 +148,12 @@ class BuiltApp:
 
 
 def call_builder(contender: Contender, model: Any, data: Any, options: Mapping[str, Any]) -> BuiltApp:
-    """Call a builder with those of the options that it takes.
-
-    That is found out by trying, since a builder may pass `**options` on to another.
-    """
+    """Call a builder with those of the options that it takes."""
     names_modules = any(isinstance(value, OptionText) and value.modules for value in options.values())
     directories = [search_current_directory()] if names_modules else []
     taken = {key: _read(contender, key, value) for key, value in options.items() if key.isidentifier()}
     try:
-        app = _call_without_refused(partial(contender.builder, model, data), taken)
+        app, reasons = _call_without_refused(contender.builder, model, data, taken)
     except (TypeError, ValueError) as error:
         typed = [f"{key}={value}" for key, value in options.items() if isinstance(value, OptionText)]
         if isinstance(error, RolecallError) or not typed:
@@ -164,19 +164,46 @@ def call_builder(contender: Contender, model: Any, data: Any, options: Mapping[s
         raise ConfigError(contender.name, f"its builder returned {type(app).__name__}, expected an rc.App")
     if directories:
         app = with_fields(app, import_from=[*app.import_from, *directories])
-    return BuiltApp(contender, app, options.keys() - taken.keys())
+    return BuiltApp(contender, app, {key: "" for key in options if key not in taken} | reasons)
 
 
-def _call_without_refused(build: Callable[..., object], options: dict[str, Any]) -> object:
-    """Call a function, and remove from `options` those that it does not take."""
+def _call_without_refused(
+    builder: Callable[..., object], model: Any, data: Any, options: Mapping[str, Any]
+) -> tuple[object, dict[str, str]]:
+    """Return what a builder makes, and the options that it does not take, with its reasons.
+
+    A packaged builder names such an option in its error, by its declarations and those of the roles that it is given.
+    That error also passes through a user's builder that hands on its `**options`.
+    """
+    refused = dict.fromkeys(_find_undeclared(builder, options), "")
     while True:
         try:
-            return build(**options)
-        except TypeError as error:
-            unexpected = _UNEXPECTED.search(str(error))
-            if unexpected is None or unexpected[1] not in options:
+            return builder(model, data, **{key: value for key, value in options.items() if key not in refused}), refused
+        except (UnknownKeyword, RefusedKeyword) as error:
+            if error.keyword not in options or error.keyword in refused:
                 raise
-            del options[unexpected[1]]
+            refused[error.keyword] = error.reason
+        except TypeError as error:
+            # Python's own error, as for `def app(model, data, **options): return fedavg.app(..., lr=1, **options)`.
+            # No signature shows where the options go, and only the text names the keyword.
+            unbound = _UNBOUND.search(str(error))
+            if unbound is None or unbound[1] not in options or unbound[1] in refused:
+                raise
+            refused[unbound[1]] = ""
+
+
+def _find_undeclared(builder: Callable[..., object], options: Mapping[str, Any]) -> list[str]:
+    """Return the options that a builder without `**options` has no parameter for."""
+    if _architecture_of(builder) is None:  # else its signature lacks the options of a user's roles
+        with suppress(TypeError, ValueError):  # a signature that cannot be read
+            parameters = inspect.signature(builder, follow_wrapped=False).parameters
+            if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
+                return [key for key in options if key not in parameters]
+    return []
+
+
+def _architecture_of(builder: Callable[..., object]) -> Architecture | None:
+    return getattr(getattr(builder, "func", builder), "architecture", None)
 
 
 def read_option(key: str, value: Any) -> Any:
@@ -229,6 +256,8 @@ def _role_options(spec: RoleSpec) -> list[str]:
 
 def _builder_options(builder: Callable[..., Any]) -> dict[str, Any]:
     """Return the options that a builder declares, with their defaults where it states them."""
+    if (architecture := _architecture_of(builder)) is not None:
+        return {name: each.default for name, each in architecture.keywords.items()} | getattr(builder, "keywords", {})
     found: dict[str, Any] = {}
     with suppress(TypeError, ValueError, NameError):  # a signature or an annotation that cannot be read
         for name, parameter in list(inspect.signature(builder).parameters.items())[2:]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from msgspec import structs
@@ -15,11 +15,13 @@ from rolecall.app.expansion import expand
 from rolecall.app.hardware import allow_no_server, with_hardware
 from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.architectures.base import ClientTester, Tester
-from rolecall.architectures.base.building.old_settings import Federated
+from rolecall.architectures.base.building.architecture import COMMON_WORDS, RefusedKeyword
+from rolecall.architectures.base.families.common import CommonSettings
 from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.options import declared_options
 from rolecall.core.randomness import is_packaged, seed_for
 from rolecall.learn import shard
 
@@ -31,9 +33,10 @@ RUNS_MAX: Final = 10_000
 
 SHARED_MEANING: Final = frozenset(
     {
-        *Federated.__annotations__,
-        *("batch_size", "epochs", "local_steps", "keep_optimizer", "fraction", "mu", "topology", "rule"),
-        *("upload", "download", "sharing", "secure", "privacy", "data.dataset", "data.partition"),
+        *COMMON_WORDS,
+        *declared_options(CommonSettings),
+        *("rounds", "lr", "batch_size", "quorum", "deadline_s", "min_clients", "min_clients_wait_s"),
+        *("mu", "topology", "sharing", "data.dataset", "data.partition"),
     }
 )
 """Options that mean the same in every packaged builder that has them."""
@@ -103,9 +106,9 @@ def plan_variants(
     if general:
         built = []
         for each in contenders:
-            own = {**own_settings[each.name], **{key: values[0] for key, values in own_vary[each.name].items()}}
-            with allow_no_server():
-                built.append(call_builder(each, work.model, work.data, _offered(each, work, {**general, **own})))
+            fixed = {**general, **own_settings[each.name], **{key: of[0] for key, of in own_vary[each.name].items()}}
+            last = {key: of[-1] for key, of in general_vary.items() if fixed[key] is of[0]}
+            built.append(_try_options(each, work, fixed, last))
         takers = {key: _find_takers(key, value, built) for key, value in general.items()}
     variants = []
     for each in contenders:
@@ -119,6 +122,16 @@ def plan_variants(
             varied = dict(zip(swept, values, strict=True))
             variants.append(Variant(each, fixed | varied, varied))
     return variants
+
+
+@allow_no_server()
+def _try_options(contender: Contender, work: SharedWork, first: Mapping[str, Any], last: Mapping[str, Any]) -> BuiltApp:
+    """Build with both ends of a sweep: a builder that refuses an option accepts a neutral value, such as `none`."""
+    built = call_builder(contender, work.model, work.data, _offered(contender, work, first))
+    if not last:
+        return built
+    other = call_builder(contender, work.model, work.data, _offered(contender, work, {**first, **last}))
+    return replace(built, refused={**built.refused, **other.refused})
 
 
 def _split_by_name(given: Mapping[str, Any], names: Sequence[str]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
@@ -153,6 +166,10 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
     takers = [contender for contender, level in levels if level == "builder"]
     is_shared = bool(takers) and key in SHARED_MEANING
     takers = takers or [contender for contender, level in levels if level == "role"]
+    reasons = {each.contender.name: reason for each in built if (reason := each.refused.get(key))}
+    if not takers and reasons:
+        name, reason = next(iter(reasons.items()))
+        raise RefusedKeyword(name, key, reason)
     if not takers:
         known = list(dict.fromkeys(name for each in built for name in each.known_options()))
         who = f"{built[0].contender.name} has" if len(built) == 1 else "the contenders have"
@@ -165,7 +182,8 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
         raise ConfigError(key, problem, hint=f"Name the contender: {names[0]}:{key}, or {','.join(names)}:{key}")
     if len(takers) < len(built):
         others = [each.contender.name for each in built if each.contender.name not in names]
-        logger.warning("compare: %s applies to %s, and not to %s", key, ", ".join(names), ", ".join(others))
+        shown = [f"{name} ({reasons[name].partition('. ')[0]})" if name in reasons else name for name in others]
+        logger.warning("compare: %s applies to %s, and not to %s", key, ", ".join(names), ", ".join(shown))
     return names
 
 
