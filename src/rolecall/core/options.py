@@ -6,7 +6,7 @@ import copy
 import inspect
 import math
 from collections.abc import Callable, Mapping
-from numbers import Real
+from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
@@ -40,11 +40,10 @@ class Option(msgspec.Struct, frozen=True):
         for each in value if isinstance(value, list | tuple) and not self.choices else (value,):
             if self._is_valid(each):
                 continue
-            shown = repr(each) if isinstance(each, str) else each
             advice = self.hint or f"Give {self.describe_range()}"
             if self.choices:
                 advice += f".{nearest(str(each), map(str, self.choices))}"
-            raise ConfigError(who if isinstance(who, str) else type(who).__name__, f"{name} is {shown}", hint=advice)
+            require(who, name, each, False, advice)
 
     def describe_range(self) -> str:
         """Return the valid values in words, or an empty string if all are valid."""
@@ -109,6 +108,48 @@ def check_values(who: object, declared: Option, **values: Any) -> None:
     """Check the arguments of a function against a declaration."""
     for name, value in values.items():
         declared.check(who, name, value)
+
+
+def require(who: object, name: str, value: object, is_valid: bool, hint: str) -> None:
+    """Unless a value is valid, raise `ConfigError` that names it; `who` is a name, or the object that has the value."""
+    if not is_valid:
+        shown = value if isinstance(value, Real) else repr(value)
+        raise ConfigError(who if isinstance(who, str) else type(who).__name__, f"{name} is {shown}", hint=hint)
+
+
+def check_number(who: object, name: str, value: Any, hint: str = "", **bounds: Any) -> float:
+    """Return a finite number within the `bounds` of `option`. Unlike `Option.check`, it lets no other type pass."""
+    declared = Option(**bounds)
+    is_number = isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value)
+    if not (is_number and declared._is_valid(value)):
+        words = declared.describe_range()
+        require(who, name, value, False, hint or f"Give {words if 'number' in words else f'a number of {words}'}")
+    return float(value)
+
+
+def check_fraction(who: object, name: str, value: object, *, zero: bool = False) -> float:
+    """Return a number above 0, or from 0 with `zero`, and at most 1."""
+    return check_number(who, name, value, minimum=0 if zero else None, above=None if zero else 0, maximum=1)
+
+
+def check_integer(who: object, name: str, value: Any, minimum: float = -math.inf, maximum: float = math.inf) -> int:
+    """Return an integer from `minimum` to `maximum`."""
+    is_valid = isinstance(value, Integral) and not isinstance(value, bool) and minimum <= int(value) <= maximum
+    words = f" from {minimum} to {maximum}" if maximum < math.inf else f" of {minimum} or more"
+    require(who, name, value, is_valid, f"Give an integer{words if minimum > -math.inf else ''}")
+    return int(value)
+
+
+def check_choice(who: object, name: str, value: Any, *choices: str) -> str:
+    """Return one of the choices."""
+    Option(choices=choices).check(who, name, value)
+    return str(value)
+
+
+def check_flag(who: object, name: str, value: object) -> bool:
+    """Return True or False."""
+    require(who, name, value, isinstance(value, bool), "Give True or False")
+    return bool(value)
 
 
 class Configurable:

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
+from rolecall.core.options import check_number
 from rolecall.engines.placement.cluster import ClusterLoad, PlannedMove
 from rolecall.engines.placement.loads import NodeLoad, RoleLoad
 
 _TARGETS_TRIED: Final = 8
 
 
-def require_number(where: str, name: str, value: object, least: float, most: float = math.inf) -> float:
-    """Return a setting as a float; raise `ConfigError` unless it is a finite number from `least` to `most`."""
-    if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most or math.isinf(value):
-        allowed = f"of at least {least:g}" if math.isinf(most) else f"from {least:g} to {most:g}"
-        raise ConfigError(where, f"{name} is {value!r}", hint=f"Give a number {allowed}")
-    return float(value)
+def require_number(where: str, name: str, value: object, least: float) -> float:
+    """Return a setting as a float; raise `ConfigError` unless it is a finite number of at least `least`."""
+    return check_number(where, name, value, minimum=least)
 
 
 class OffloadPolicy(ABC):
@@ -58,11 +54,11 @@ class Thresholds(OffloadPolicy):
     def __init__(
         self, high: float = 0.3, low: float = 0.1, memory: float = 0.95, speedup: float = 2.0, window_s: float = 8.0
     ) -> None:
-        self.high = require_number("Thresholds", "high", high, 0, 1)
-        self.low = require_number("Thresholds", "low", low, 0, self.high)
-        self.memory = require_number("Thresholds", "memory", memory, 0, 1)
-        self.speedup = require_number("Thresholds", "speedup", speedup, 1)
-        self.window_s = require_number("Thresholds", "window_s", window_s, 0)
+        self.high = check_number("Thresholds", "high", high, minimum=0, maximum=1)
+        self.low = check_number("Thresholds", "low", low, minimum=0, maximum=self.high)
+        self.memory = check_number("Thresholds", "memory", memory, minimum=0, maximum=1)
+        self.speedup = check_number("Thresholds", "speedup", speedup, minimum=1)
+        self.window_s = check_number("Thresholds", "window_s", window_s, minimum=0)
         self._starved: set[str] = set()
 
     def reset(self) -> None:
@@ -143,9 +139,9 @@ class LeastLoaded(OffloadPolicy):
     """
 
     def __init__(self, high: float = 0.8, margin: float = 0.2, window_s: float = 20.0) -> None:
-        self.high = require_number("LeastLoaded", "high", high, 0, 1)
-        self.margin = require_number("LeastLoaded", "margin", margin, 0.01, 1)
-        self.window_s = require_number("LeastLoaded", "window_s", window_s, 0)
+        self.high = check_number("LeastLoaded", "high", high, minimum=0, maximum=1)
+        self.margin = check_number("LeastLoaded", "margin", margin, minimum=0.01, maximum=1)
+        self.window_s = check_number("LeastLoaded", "window_s", window_s, minimum=0)
 
     def plan(self, cluster: ClusterLoad) -> Iterator[PlannedMove]:
         for source in sorted(cluster.nodes.values(), key=lambda node: -_load_of(node)):
@@ -201,8 +197,8 @@ class ShortestRound(OffloadPolicy):
     """
 
     def __init__(self, gain: float = 0.2, window_s: float = 10.0) -> None:
-        self.gain = require_number("ShortestRound", "gain", gain, 0.01, 1)
-        self.window_s = require_number("ShortestRound", "window_s", window_s, 0)
+        self.gain = check_number("ShortestRound", "gain", gain, minimum=0.01, maximum=1)
+        self.window_s = check_number("ShortestRound", "window_s", window_s, minimum=0)
 
     def plan(self, cluster: ClusterLoad) -> Iterator[PlannedMove]:
         work = {role.role: role.cpu * node.speed for node in cluster.nodes.values() for role in node.roles}

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import zstandard
 
+from rolecall.core.options import check_choice, check_integer
 from rolecall.core.tensor_buffers import Array, narrow, widen
 from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec
-from rolecall.learn.codecs.checks import check_choice, check_integer
 
 _SIXTEEN_BITS = {"bfloat16": np.uint16, "float16": np.float16}
 _PROBED = 32  # values that are tried in 16 bits before all are

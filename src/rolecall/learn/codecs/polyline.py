@@ -7,9 +7,9 @@ from typing import Any, Final
 import numpy as np
 
 from rolecall.core.errors import CallerError
+from rolecall.core.options import check_integer
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec
-from rolecall.learn.codecs.checks import check_integer
 
 _BITS: Final = 5
 _MORE: Final = 1 << _BITS  # set in every character of a number but its last

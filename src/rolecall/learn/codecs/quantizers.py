@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
+from rolecall.core.options import check_flag, check_integer
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec
-from rolecall.learn.codecs.checks import check_flag, check_integer
 from rolecall.learn.codecs.elias import decode_gamma, decode_indices, encode_gamma, encode_indices
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_flag, check_fraction
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec
-from rolecall.learn.codecs.checks import check_flag, check_fraction
 from rolecall.learn.codecs.elias import decode_indices, encode_indices
 from rolecall.learn.codecs.floats import Uncompressed
 

@@ -7,7 +7,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from rolecall.core.errors import ConfigError
+from rolecall.core.options import require
 
 
 @dataclass(frozen=True)
@@ -43,8 +43,7 @@ class TableOptions:
         self._require("features", excluded.isdisjoint(self.features or ()), "neither the label nor ignored columns")
 
     def _require(self, name: str, holds: bool, expected: str) -> None:
-        if not holds:
-            raise ConfigError("read_tables", f"{name} is {getattr(self, name)!r}", hint=f"Give {expected}")
+        require("read_tables", name, getattr(self, name), holds, f"Give {expected}")
 
 
 def _is_encoding(name: str) -> bool:

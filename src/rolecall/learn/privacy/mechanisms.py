@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_integer, check_number, require
 from rolecall.learn.privacy.keystream import KeyStream
-from rolecall.learn.privacy.settings import is_integer, is_number, require
 
 _CHUNK: Final = 1 << 16
 
@@ -45,21 +45,21 @@ class GaussianPrivacy:
     noise_seed: int | None = None
 
     def __post_init__(self) -> None:
-        noise = self.noise_multiplier
-        require(self, "noise_multiplier", is_number(noise) and noise >= 0, "Give a number of 0 or more")
-        require(self, "clip", is_number(self.clip) and self.clip > 0, "Give a number above 0")
-        require(self, "clip_lr", is_number(self.clip_lr) and 0 < self.clip_lr <= 10, "Give a number in (0, 10]")
-        require(self, "delta", is_number(self.delta) and 0 < self.delta < 1, "Give a number in (0, 1)")
-        require(self, "lost_rounds", is_integer(self.lost_rounds) and self.lost_rounds >= 0, "Give an int of 0 or more")
-        require(self, "noise_seed", self.noise_seed is None or is_integer(self.noise_seed), "Give an int, or None")
+        noise = check_number(self, "noise_multiplier", self.noise_multiplier, minimum=0)
+        check_number(self, "clip", self.clip, above=0)
+        check_number(self, "clip_lr", self.clip_lr, above=0, maximum=10)
+        check_number(self, "delta", self.delta, above=0, below=1)
+        check_integer(self, "lost_rounds", self.lost_rounds, 0)
+        if self.noise_seed is not None:
+            check_integer(self, "noise_seed", self.noise_seed)
         if self.quantile is not None:
-            require(self, "quantile", is_number(self.quantile) and 0 < self.quantile < 1, "Give a number in (0, 1)")
+            check_number(self, "quantile", self.quantile, above=0, below=1)
         elif self.count_noise is not None or self.clip_lr != GaussianPrivacy.clip_lr:
             problem = "clip_lr and count_noise have no effect with a fixed bound"
             raise ConfigError(type(self).__name__, problem, hint="Give quantile=0.5 for adaptive clipping")
         if self.count_noise is not None:
             hint = f"It must be above noise_multiplier / 2 = {noise / 2:g}, or the count uses up the whole budget"
-            require(self, "count_noise", is_number(self.count_noise) and self.count_noise > noise / 2, hint)
+            check_number(self, "count_noise", self.count_noise, hint, above=noise / 2)
 
     def split_noise(self, clients: float) -> tuple[float, float]:
         """Return the noise multiplier of a sum of `clients` changes, and the deviation of the noise on their count.
@@ -127,7 +127,7 @@ class CentralDP(GaussianPrivacy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require(self, "sampling", self.sampling in ("poisson", "fixed"), "Give 'poisson' or 'fixed'")
+        require(self, "sampling", self.sampling, self.sampling in ("poisson", "fixed"), "Give 'poisson' or 'fixed'")
 
 
 @dataclass(frozen=True)

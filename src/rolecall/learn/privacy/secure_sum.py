@@ -6,11 +6,12 @@ import functools
 import math
 from dataclasses import dataclass
 from itertools import accumulate
+from numbers import Integral
 from typing import ClassVar, Final
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_integer, check_number, require
 from rolecall.learn.privacy.fixed_point import FixedPoint
-from rolecall.learn.privacy.settings import is_integer, is_number, require
 
 _DEFAULT_STEPS: Final = {32: 2.0**-16, 64: 2.0**-24}
 _EXPOSURE: Final = 2.0**-41
@@ -54,17 +55,18 @@ class SecureSum:
 
     def __post_init__(self) -> None:
         for name in ("corrupt", "dropouts"):
-            value = getattr(self, name)
-            require(self, name, is_number(value) and 0 <= value < 1, "Give a fraction of at least 0 and below 1")
-        require(self, "dropouts", self.corrupt + self.dropouts < 1, "corrupt + dropouts must be below 1")
-        require(self, "bits", is_integer(self.bits) and self.bits in _DEFAULT_STEPS, "Give 32 or 64")
+            check_number(self, name, getattr(self, name), minimum=0, below=1)
+        require(self, "dropouts", self.dropouts, self.corrupt + self.dropouts < 1, "corrupt + dropouts must be below 1")
+        require(
+            self, "bits", self.bits, isinstance(self.bits, Integral) and self.bits in _DEFAULT_STEPS, "Give 32 or 64"
+        )
         if self.step is not None:
-            require(self, "step", is_number(self.step) and self.step > 0, "Give a number above 0")
+            check_number(self, "step", self.step, above=0)
         if self.threshold is not None:
-            require(self, "threshold", is_integer(self.threshold) and self.threshold >= 2, "Give an int of 2 or more")
+            check_integer(self, "threshold", self.threshold, 2)
         if self.neighbours is not None:
-            is_even = is_integer(self.neighbours) and self.neighbours >= 2 and self.neighbours % 2 == 0
-            require(self, "neighbours", is_even, "Give an even int of 2 or more")
+            is_even = check_integer(self, "neighbours", self.neighbours, 2) % 2 == 0
+            require(self, "neighbours", self.neighbours, is_even, "Give an even int of 2 or more")
             if self.threshold is not None and self.threshold > self.neighbours + 1:
                 problem = f"threshold={self.threshold} cannot be reached with neighbours={self.neighbours}"
                 raise ConfigError("SecureSum", problem, hint=f"Give a threshold of at most {self.neighbours + 1}")

@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_flag, check_fraction
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.base import Codec, Encoded, MalformedUpdate, pack_exactly, unpack_exactly
-from rolecall.learn.codecs.checks import check_flag, check_fraction
 from rolecall.learn.codecs.feedback import ContractiveCodec
 from rolecall.learn.codecs.sparse import Sparsify
 from rolecall.learn.codecs.vectors import hold, plan_of

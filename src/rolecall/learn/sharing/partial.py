@@ -12,10 +12,10 @@ from typing import NamedTuple
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_choice, check_fraction, check_integer
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec, pack_exactly, unpack_exactly
-from rolecall.learn.codecs.checks import check_choice, check_fraction, check_integer
 from rolecall.learn.codecs.sparse import check_values, draw_integers, draw_subset, expand_subset, unpack_values
 from rolecall.learn.codecs.vectors import hold, plan_of
 from rolecall.learn.sharing.base import SharingNeeds, SharingState, average, check_finite

@@ -9,7 +9,7 @@ from typing import TypeAlias
 import numpy as np
 
 from rolecall.core.errors import ConfigError
-from rolecall.learn.codecs.checks import check_fraction, check_integer
+from rolecall.core.options import check_fraction, check_integer
 
 FractionSchedule: TypeAlias = Callable[[int, np.random.Generator], float]
 

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_choice, check_flag, check_fraction, check_integer
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.base import VectorCodec
-from rolecall.learn.codecs.checks import check_choice, check_flag, check_fraction, check_integer
 from rolecall.learn.codecs.elias import decode_indices, encode_indices
 from rolecall.learn.codecs.floats import Lossless
 from rolecall.learn.codecs.sparse import count_of, select_largest
