@@ -285,31 +285,6 @@ class Default(Struct, frozen=True):
         return self.value
 
 
-class Wrapped(Struct, frozen=True):
-    """A method whose calls go through the adapter `call`, which gets the method first.
-
-    With `marker`, that holds only for objects that have an attribute of this name.
-    """
-
-    owner: str
-    name: str
-    call: str
-    marker: str = ""
-
-    def add_to(self, module: ModuleType) -> None:
-        owner = getattr(module, self.owner)
-        function = getattr(owner, self.name)
-
-        @functools.wraps(function)
-        def method(obj: Any, *args: Any, **kwargs: Any) -> Any:
-            marker = vars(obj).get(self.marker) or getattr(type(obj), self.marker, None)
-            if not self.marker or (marker is not None and not isinstance(marker, Default)):
-                return load_adapter(self.call)(function, obj, *args, **kwargs)
-            return function(obj, *args, **kwargs)
-
-        setattr(owner, self.name, method)
-
-
 class RolesByNode(Struct, frozen=True):
     """A builder whose application had a key in `roles` for each node, where it now has one for a range of nodes."""
 

@@ -17,7 +17,6 @@ from rolecall.compat.members import (
     RenamedHook,
     RenamedService,
     RolesByNode,
-    Wrapped,
 )
 
 Names = dict[str, tuple[str, str]]
@@ -135,7 +134,15 @@ NAMES: Final[dict[str, Names]] = {
         for kind in ("butterfly", "ring", "tree")
     },
     "rolecall.architectures.dpsgd": moved("architectures.dpsgd", Shared="SharedModel"),
-    "rolecall.architectures.fedavg": moved(_BASE, Rounds="RoundHooks"),
+    "rolecall.architectures.fedavg": moved(
+        _BASE,
+        "Attacker ClientConfigurator ClientCoordinator ClientSelector ContinuousTrainer CumulativeAggregator "
+        "DataReport DataReporter EpochsByData FastestSelector FederationState GradientAggregator GradientTrainer "
+        "LayeredCollectiveAggregator LayeredPlannedTrainer LeafTester Learner LocalTester LossSelector Monitor "
+        "Organizer PerClientSettings PlannedTrainer RoundCoordinator RoundHooks Stalled Tolerant TrainingReport "
+        "TrainingTimeProber UpdateAggregator Worker WorkerStatus invert",
+        Rounds="RoundHooks",
+    ),
     "rolecall.architectures.fedsgd": moved("architectures.fedsgd", Coordinator="GradientCoordinator"),
     "rolecall.architectures.gossip": moved("architectures.gossip", Aged="AgedModel"),
     "rolecall.architectures.peer": (
