@@ -111,7 +111,12 @@ def test_a_sweep_runs_beside_a_baseline_and_options_go_to_their_contender():
 
 
 def test_the_option_of_one_builder_does_not_reach_a_role_of_another(caplog):
-    points = final_points(compare([fedavg, hfl], samples=1, fraction=0.5, batch_size=16))
+    def tree(model, data, rounds, test, batch_size):  # its selector has a `fraction`
+        return msgspec.structs.replace(
+            rc.expand(hfl.app(model, data, rounds=rounds, test=test, batch_size=batch_size)), parameters={}
+        )
+
+    points = final_points(compare({"fedavg": fedavg, "hfl": tree}, samples=1, fraction=0.5, batch_size=16))
     assert (points["fedavg"].samples, points["hfl"].samples) == (721, 2 * 4 * 16)  # both cells
     assert "fraction applies to fedavg, and not to hfl" in caplog.text
 

@@ -53,6 +53,12 @@ class Contender:
     defaults: Mapping[str, Any] = field(default_factory=dict)
     bound: Mapping[str, Any] = field(default_factory=dict)
 
+    def defaults_beside(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the demo's options without its length of a round, if `options` give that in the other unit."""
+        architecture, lengths = _architecture_of(self.builder), {"epochs", "local_steps"}
+        is_given = architecture is not None and bool(lengths & options.keys() & architecture.keywords.keys())
+        return {key: value for key, value in self.defaults.items() if not (is_given and key in lengths)}
+
 
 def find_contender(name: str, given: Any, where: str = "compare", what: str = "architecture") -> Contender:
     """Return the contender for a builder, its module, a name in the catalogue, `module:function` or a Python file.

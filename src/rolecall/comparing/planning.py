@@ -193,7 +193,7 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
 def _offered(contender: Contender, work: SharedWork, options: Mapping[str, Any], seed: int = 0) -> dict[str, Any]:
     """Return all options for a builder. With `test_every=1`, workers report each round's samples."""
     shared = {"rounds": ENDLESS, "test_every": 1, **work.options}
-    return {**contender.defaults, **shared, **contender.bound, **options, "seed": seed}
+    return {**contender.defaults_beside(options), **shared, **contender.bound, **options, "seed": seed}
 
 
 @allow_no_server()  # all contenders get the same `server_network`

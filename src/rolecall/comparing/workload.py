@@ -98,7 +98,8 @@ def packaged(
     if "nodes" in options:
         options["clients"] = options.pop("nodes")
     model = ElementSpec(MODELS["mlp"], options={"hidden": 64, "dataset": dataset})
-    offered = {"partition": "dirichlet(0.1)", **contender.defaults, **({"clients": nodes} if nodes else {}), **options}
+    defaults = contender.defaults_beside(options)
+    offered = {"partition": "dirichlet(0.1)", **defaults, **({"clients": nodes} if nodes else {}), **options}
     return call_builder(contender, model, dataset, offered).apply_rest(offered)
 
 
