@@ -30,16 +30,22 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Architecture, Build
 from rolecall.architectures.base.families.common import CommonSettings, finish
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, prepare_workload
-from rolecall.architectures.base.families.rounds import make_coordinator, make_trainer
+from rolecall.architectures.base.families.rounds import (
+    Aggregation,
+    aggregation_elements,
+    make_coordinator,
+    make_trainer,
+)
 from rolecall.architectures.base.rounds.compression import Codecs, CompressingClient, CompressingRelay, with_codecs
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
-from rolecall.architectures.base.rounds.trees import TreeKeeper, derive_deadline
+from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, TreeKeeper, derive_deadline
 from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors
+from rolecall.learn import Transform
 
-__all__ = ("Adopted", "Cluster", "ETreeCoordinator", "Relocated", "Reorganized", "app", "tree")
+__all__ = ("Adopted", "Cluster", "ETreeCoordinator", "LayerStages", "Relocated", "Reorganized", "app", "tree")
 
 _ORGANIZE_EVERY = rc.option(5, "the rounds after which an organizer rebuilds the lowest layer", minimum=1)
 
@@ -57,6 +63,7 @@ class Cluster(LayeredCollectiveAggregator):
     """
 
     adopted = rc.State(Adopted)
+    fraction: float = options.FRACTION
 
     @rc.service
     async def adopt(self, children: list[rc.RoleId]) -> None:
@@ -72,6 +79,19 @@ class Cluster(LayeredCollectiveAggregator):
         if not own:
             raise rc.errors.RelationshipError(self.id, "children", "has no member that could train")
         return own
+
+    def _current_children(self) -> rc.Group[Learner]:
+        return self._sample(super()._current_children(), self.fraction, self._round)
+
+
+class LayerStages(rc.Extension):
+    """Extends a cluster: applies only the stages of transforms that belong to its layer."""
+
+    layer_stages: list[str] = rc.element()
+
+    @property
+    def transform_stages(self) -> list[str]:
+        return self.layer_stages
 
 
 class ETreeCoordinator(RoundCoordinator, TreeKeeper):
@@ -175,15 +195,11 @@ def _assemble(build: Build) -> rc.App:
         raise ConfigError("etree", f"steps={(*steps,)} for clusters={(*clusters,)}", hint="Give steps for each layer")
     if relocate and (not organized or top != 2):
         raise ConfigError("etree", "relocate=True", hint="It needs organize_every and a tree of two levels")
-    if relocate and build["aggregator"] is not None:
-        problem = "relocate=True creates new clusters of the class Cluster, so aggregator= would have no effect"
-        raise ConfigError("etree", problem, hint="Remove one of these options")
-    if relocate and (build["upload"] is not None or build["download"] is not None):
-        problem = "relocate=True creates new clusters without codecs, so upload= and download= would have no effect"
-        raise ConfigError("etree", problem, hint="Remove one of these options")
+    for word in "aggregator", "upload", "download", "rule":
+        _require_no_relocation(build, f"{word}=", build[word] is not None)
     workload = prepare_workload(build)
     count, limits = workload.clients, build.refer("quorum", "deadline_s")
-    lowest = {"steps": (*steps, 1)[0], **limits}
+    lowest = {"steps": (*steps, 1)[0], **limits, **(build.refer("fraction") if build.is_changed("fraction") else {})}
     extensions: list[type[rc.Role]] = [Relocated if relocate else Reorganized] if organized else []
     extensions.append(TreeKeeper)  # so that a user's class of coordinator takes its relationships too
 
@@ -203,7 +219,7 @@ def _assemble(build: Build) -> rc.App:
         cluster = (
             rc.RoleSpec(Cluster, lowest) if layer == 1 else rc.RoleSpec(Cluster, higher, wait_for_layer(layer - 1))
         )
-        roles.setdefault(node, {})[f"cluster{layer}"] = cluster
+        roles.setdefault(node, {})[f"cluster{layer}"] = _with_parts_of_layer(build, cluster, layer, top)
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
     if organized:
@@ -218,17 +234,40 @@ def _assemble(build: Build) -> rc.App:
         model="node1/coordinator",
     )
     app = finish(build, app, coordinator="node1/coordinator", trainer="node*/leaf", aggregator="node*/cluster*")
+    held = app.roles["node1"]["cluster1"].elements.get("update_transforms")
+    given: Sequence[Transform] = () if held is None else held.value
+    _require_no_relocation(
+        build, "the transforms' `on_server`", any("on_server" in each.list_stages() for each in given)
+    )
     extended = {"leaf": CompressingClient, "cluster": CompressingRelay}
     return with_codecs(app, build["upload"], build["download"], extensions=extended)
+
+
+def _with_parts_of_layer(build: Build, cluster: rc.RoleSpec, layer: int, top: int) -> rc.RoleSpec:
+    """Give the lowest layer what handles the clients' updates, and the root what handles the result of a round."""
+    layers = {"rule": 1, "on_server": 1, "on_result": top, "optimizer": top}
+    own = [part for part in layers if layers[part] == layer]
+    elements = {**cluster.elements, **{name: each for name, each in aggregation_elements(build).items() if name in own}}
+    if not build["transforms"]:
+        return msgspec.structs.replace(cluster, elements=elements)
+    elements["layer_stages"] = rc.ElementSpec(value=[part for part in own if part.startswith("on_")])
+    return msgspec.structs.replace(cluster, elements=elements, extensions=[LayerStages])
+
+
+def _require_no_relocation(build: Build, what: str, is_given: bool) -> None:
+    if build["relocate"] and is_given:
+        problem = f"relocate=True creates new, plain clusters, so {what} would have no effect"
+        raise ConfigError("etree", problem, hint="Remove one of these options")
 
 
 ETREE = Architecture(
     "etree",
     _assemble,
     {"coordinator": ETreeCoordinator, "trainer": Trainer, "aggregator": Cluster},
-    settings=(CommonSettings, MinimumSettings, Codecs, Layers),
+    settings=(CommonSettings, MinimumSettings, Codecs, Aggregation, Layers),
     fixed={"cluster": UNSET, "layer": UNSET},
-    on_request=["local_steps"],
+    refuses=WITHOUT_PRIVACY,
+    on_request=["local_steps", "keep_optimizer"],
 )
 
 
@@ -237,7 +276,8 @@ def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.ETree]) -> rc.A
     """Build an application for `rc.run` from a model and data, as `fedavg.app` does.
 
     `quorum` is how many of its children a cluster needs in a round, and `deadline_s` how long a cluster of the lowest
-    layer waits for its leaves; the deadlines of higher layers are derived from it.
+    layer waits for its leaves; the deadlines of higher layers are derived from it. `fraction` and `rule` apply to the
+    leaves in each step of a cluster, and `optimizer` to the result of the root.
     """
     return ETREE.build(model, data, given)
 

@@ -107,6 +107,10 @@ __all__ = (
 )
 
 Aggregator = CollectiveAggregator
+WITHOUT_PRIVACY = dict.fromkeys(
+    ("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"
+)
+"""The refusals of a variant whose coordinator needs `client_reports`."""
 
 
 def assemble_variant(build: Build, aggregation: Mapping[str, rc.ElementSpec] | None = None) -> rc.App:

@@ -36,6 +36,8 @@ class CountingTrainer(Trainer):
 class NormalizingCoordinator(Coordinator):
     """Aggregates the updates as if all clients had taken the same number of steps."""
 
+    needs = ("all_updates", "client_reports")
+
     def fault(self, sent: Update, like: Tensors) -> str | None:
         steps = sent.metrics.get("steps", 0)
         return None if 1 <= steps < math.inf else f"its metric `steps` is {steps}, expected a finite number >= 1"
@@ -55,10 +57,7 @@ def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.Rol
 
 
 FEDNOVA = fedavg.FEDAVG.variant(
-    "fednova",
-    coordinator=NormalizingCoordinator,
-    trainer=CountingTrainer,
-    refuses=dict.fromkeys(("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"),
+    "fednova", coordinator=NormalizingCoordinator, trainer=CountingTrainer, refuses=fedavg.WITHOUT_PRIVACY
 )
 
 

@@ -32,7 +32,15 @@ FEDSGD = ROUNDS.variant(
     trainer=GradientTrainer,
     aggregator=GradientAggregator,
     defaults={"rounds": 100, "batch_size": FULL_BATCH_SIZE},
-    refuses=dict.fromkeys(("rule", "optimizer", "secure", "privacy"), "its clients send gradients. Use fedavg"),
+    refuses={
+        **dict.fromkeys(("epochs", "local_steps"), "a client sends one gradient and takes no step. Use fedavg"),
+        "keep_optimizer": "its clients have no optimizer, and the server always keeps its own. Remove it",
+        "optimizer": "its server runs the model's optimizer. Choose that one, as in TorchModel(net, optimizer=...)",
+        **dict.fromkeys(
+            ("secure", "privacy"),
+            "masks and noise are implemented for updates, not for gradients. Use fedavg with local_steps=1",
+        ),
+    },
 )
 
 
@@ -42,5 +50,6 @@ def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.FedSGD]) -> rc.
 
     `batch_size` is the number of samples per gradient, or None for all of a client's data. It defaults to that of the
     `DataLoader` that provides the data, or else to all data. `lr` is the server's learning rate.
+    `rule` combines the gradients.
     """
     return FEDSGD.build(model, data, given)

@@ -29,8 +29,8 @@ from rolecall.architectures.base.rounds.compression import (
     CompressingServer,
     with_codecs,
 )
-from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead, TreeKeeper, derive_deadline
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS
+from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, HeadReport, TreeHead, TreeKeeper, derive_deadline
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
@@ -48,13 +48,14 @@ class Cell(Learner, TreeHead, GradientStepper):
     """
 
     devices: rc.Group[GradientTrainer] = rc.many()
-    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
     _hook_needs: ClassVar[Mapping[str, Need]] = {**UPDATE_HOOKS, "stepped": "all_updates"}
 
     steps: int = rc.option(4, "the steps in a cell between two global averages, the paper's H", minimum=1)
     lr: LearningRate = options.LR
     quorum: int | float = options.QUORUM
     deadline_s: float | None = options.DEADLINE_S
+    fraction: float = options.FRACTION
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> Update:
@@ -64,6 +65,7 @@ class Cell(Learner, TreeHead, GradientStepper):
             for step in range((round - 1) * self.steps, round * self.steps):
                 with self._skipping_empty_round(round):
                     params, gradients = await self._train_step(params, step + 1, round)
+                    self._require_server_transforms()
                     samples += sum(gradient.samples for gradient in gradients.values())
                     means = mean_metrics(gradients.values())
         report = TrainingReport(round, samples, means.get("loss"), anyio.current_time() - began_s, layer=1)
@@ -74,18 +76,26 @@ class Cell(Learner, TreeHead, GradientStepper):
         return HeadReport(1, list(self.devices))
 
     async def _train_step(self, params: Tensors, step: int, round: int) -> tuple[Tensors, dict[rc.RoleId, Gradient]]:
-        """Return the model after a step, and the devices' results; their tensors are kept only for overridden hooks."""
+        """Return the model after a step, and the devices' results; their tensors are kept only where needed."""
+        self._round = step
         params = await self.prepare_download(params, step)
-        call = self.call_round(self.with_assigned(self.devices), GradientTrainer.gradient, params, step)
+        devices = self._sample(self.with_assigned(self.devices), self.fraction, step)
+        call = self.call_round(devices, GradientTrainer.gradient, params, step)
         if not self._accepts_mean():
             gradients = await self.usable(call, params, round)
+            self.state.expected = max(self.state.expected, self._most_called)
             return await self.stepped(gradients, params, round, equal=True), gradients
         mean, gradients = await self.average_gradients(call, params, round, equal=True)
         return await self.stepped({self.id: mean}, params, round, equal=True), gradients
 
+    async def _receive_result(self, who: rc.RoleId, sent: Sent, like: Tensors, round: int) -> Sent:
+        return await super()._receive_result(who, sent, like, self._round)  # transforms count steps, as on the devices
+
 
 class CellKeeper(rc.Extension, TreeKeeper, RoundCoordinator):
     """Extends the macro cell's coordinator: while a cell is lost, the other cells adopt its devices."""
+
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_result",)  # the cells have applied `on_server`
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         await self.repair_tree(round)
@@ -109,7 +119,9 @@ def _assemble(build: Build) -> rc.App:
     of_cells, of_devices = dict[str, Any](), dict[str, Any]()
     if callable(build["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
         of_cells, of_devices = {"steps": build["steps"]}, {"lr": partial(lr_of_step, build["lr"], build["steps"])}
-    cell = build.role("cell", {"model": workload.model}, **of_cells)
+    of_macro = aggregation_elements(build)
+    rule = {"rule": of_macro["rule"]} if "rule" in of_macro else {}
+    cell = build.role("cell", {"model": workload.model, **rule}, **of_cells)
     wait = {"deadline_s": cell.options["deadline_s"], "steps": [cell.options["steps"]]}
     keeping = {
         "head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=wait),
@@ -117,7 +129,8 @@ def _assemble(build: Build) -> rc.App:
     }
     first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True, without=["deadline_s"])
     equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
-    aggregator = build.role("aggregator", {"rule": equal, **aggregation_elements(build)})
+    aggregator = build.role("aggregator", {**of_macro, "rule": equal})
+    selector = build.role("selector", without=["fraction"])
     devices = f"device[1-{workload.clients}]"
     members = {
         f"cell{number}": {"devices": f"device[{low}-{high}]/trainer"}
@@ -127,7 +140,7 @@ def _assemble(build: Build) -> rc.App:
         name="hfl",
         nodes={"macro": rc.NodeSpec(), f"cell[1-{cells}]": rc.NodeSpec(), devices: rc.NodeSpec()},
         roles={
-            "macro": {"coordinator": first, "selector": build.role("selector"), "aggregator": aggregator},
+            "macro": {"coordinator": first, "selector": selector, "aggregator": aggregator},
             "cell*": {"cell": cell},
             devices: {"trainer": make_trainer(build, workload, first, **of_devices)},
         },
@@ -150,7 +163,13 @@ HFL = ROUNDS.variant(
     trainer=GradientTrainer,
     settings=[Cells],
     defaults={"rounds": 50},
-    refuses=dict.fromkeys(("secure", "privacy"), "a tree has no privacy analysis. Use fedavg"),
+    refuses={
+        **WITHOUT_PRIVACY,
+        **dict.fromkeys(
+            ("epochs", "local_steps"), "a device sends one gradient and takes no step. Give steps=, or use etree"
+        ),
+        "keep_optimizer": "its devices have no optimizer, and each cell always keeps its own. Remove it",
+    },
     on_request=["fraction"],
 )
 
@@ -161,7 +180,8 @@ def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.HFL]) -> rc.App
 
     `batch_size` is the number of samples per gradient, or None for all of a device's data. `quorum` applies both to the
     devices in a cell's step and to the cells in a round. `deadline_s` is how long a step waits for the devices; the
-    deadline for a cell is derived from it. `fraction`, `rule` and `optimizer` are those of the macro cell.
+    deadline for a cell is derived from it. `fraction` and `rule` apply to the devices in each step of a cell, and
+    `optimizer` to the mean of the cells.
     """
     return HFL.build(model, data, given)
 

@@ -51,6 +51,7 @@ class Peers(Common, total=False):
 
 class Rounds(Common, total=False):
     quorum: int | float
+    fraction: float
     coordinator: AnyRole | None
     aggregator: AnyRole | None
     min_clients: int | float | None
@@ -83,13 +84,12 @@ DPSGD = Peers
 
 class FedSGD(Rounds, total=False):
     batch_size: int | None
-    fraction: float
     selector: AnyRole | None
+    rule: Rule | None
 
 
 class HFL(FedSGD, total=False):
     steps: int
-    rule: Rule | None
     optimizer: ServerOptimizer | None
     cells: int
 
@@ -99,7 +99,6 @@ class FedNova(Rounds, total=False):
     batch_size: int
     keep_optimizer: bool
     local_steps: int | None
-    fraction: float
     selector: AnyRole | None
     rule: Rule | None
     optimizer: ServerOptimizer | None
@@ -111,24 +110,11 @@ class QFedAvg(Rounds, total=False):
     batch_size: int
     keep_optimizer: bool
     local_steps: int | None
-    fraction: float
     selector: AnyRole | None
     optimizer: ServerOptimizer | None
 
 
 Scaffold = FedNova
-
-
-class ETree(Rounds, total=False):
-    organize_every: int | None
-    epochs: int
-    batch_size: int
-    keep_optimizer: bool
-    local_steps: int | None
-    steps: Sequence[int]
-    clusters: Sequence[int]
-    relocate: bool
-    nodes: int | None
 
 
 class FedAvg(FedNova, total=False):
@@ -148,6 +134,20 @@ class FedProx(FedAvg, total=False):
 class DiLoCo(FedAvg, total=False):
     outer_lr: float
     outer_momentum: float
+
+
+class ETree(Rounds, total=False):
+    organize_every: int | None
+    epochs: int
+    batch_size: int
+    keep_optimizer: bool
+    local_steps: int | None
+    steps: Sequence[int]
+    rule: Rule | None
+    optimizer: ServerOptimizer | None
+    clusters: Sequence[int]
+    relocate: bool
+    nodes: int | None
 
 
 class FedBuff(Servers, total=False):

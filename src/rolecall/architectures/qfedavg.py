@@ -38,6 +38,7 @@ class LossReportingTrainer(Trainer):
 class FairCoordinator(Coordinator, takes="rounds q quorum deadline_s"):
     """Aggregates the updates with the q-FedAvg step."""
 
+    needs = ("all_updates", "client_reports")
     q: float = rc.option(1.0, "the exponent of the losses; a larger one favours clients with a high loss", minimum=0)
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
@@ -71,8 +72,7 @@ QFEDAVG = fedavg.FEDAVG.variant(
     "qfedavg",
     coordinator=FairCoordinator,
     trainer=LossReportingTrainer,
-    refuses={"rule": "q-FedAvg has its own aggregation rule. Remove rule="}
-    | dict.fromkeys(("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"),
+    refuses={**fedavg.WITHOUT_PRIVACY, "rule": "q-FedAvg has its own aggregation rule. Remove rule="},
 )
 
 

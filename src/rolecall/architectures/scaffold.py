@@ -55,6 +55,7 @@ class ControlledCoordinator(Coordinator):
 
     trainers: rc.Group[ControlledTrainer] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
     variates = rc.State(Variates)
+    needs = ("all_updates", "client_reports")
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
         there = {who: found for who, found in self.variates.of.items() if who in self.trainers}
@@ -86,10 +87,7 @@ def differences(
 
 
 SCAFFOLD = fedavg.FEDAVG.variant(
-    "scaffold",
-    coordinator=ControlledCoordinator,
-    trainer=ControlledTrainer,
-    refuses=dict.fromkeys(("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"),
+    "scaffold", coordinator=ControlledCoordinator, trainer=ControlledTrainer, refuses=fedavg.WITHOUT_PRIVACY
 )
 
 

@@ -32,4 +32,4 @@ NEEDS = {
     ("gossip_pga", "adaptive"): {"period": 1},
     ("gossip_pga", "warmup"): {"period": 1, "adaptive": True},
 }
-REFUSED = {"diloco": ["epochs", "keep_optimizer"], "cosgd": ["auxiliary"]}
+REFUSED = {"cosgd": ["auxiliary"]}

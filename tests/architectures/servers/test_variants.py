@@ -9,10 +9,10 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import diloco, fedavg, fednova, fedprox, qfedavg, scaffold
+from rolecall.architectures import diloco, etree, fedavg, fednova, fedprox, fedsgd, hfl, qfedavg, scaffold
 from rolecall.architectures.base import DataReporter, EpochsByData, PerClientSettings, PlannedTrainer
 from rolecall.core.errors import ConfigError
-from rolecall.learn import TorchModel
+from rolecall.learn import ClipNorm, FedAvgM, Median, Scale, TorchModel, Transform
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, own_loop, regression, shares, start
 
@@ -77,6 +77,23 @@ def test_local_steps_continue_the_batches_and_keep_the_weights(module: Any) -> N
     assert [history.last("trained", f"client{number}/trainer") for number in (1, 2, 3, 4)] == read
 
 
+def clip(change: serial.Vector, limit: float) -> serial.Vector:
+    return change * min(1, limit / np.linalg.norm(change))
+
+
+def attack_and_clip(number: int, change: serial.Vector) -> serial.Vector:
+    return clip(change * (-3 if number == 1 else 1), 0.6)
+
+
+ATTACK_AND_CLIP = [Scale([1], -3), ClipNorm(0.6)]
+
+
+@VARIANTS
+def test_transforms_change_the_update_and_not_what_a_variant_measures(module: Any) -> None:
+    history = run(build(module, local_steps=STEPS, transforms=ATTACK_AND_CLIP))
+    assert_final(history, run_serially(module, attack_and_clip))
+
+
 @pytest.mark.parametrize(
     ("module", "options", "message"),
     [
@@ -86,6 +103,8 @@ def test_local_steps_continue_the_batches_and_keep_the_weights(module: Any) -> N
         (fedprox, {"trainer": fedavg.Trainer}, "Trainer has no option mu"),
         (diloco, {"trainer": fedavg.Trainer}, "Trainer has no option local_steps of its own"),
         (fedprox, {"mu": 0.3, "trainer": rc.RoleSpec(fedprox.ProximalTrainer, {"mu": 0.2})}, "overrides it"),
+        (etree, {"relocate": True, "organize_every": 1, "rule": Median()}, "rule= would have no effect"),
+        (etree, {"relocate": True, "organize_every": 1, "transforms": [ClipNorm()]}, "`on_server` would have no"),
         (scaffold, {"coordinator": fedavg.Coordinator}, "Derive it from scaffold.ControlledCoordinator"),
         (diloco, {"keep_optimizer": True, "model": TorchModel(regression().module, train=own_loop)}, "keep_optimizer"),
     ],
@@ -123,4 +142,59 @@ def test_diloco_takes_epochs_and_keep_optimizer(epochs: int, keep: bool) -> None
         change = np.mean(models, 0) - params
         momentum = 0.9 * momentum + change
         params = params + 0.7 * (change + 0.9 * momentum)
+    assert_final(history, params)
+
+
+def test_fedsgd_combines_transformed_gradients_by_a_rule() -> None:
+    history = run(build(fedsgd, rule=Median(), transforms=ATTACK_AND_CLIP))
+    params = start()
+    for step in range(ROUNDS):
+        sent = [attack_and_clip(at, client.gradient(params, step)) for at, client in enumerate(make_clients(), 1)]
+        params = params - LR * np.median(sent, 0)
+    assert_final(history, params)
+
+
+class Shrink(Transform):
+    """Gives another result if a stage is applied twice, in another layer, or with another round."""
+
+    def on_server(self, change: rc.Tensors, context: Any) -> rc.Tensors:
+        return change * (0.9**context.round)
+
+    def on_result(self, change: rc.Tensors, context: Any) -> rc.Tensors:
+        return change * (0.8**context.round)
+
+
+@pytest.mark.parametrize("module", [hfl, etree], ids=["hfl", "etree"])
+@pytest.mark.parametrize(("fraction", "rule"), [(1.0, None), (0.75, None), (0.75, Median())])
+def test_a_tree_treats_clients_in_its_lowest_layer_and_the_result_at_its_top(
+    module: Any, fraction: float, rule: Any
+) -> None:
+    data, is_hfl = shares(8), module is hfl
+    shape = {"steps": 2} if is_hfl else {"steps": (2,), "local_steps": STEPS}
+    parts = {"rule": rule, "optimizer": FedAvgM(1.0, 0.5), "transforms": [*ATTACK_AND_CLIP, Shrink()]}
+    history = run(build(module, data, fraction=fraction, **shape, **parts))
+    clients = make_clients("device{}/trainer" if is_hfl else "node{}/leaf", data)
+
+    def train_head(head: str, first: int, params: serial.Vector, round: int) -> tuple[serial.Vector, int]:
+        for step in 2 * round - 1, 2 * round:
+            rng = np.random.default_rng(serial.seed_for(SEED, head, "select", step))
+            chosen = {first + at: clients[first + at - 1] for at in rng.choice(4, int(4 * fraction), replace=False)}
+            batches = range((step - 1) * STEPS, step * STEPS)
+            sent = [
+                attack_and_clip(
+                    at, each.gradient(params, step - 1) if is_hfl else each.descend(params, batches) - params
+                )
+                for at, each in chosen.items()
+            ]
+            weights = [1 if is_hfl else len(each.y) for each in chosen.values()]
+            combined = (np.median(sent, 0) if rule else np.average(sent, 0, weights)) * 0.9**step
+            params = params + (-LR * combined if is_hfl else combined)
+        return params, sum(weights)
+
+    heads = {"cell1/cell": 1, "cell2/cell": 5} if is_hfl else {"node1/cluster1": 1, "node5/cluster1": 5}
+    params, momentum = start(), 0.0
+    for round in range(1, ROUNDS + 1):
+        models, weights = zip(*(train_head(head, first, params, round) for head, first in heads.items()), strict=True)
+        momentum = 0.5 * momentum + (np.average(models, 0, weights) - params) * 0.8**round
+        params = params + momentum
     assert_final(history, params)

@@ -10,6 +10,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.host import is_lost
+from rolecall.architectures.base.rounds.selectors import round_half_up
 from rolecall.architectures.base.tolerance import Tolerant, answered, regroup
 
 __all__ = ("HeadReport", "TreeHead", "TreeKeeper", "derive_deadline")
@@ -18,6 +19,7 @@ Member = TypeVar("Member")
 
 GRACE_S: Final = 60.0
 """Added to a derived deadline, for transfers and aggregation, which the deadline of the clients says nothing about."""
+WITHOUT_PRIVACY: Final = dict.fromkeys(("secure", "privacy"), "a tree has no privacy analysis. Use fedavg")
 
 
 def derive_deadline(deadline_s: float | None = None, steps: Sequence[int] = ()) -> float | None:
@@ -69,6 +71,14 @@ class TreeHead(_TreeParent):
     def with_assigned(self, own: rc.Group[Member]) -> rc.Group[Member]:
         """Return the children to train with."""
         return own if self._assigned is None else regroup(own, self._list_assigned())
+
+    def _sample(self, children: rc.Group[Member], fraction: float, step: int) -> rc.Group[Member]:
+        """Return a random fraction of the children for a step, at least one."""
+        count = max(1, round_half_up(fraction * len(children)))
+        if count >= len(children):
+            return children
+        chosen = self.rng("select", step).choice(len(children), count, replace=False)
+        return children.only(children.ids[at] for at in sorted(chosen))
 
     def _list_assigned(self) -> list[rc.RoleId]:
         return [child for child in self._assigned or () if not is_lost(self, child)]
