@@ -1,0 +1,155 @@
+"""Transforms in the rounds of FedAvg, and keywords that a builder routes to the user's roles."""
+from __future__ import annotations
+
+import inspect
+
+import numpy as np
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import fedavg, fedbuff
+from rolecall.errors import ApplicationFailed, ConfigError
+from rolecall.learn import ClipNorm, FedAvgM, Scale, SignFlip, Transform, Update
+from tests.architectures.references import serial
+from tests.architectures.small import MODEL, SEED, nodes, shares, start
+
+
+def build(rounds=3, **options):
+    return fedavg.app(MODEL, shares(4), rounds=rounds, batch_size=4, seed=SEED, **options)
+
+
+def run(app, **options):
+    return rc.run_sync(app, engine="sim", **options)
+
+
+class Smooth(Transform):
+    """Keeps a moving average, and counts its calls, in one stage."""
+
+    stage: str
+
+    def list_stages(self):
+        return [self.stage]
+
+    def on_client(self, change, context):
+        context.state["calls"] = context.state.get("calls", 0) + 1
+        context.state["mean"] = 0.5 * context.state.get("mean", 0.0) + change
+        return context.state["mean"] * (context.round / context.state["calls"])
+
+    on_server = on_result = on_client
+
+
+def make_transforms():
+    smooth = [Smooth(stage) for stage in ("on_client", "on_server", "on_result")]
+    return [SignFlip([1]), Scale(["client3"], 4.0), *smooth, ClipNorm(0.2)]
+
+
+def compute_serially():
+    params, velocity, kept = start(), 0.0, {}
+
+    def smooth(key, change, round):
+        calls, mean = kept.get(key, (0, 0.0))
+        kept[key] = calls + 1, 0.5 * mean + change
+        return kept[key][1] * round / (calls + 1)
+
+    for round in 1, 2, 3:
+        changes, samples = [], []
+        for number, (node, factor) in enumerate(zip(nodes(4, lr=0.1).values(), [-1, 1, 4, 1], strict=True), 1):
+            change = node.fit(params, 1, serial.seed_for(SEED, f"client{number}/trainer", "fit", round)) - params
+            change = smooth("server", smooth(number, factor * change, round), round)
+            changes.append(change * min(1, 0.2 / np.linalg.norm(change)))
+            samples.append(len(node.y))
+        velocity = 0.5 * velocity + smooth("result", np.average(changes, axis=0, weights=samples), round)
+        params = params + velocity
+    return params
+
+
+class KeepsAll(fedavg.Coordinator):
+    async def merged(self, sent, params):
+        assert len(sent) == 4
+        return await super().merged(sent, params)
+
+
+@pytest.mark.parametrize("options", [{}, {"upload": "lossless"}, {"coordinator": KeepsAll}])
+def test_all_stages_equal_a_serial_loop_also_after_a_resume(options, tmp_path):
+    def build_with(rounds):
+        return build(rounds, transforms=make_transforms(), optimizer=FedAvgM(1.0, 0.5), **options)
+
+    np.testing.assert_allclose(run(build_with(3)).final.flat, compute_serially(), atol=1e-12)
+    run(build_with(2), checkpoints=tmp_path)
+    np.testing.assert_allclose(run(build_with(3), resume=tmp_path).final.flat, compute_serially(), atol=1e-12)
+
+
+@pytest.mark.integration
+def test_transforms_reach_other_processes():
+    app = build(transforms=make_transforms(), optimizer=FedAvgM(1.0, 0.5))
+    np.testing.assert_allclose(rc.run_sync(app, engine="processes").final.flat, compute_serially(), atol=1e-12)
+
+
+class OwnMean(fedavg.Aggregator):
+    async def merged(self, updates, params):
+        return rc.Tensors.mean([update.params for update in updates.values()])
+
+
+class OwnRound(fedavg.Coordinator):
+    async def round(self, round, params):
+        return await self.merged(dict(await self.ask(list(self.clients), round, params)), params)
+
+
+class Wrong(Transform):
+    def on_result(self, change, context):
+        return change.flat
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"aggregator": OwnMean, "transforms": [ClipNorm(on="result")]}, "OwnMean bypasses `on_result`"),
+        ({"coordinator": OwnRound, "transforms": [ClipNorm()]}, "OwnRound bypasses `on_server`"),
+        ({"transforms": [Wrong()]}, "Wrong.on_result returned a ndarray"),
+    ],
+)
+def test_a_transform_is_never_dropped(options, message):
+    with pytest.raises(ApplicationFailed, match=message):
+        run(build(**options))
+
+
+@pytest.mark.parametrize(
+    ("transforms", "message"),
+    [
+        (lambda: [ClipNorm], "ClipNorm is a class"),
+        (lambda: [len], "Give a list of instances"),
+        (lambda: [Transform()], "has no effect"),
+        (lambda: [SignFlip([5])], "there is no client 5. Give names from client1 to client4"),
+        (lambda: [SignFlip("client1")], "Give a list of names"),
+        (lambda: [ClipNorm(0)], "limit is 0"),
+    ],
+)
+def test_a_wrong_transform_is_refused_when_built(transforms, message):
+    with pytest.raises(ConfigError, match=message):
+        build(transforms=transforms())
+
+
+class Shifting(fedavg.Trainer):
+    shift: float = rc.option(1.0, "what it adds to each weight", minimum=0)
+
+    async def fitted(self, params, step, seed):
+        return Update(params + self.shift, 1)
+
+
+def test_an_option_of_a_users_role_is_a_keyword_and_a_parameter():
+    for options, overrides, shift in ({}, [], 1), ({"shift": 2.0}, [], 2), ({}, ["shift=3"], 3):
+        found = run(build(1, trainer=Shifting, **options), overrides=overrides).final.flat
+        np.testing.assert_allclose(found - start(), shift)
+    with pytest.raises(ConfigError, match="fedavg: shift is -1"):
+        build(trainer=Shifting, shift=-1)
+    with pytest.raises(TypeError, match="Did you mean 'shift'"):
+        build(trainer=Shifting, shfit=2)
+    with pytest.raises(ConfigError, match="RoleSpec of the trainer overrides it"):
+        build(trainer=rc.RoleSpec(Shifting, {"shift": 1.5}), shift=2)
+
+
+def test_a_builder_shows_its_keywords_and_defaults():
+    parameters = inspect.signature(fedbuff.app).parameters
+    assert (parameters["buffer_size"].default, parameters["rounds"].default) == (10, 30)
+    assert parameters["server_lr"].annotation is float
+    assert "buffer_size: K, the number of updates" in fedbuff.app.__doc__

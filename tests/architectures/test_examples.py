@@ -1,0 +1,76 @@
+"""The examples with clients of different widths and with vertical learning equal plain loops."""
+from __future__ import annotations
+
+import importlib
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures import fedavg
+from rolecall.core.randomness import generator
+from rolecall.errors import ApplicationFailed, ConfigError
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+
+
+def load(name, monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLES / name)
+    return importlib.import_module(name)
+
+
+def test_each_weight_is_the_mean_over_the_clients_that_have_it(monkeypatch):
+    example = load("heterofl", monkeypatch)
+    history = rc.run_sync(example.build(rounds=1), engine="sim")
+    start = example.make_model(seed=learn.seed_for(1, "element", "model")).parameters()
+    rows, samples = [], []
+    for index, width in enumerate([16] * 3 + [32] * 3 + [64] * 3):
+        data = learn.shard("digits", "iid", index, 9, learn.seed_for(1, "element", "data"))
+        part = {"1.weight": start["1.weight"][:width], "1.bias": start["1.bias"][:width]}
+        part |= {"3.weight": start["3.weight"][:, :width], "3.bias": start["3.bias"]}
+        seed = learn.seed_for(1, f"client{index + 1}/trainer", "fit", 1)
+        rows.append(
+            example.make_model(width).fit(rc.Tensors(part), data, epochs=2, lr=0.2, seed=seed).params["1.weight"]
+        )
+        samples.append(len(data))
+    for row, first in (0, 0), (20, 3), (63, 6):
+        expected = np.average([each[row] for each in rows[first:]], axis=0, weights=samples[first:])
+        np.testing.assert_allclose(history.final["1.weight"][row], expected, atol=1e-6)
+    assert history.last("failures") == 0
+
+
+def test_other_shapes_must_be_declared_and_exclude_what_subtracts_the_model(monkeypatch):
+    example = load("heterofl", monkeypatch)
+    with pytest.raises(ApplicationFailed, match="cannot be averaged"):
+        rc.run_sync(rc.replace(example.build(rounds=1), "server/aggregator", fedavg.Aggregator), engine="sim")
+    others = {"upload": "half", "secure": "secagg", "privacy": "local", "transforms": [learn.ClipNorm()]}
+    for word, value in others.items():
+        with pytest.raises(ConfigError, match=f"{word}: CornerAggregator takes updates of other shapes"):
+            fedavg.app(learn.MLP, "digits", aggregator=example.CornerAggregator, **{word: value})
+
+
+def test_vertical_learning_equals_one_network_on_all_columns(monkeypatch):
+    example = load("vertical", monkeypatch)
+    history = rc.run_sync(example.build(rounds=2), engine="sim", verify_messages=True)
+    layers = [example.make_layer(16, 16, generator(1, f"party{n}/party", "weights", 0)) for n in range(1, 5)]
+    head = example.make_layer(64, 10, generator(1, "server/labels", "weights", 0))
+    optimizer = torch.optim.SGD(nn.ModuleList([*layers, head]).parameters(), lr=0.3)
+
+    def score(data, rows):
+        x = torch.tensor(learn.as_float(data.x[rows])).flatten(1)
+        return head(torch.cat([layer(part).relu() for layer, part in zip(layers, x.chunk(4, 1), strict=True)], 1))
+
+    train, test = learn.load("digits", "train"), learn.load("digits", "test")
+    for round in 1, 2:
+        order = generator(1, "server/labels", "order", round).permutation(len(train))
+        for rows in np.split(order, range(64, len(order), 64)):
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(score(train, rows), torch.tensor(train.y[rows])).backward()
+            optimizer.step()
+    expected = (score(test, slice(None)).argmax(1).numpy() == test.y).mean()
+    assert history.last("accuracy") == pytest.approx(expected)
+    assert expected > 0.5
