@@ -10,10 +10,9 @@ from __future__ import annotations
 from typing import ClassVar, Unpack
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import ServerSettings
+from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.pdp import ProactiveServer, build
-from rolecall.learn import DEFAULT_BATCH_SIZE
+from rolecall.architectures.pdp import PDP, ProactiveServer
 
 __all__ = ("AsynchronousProactiveServer", "app")
 
@@ -24,15 +23,14 @@ class AsynchronousProactiveServer(ProactiveServer):
     workers_keep_training: ClassVar[bool] = True
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    samples: int = 256,
-    period_s: float | None = None,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    shards: int = 1,
-    **common: Unpack[ServerSettings],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data; options as for `pdp.app`."""
-    return build("apdp", AsynchronousProactiveServer, model, data, samples, period_s, batch_size, shards, common)
+APDP = PDP.variant(
+    "apdp",
+    coordinator=AsynchronousProactiveServer,
+    refuses={"fraction": "its workers never stop training, so none can sit out a step. Use pdp"},
+)
+
+
+@APDP.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.APDP]) -> rc.App:
+    """Build an application from a model and data, as `pdp.app` does."""
+    return APDP.build(model, data, given)

@@ -16,14 +16,12 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import ServerSettings
-from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.servers import parameter_server_app
+from rolecall.architectures.base.families.servers import GRADIENT_SERVERS
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.worker import Job, Push
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
 __all__ = ("ElasticServer", "app", "zipline")
 
@@ -60,22 +58,15 @@ class BarrierPlan(msgspec.Struct):
     stops: dict[rc.RoleId, int] = {}
 
 
-class ElasticServer(GradientServer):
+class ElasticServer(GradientServer, takes="rounds lookahead lr quorum deadline_s"):
     """Plans each barrier with `zipline`, and logs the plan as the metrics `planned` (a worker) and `jobs`."""
 
     plan = rc.State(BarrierPlan)
 
-    def __init__(
-        self,
-        rounds: int,
-        lookahead: int = 15,
-        lr: LearningRate = 0.1,
-        quorum: int | float = 0.5,
-        deadline_s: float | None = None,
-    ) -> None:
-        super().__init__(rounds, lr, quorum, deadline_s)
-        check_count(type(self).__name__, 1, lookahead=lookahead)
-        self.lookahead = lookahead
+    lookahead: int = rc.option(15, "the most jobs that a worker runs between two barriers; 1 gives `ps`", minimum=1)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._started_s: dict[rc.RoleId, float] = {}
 
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
@@ -105,28 +96,14 @@ class ElasticServer(GradientServer):
             self.log(round=self.state.round + 1, planned=worker, jobs=count)
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    lookahead: int = 15,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    shards: int = 1,
-    **common: Unpack[ServerSettings],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data; options as for `ps.app`.
+EBSP = GRADIENT_SERVERS.variant(
+    "ebsp",
+    coordinator=ElasticServer,
+    refuses={"fraction": "it places each barrier by the finish times of all workers, so none can sit out. Use ssp"},
+)
 
-    `lookahead` is the maximum number of jobs that a worker runs between two barriers; 1 gives `ps`.
-    """
-    check_count("ebsp", 1, lookahead=lookahead)
-    return parameter_server_app(
-        "ebsp",
-        ElasticServer,
-        model,
-        data,
-        common,
-        server_options={"lookahead": lookahead},
-        pushes="gradient",
-        batch_size=batch_size,
-        shards=shards,
-    )
+
+@EBSP.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.EBSP]) -> rc.App:
+    """Build an application from a model and data, as `ps.app` does."""
+    return EBSP.build(model, data, given)

@@ -7,8 +7,8 @@ number of versions by which the server's model has advanced since the client rec
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Unpack, get_args
+from collections.abc import Sequence
+from typing import ClassVar, Unpack, get_args
 
 import rolecall as rc
 from rolecall import learn
@@ -17,15 +17,18 @@ from rolecall.architectures.base.building.ranges import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import SERVERS
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.server.worker import Push
+from rolecall.architectures.base.server.combining import MergingServer
+from rolecall.architectures.base.server.worker import Push, Pushed
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import DISCOUNT_A, DISCOUNT_B, Discount
 
 __all__ = ("DiscountingServer", "FedAsyncServer", "app")
 
+DISCOUNTING_OPTIONS = "rounds quorum deadline_s discount discount_a discount_b max_staleness concurrency"
 
-class DiscountingServer(ParameterServer):
+
+class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
     """Base class of servers that keep up to `concurrency` clients training, and discount stale updates."""
 
     discount: str = rc.option(
@@ -38,6 +41,11 @@ class DiscountingServer(ParameterServer):
         None, "how many randomly chosen clients train at a time; all by default", minimum=1
     )
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.concurrency is not None and self.fraction != 1:
+            raise ConfigError(type(self).__name__, "concurrency= overrides fraction=", hint="Give only one of them")
+
     async def _prepare(self) -> None:
         await super()._prepare()
         if self.discount_b != DISCOUNT_B and self.discount != "hinge":
@@ -49,15 +57,8 @@ class DiscountingServer(ParameterServer):
             reason = f"there are only {len(self.trainers)} clients"
             warn_of_no_effect(self, f"concurrency={self.concurrency}", reason, "Lower it, or add clients")
 
-    def candidates(self) -> Iterator[rc.RoleId]:
-        if self.concurrency is None:
-            yield from super().candidates()
-            return
-        clients = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
-        for index in self.rng(f"select {self.jobs_done}", self.state.round).permutation(len(clients)):
-            if len(self.clocks.busy) >= self.concurrency:
-                return
-            yield clients[index]
+    def _limit_busy_workers(self) -> int | None:
+        return self.concurrency or super()._limit_busy_workers()
 
     def weigh(self, worker: rc.RoleId, staleness: int) -> float:
         """Return the discount of an update; 0 for one that is too stale, which is logged as the metric `dropped`."""
@@ -67,8 +68,10 @@ class DiscountingServer(ParameterServer):
         return learn.discount(staleness, self.discount, a=self.discount_a, b=self.discount_b)
 
 
-class FedAsyncServer(DiscountingServer):
+class FedAsyncServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} mixing halve_at fraction"):
     """Merges each model as it arrives, with the weight `mixing`, which is halved at each version in `halve_at`."""
+
+    receives: ClassVar[Pushed | None] = "model"
 
     mixing: float = rc.option(0.6, "the weight of a model that is not stale, the paper's alpha", above=0, maximum=1)
     halve_at: Sequence[int] = rc.option((), "the model versions at which that weight is halved", minimum=1)
@@ -83,8 +86,8 @@ class FedAsyncServer(DiscountingServer):
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
         halvings = sum(self.version >= version for version in self.halve_at)
         if weight := self.mixing * 0.5**halvings * self.weigh(worker, staleness):
-            models = [self.params, update.values]
-            self.set_model(await merging(self, self.params, Tensors.mean, models, [1 - weight, weight]))
+            mixed = await merging(self, self.params, Tensors.mean, [self.params, update.values], [1 - weight, weight])
+            self.progress.optimizer = await self._move_to(mixed, update.samples, self.progress.optimizer)
 
 
 FEDASYNC = SERVERS.variant(
@@ -92,7 +95,7 @@ FEDASYNC = SERVERS.variant(
     coordinator=FedAsyncServer,
     defaults={"rounds": 30, "mu": 0.005},
     fixed={"pushes": "model"},
-    refuses={"fraction": "clients are not selected for a round. Give concurrency=, the number that train at a time"},
+    on_request=["fraction"],
 )
 
 

@@ -10,26 +10,26 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Unpack
+from typing import ClassVar, Unpack
 
 import anyio
 import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import ServerSettings
-from rolecall.architectures.base.building.parameters import check_ranges
-from rolecall.architectures.base.building.ranges import check_at_least
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building import options
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.servers import choose_job_length, parameter_server_app
+from rolecall.architectures.base.families.servers import SERVERS
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.rounds.selectors import round_half_up
-from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.server.worker import Job, Push
+from rolecall.architectures.base.server.combining import MergingServer
+from rolecall.architectures.base.server.worker import Job, Push, Pushed
 from rolecall.core.ids import natural_key
+from rolecall.core.options import with_default
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE
+from rolecall.learn import Rule, Update
+from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("FedATServer", "Tier", "app")
 
@@ -53,10 +53,10 @@ class TierState(msgspec.Struct):
 class _TierRound:
     waiting: set[rc.RoleId]
     mean: RunningMean = field(default_factory=RunningMean)
-    received: int = 0
+    updates: dict[rc.RoleId, Update] = field(default_factory=dict[rc.RoleId, Update])  # only a rule needs their models
 
 
-class FedATServer(ParameterServer):
+class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"):
     """Times one job of each client, forms the tiers, and then runs the rounds of all tiers concurrently.
 
     The timed jobs are discarded on both sides. A client that joins later is timed too, and enters the fastest tier that
@@ -64,21 +64,12 @@ class FedATServer(ParameterServer):
     Each client's tier (from 1) is logged as `tier` with `client` and `latency_s`, each tier's round as `merged_tier`.
     """
 
+    rule: Rule | None = rc.element(optional=True)
     tiering = rc.State(TierState)
+    receives: ClassVar[Pushed | None] = "model"
 
-    def __init__(
-        self,
-        rounds: int,
-        quorum: int | float = 0.5,
-        deadline_s: float | None = None,
-        tiers: int = 5,
-        fraction: float = 1.0,
-    ) -> None:
-        super().__init__(rounds, quorum, deadline_s)
-        check_ranges(self, fraction=fraction)
-        check_at_least(type(self).__name__, 1, tiers=tiers)
-        self.tiers = tiers
-        self.fraction = fraction
+    tiers: int = rc.option(5, "M, the number of tiers; with fewer clients, each is a tier", minimum=1)
+    fraction: float = with_default(options.FRACTION, 1.0, "the fraction of a tier's clients that train in its rounds")
 
     @rc.task(resumable=True)
     async def run(self) -> None:
@@ -93,7 +84,7 @@ class FedATServer(ParameterServer):
             yield client
         for number, tier in enumerate(self.tiering.tiers):
             if number not in self._open and (active := [client for client in tier.members if client in self.clocks]):
-                count = max(1, round_half_up(self.fraction * len(active)))
+                count = self._count_selected(len(active))
                 drawn = self.rng(f"tier {number + 1}", tier.updates).choice(len(active), count, replace=False)
                 selected = [active[int(index)] for index in sorted(drawn)]
                 self._open[number] = _TierRound(set(selected))
@@ -107,9 +98,12 @@ class FedATServer(ParameterServer):
             self._record_latency(worker, anyio.current_time() - self._timed_since_s.pop(worker))
             return
         current = next(current for current in self._open.values() if worker in current.waiting)
-        await merging(self, self.params, current.mean.add, update.values, update.samples)
+        if self.rule is None:
+            await merging(self, self.params, current.mean.add, update.values, update.samples)
+        current.updates[worker] = Update(
+            NO_TENSORS if self.rule is None else update.values, update.samples, update.loss
+        )
         current.waiting.remove(worker)
-        current.received += 1
 
     def on_exclude(self, worker: rc.RoleId) -> None:
         self._timed_since_s.pop(worker, None)
@@ -122,16 +116,23 @@ class FedATServer(ParameterServer):
             if self.tiering.latencies_s and not self._timed_since_s:
                 self._form_tiers()
         for number in [number for number, current in self._open.items() if not current.waiting]:
-            if (ended := self._open.pop(number)).received:
-                await self._merge_tier(number, ended.mean)
+            if (ended := self._open.pop(number)).updates:
+                await self._merge_tier(number, ended)
 
-    async def _merge_tier(self, number: int, mean: RunningMean) -> None:
-        tier = self.tiering.tiers[number]
-        tier.model = await merging(self, self.params, mean.result)
+    async def _merge_tier(self, number: int, ended: _TierRound) -> None:
+        tier, updates = self.tiering.tiers[number], [ended.updates[who] for who in sorted(ended.updates)]
+        if self.rule is None:
+            tier.model = await merging(self, self.params, ended.mean.result)
+        elif model := await self._apply_rule(self.rule, updates, self._count_selected(len(tier.members))):
+            tier.model = model
+        else:
+            return
         tier.updates += 1
         active = [each for each in self.tiering.tiers if each is tier or self._is_active(each)]
         weights = [each.updates for each in reversed(active)]
-        self.set_model(await merging(self, self.params, Tensors.mean, [each.model for each in active], weights))
+        combined = await merging(self, self.params, Tensors.mean, [each.model for each in active], weights)
+        samples = sum(update.samples for update in updates)
+        self.progress.optimizer = await self._move_to(combined, samples, self.progress.optimizer)
         self.log(round=self.state.round + 1, merged_tier=number + 1)
 
     def _count_model_updates(self, round: int) -> int:
@@ -167,42 +168,19 @@ class FedATServer(ParameterServer):
         self.log(client=client, tier=number + 1, latency_s=self.tiering.latencies_s[client])
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    tiers: int = 5,
-    fraction: float = 1.0,
-    mu: float = 0.4,
-    epochs: int = 1,
-    local_steps: int | None = None,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    keep_optimizer: bool = False,
-    **common: Unpack[ServerSettings],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data. A round is as many updates as there are clients.
+FEDAT = SERVERS.variant(
+    "fedat",
+    coordinator=FedATServer,
+    defaults={"rounds": 30, "mu": 0.4, "upload": "polyline(4)", "download": "polyline(4)"},
+    fixed={"pushes": "model"},
+    refuses={"rule": None},
+)
 
-    Args:
-        model, data, epochs, batch_size, keep_optimizer: as for `fedavg.app`.
-        local_steps: the number of batches in a client's job, instead of `epochs`.
-        tiers: M, the number of tiers; with fewer clients, each is a tier.
-        fraction: the fraction of a tier's clients that train in each of its rounds.
-        mu: the weight of the proximal term in the clients' loss, the paper's lambda.
-        common: as for `fedavg.app`. `upload` and `download` are `Polyline(4)` unless they are given; None sends exact
-            values.
+
+@FEDAT.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.FedAT]) -> rc.App:
+    """Build an application from a model and data, as `fedavg.app` does. A round is as many updates as clients.
+
+    `mu` is the paper's lambda. With `upload=None` and `download=None`, exact values are sent.
     """
-    check_at_least("fedat", 1, tiers=tiers)
-    common.setdefault("upload", "polyline(4)")
-    common.setdefault("download", "polyline(4)")
-    return parameter_server_app(
-        "fedat",
-        FedATServer,
-        model,
-        data,
-        common,
-        server_options={"tiers": tiers, "fraction": fraction},
-        worker_options={"mu": mu, **choose_job_length("fedat", epochs, local_steps), "keep_optimizer": keep_optimizer},
-        pushes="model",
-        batch_size=batch_size,
-        defaults={"rounds": 30},
-    )
+    return FEDAT.build(model, data, given)

@@ -7,7 +7,7 @@ buffer. It never divides by the sum of the discounts, which would undo them.
 
 from __future__ import annotations
 
-from typing import Unpack
+from typing import ClassVar, Unpack
 
 import msgspec
 import numpy as np
@@ -15,13 +15,13 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.rounds import Aggregation
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.clocks import Clocks
-from rolecall.architectures.base.server.worker import Push
-from rolecall.architectures.fedasync import FEDASYNC, DiscountingServer
+from rolecall.architectures.base.server.worker import Push, Pushed
+from rolecall.architectures.fedasync import DISCOUNTING_OPTIONS, FEDASYNC, DiscountingServer
 from rolecall.core.tensors import Tensors
-from rolecall.learn import OptimizerState, ServerOptimizer
+from rolecall.learn import OptimizerState, Rule, Update
+from rolecall.learn.merging import count_needed_updates
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("FedBuffServer", "app")
@@ -35,19 +35,22 @@ class UpdateBuffer(msgspec.Struct, frozen=True):
         total: the sum of their discounted changes, as one vector of at least single precision.
         statistics: the mean of their running statistics.
         optimizer: the state of the server optimizer.
+        updates: their sample counts and losses. With a rule, each also has the model plus its discounted change.
     """
 
     senders: tuple[rc.RoleId, ...] = ()
     total: Tensors = NO_TENSORS
     statistics: Tensors = NO_TENSORS
     optimizer: OptimizerState = OptimizerState()
+    updates: tuple[Update, ...] = ()
 
 
-class FedBuffServer(DiscountingServer):
+class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size server_lr distinct fraction"):
     """Takes a step whenever `buffer_size` updates have arrived, and a final one with any remaining updates."""
 
-    optimizer: ServerOptimizer | None = rc.element(optional=True)
+    rule: Rule | None = rc.element(optional=True)
     buffer = rc.State(UpdateBuffer)
+    receives: ClassVar[Pushed | None] = "change"
 
     buffer_size: int = rc.option(10, "K, the number of updates in one step of the server", minimum=1)
     server_lr: float = rc.option(1.0, "the learning rate of that step", above=0)
@@ -64,7 +67,7 @@ class FedBuffServer(DiscountingServer):
 
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
         if weight := self.weigh(worker, staleness):
-            self.buffer = await merging(self, self.params, _add, self.buffer, worker, update, weight)
+            self.buffer = await merging(self, self.params, self._add, self.buffer, worker, update, weight)
 
     async def after_job(self) -> None:
         is_stuck = self.distinct and not any(self.may_start(worker, self.clocks) for worker in self.clocks)
@@ -80,36 +83,49 @@ class FedBuffServer(DiscountingServer):
 
     async def flush(self) -> None:
         """Take a step with the updates in the buffer, and empty it."""
-        params, state = await merging(self, self.params, self._step, self.params, self.buffer)
-        self.set_model(params)
-        self.buffer = UpdateBuffer(optimizer=state)
+        buffer, params, count = self.buffer, self.params, len(self.buffer.senders)
+        self.buffer = UpdateBuffer(optimizer=buffer.optimizer)
+        size = min(self.buffer_size, len({*self.clocks, *buffer.senders})) if self.distinct else self.buffer_size
+        total, statistics = buffer.total, buffer.statistics
+        if self.rule is not None:
+            expected = min(self.buffer_size, len(self.progress.clocks)) if self.distinct else size
+            if count < size and count < count_needed_updates(self.rule) <= expected:
+                self.logger.warning("the last %d updates are too few for the rule, and are not applied.", count)
+                return
+            combined = await self._apply_rule(self.rule, buffer.updates, count if count < size else expected)
+            if combined is None:
+                return
+            total = (combined.only("trained") - params.only("trained")) * count
+            statistics = combined.only("statistics", "counter")
+        moved = await merging(self, params, _step, params, total, statistics, self.server_lr / size)
+        samples = sum(update.samples for update in buffer.updates)
+        self.buffer = UpdateBuffer(optimizer=await self._move_to(moved, samples, buffer.optimizer))
 
-    def _step(self, params: Tensors, buffer: UpdateBuffer) -> tuple[Tensors, OptimizerState]:
-        trained, state = params.only("trained"), buffer.optimizer
-        capacity = len({*self.clocks, *buffer.senders}) if self.distinct else self.buffer_size
-        moved = trained.like(trained.flat + buffer.total.flat * (self.server_lr / min(self.buffer_size, capacity)))
-        if self.optimizer is not None:
-            moved, state = self.optimizer.step(trained, moved, state)
-        return params.replace(moved).replace(buffer.statistics), state
+    def _add(self, buffer: UpdateBuffer, sender: rc.RoleId, update: Push, weight: float) -> UpdateBuffer:
+        change, statistics, senders = update.values.only("trained"), update.buffers, (*buffer.senders, sender)
+        if self.rule is not None:
+            model = self.params.replace(self.params.only("trained") + change * weight).replace(statistics)
+            updates = (*buffer.updates, Update(model, update.samples, update.loss))
+            return UpdateBuffer(senders, optimizer=buffer.optimizer, updates=updates)
+        total = change.flat.astype(np.result_type(change.flat, np.float32), copy=False) * weight
+        if buffer.senders:
+            total += buffer.total.flat
+            statistics = Tensors.mean([buffer.statistics, statistics], [len(buffer.senders), 1])
+        updates = (*buffer.updates, Update(NO_TENSORS, update.samples, update.loss))
+        return UpdateBuffer(senders, Tensors({"total": total}), statistics, buffer.optimizer, updates)
 
 
-def _add(buffer: UpdateBuffer, sender: rc.RoleId, update: Push, weight: float) -> UpdateBuffer:
-    change = update.values.only("trained").flat
-    total = change.astype(np.result_type(change, np.float32), copy=False) * weight
-    statistics = update.buffers
-    if buffer.senders:
-        total += buffer.total.flat
-        statistics = Tensors.mean([buffer.statistics, statistics], [len(buffer.senders), 1])
-    return UpdateBuffer((*buffer.senders, sender), Tensors({"total": total}), statistics, buffer.optimizer)
+def _step(params: Tensors, total: Tensors, statistics: Tensors, factor: float) -> Tensors:
+    trained = params.only("trained")
+    return params.replace(trained.like(trained.flat + total.flat * factor)).replace(statistics)
 
 
 FEDBUFF = FEDASYNC.variant(
     "fedbuff",
     coordinator=FedBuffServer,
-    settings=[Aggregation],
     defaults={"mu": 0.0},
     fixed={"pushes": "change"},
-    refuses={"rule": "its buffer keeps only the sum of the updates. Use fedavg"},
+    refuses={"rule": None},
     on_request=["mu"],
 )
 

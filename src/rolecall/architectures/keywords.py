@@ -8,11 +8,13 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rolecall.app.hardware import Devices, Networks
-    from rolecall.architectures.base.families.elements import AnyRole, AnyTest
+    from rolecall.architectures.base.families.elements import AnyDataset, AnyRole, AnyTest
     from rolecall.architectures.base.peers.changing_graphs import AnyTopology
     from rolecall.architectures.base.peers.sharing import AnySharing
     from rolecall.architectures.base.privacy.building import AnyPrivacy, AnySecure
     from rolecall.architectures.base.rounds.compression import AnyCodec
+    from rolecall.architectures.hermes.allocation import Allocator
+    from rolecall.architectures.hermes.gate import PushGate
     from rolecall.learn import EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
     from rolecall.learn.objectives import Objective
     from rolecall.learn.transforms import Transform
@@ -20,8 +22,8 @@ if TYPE_CHECKING:
 
 class Common(TypedDict, total=False):
     rounds: int
-    deadline_s: float | None
     lr: LearningRate
+    deadline_s: float | None
     objective: Objective | Sequence[Objective] | None
     transforms: Sequence[Transform]
     clients: int | None
@@ -62,16 +64,7 @@ class Rounds(Common, total=False):
 
 class Servers(Common, total=False):
     quorum: int | float
-    discount: str
-    discount_a: float
-    discount_b: int
-    max_staleness: int | None
-    concurrency: int | None
-    epochs: int
-    local_steps: int | None
     batch_size: int
-    mu: float
-    keep_optimizer: bool
     coordinator: AnyRole | None
     min_clients: int | float | None
     min_clients_wait_s: float
@@ -79,7 +72,32 @@ class Servers(Common, total=False):
     download: AnyCodec | None
 
 
+class ASP(Servers, total=False):
+    fraction: float
+    shards: int
+
+
+class EBSP(Servers, total=False):
+    lookahead: int
+    shards: int
+
+
 DPSGD = Peers
+
+
+class PS(ASP, total=False):
+    rule: Rule | None
+
+
+class SSP(ASP, total=False):
+    staleness: int
+
+
+class APDP(Servers, total=False):
+    samples: int
+    period_s: float | None
+    rule: Rule | None
+    shards: int
 
 
 class FedSGD(Rounds, total=False):
@@ -88,10 +106,25 @@ class FedSGD(Rounds, total=False):
     rule: Rule | None
 
 
+class PDP(APDP, total=False):
+    fraction: float
+
+
 class HFL(FedSGD, total=False):
     steps: int
     optimizer: ServerOptimizer | None
     cells: int
+
+
+class FedAT(Servers, total=False):
+    tiers: int
+    fraction: float
+    epochs: int
+    local_steps: int | None
+    mu: float
+    keep_optimizer: bool
+    rule: Rule | None
+    optimizer: ServerOptimizer | None
 
 
 class FedNova(Rounds, total=False):
@@ -122,13 +155,22 @@ class FedAvg(FedNova, total=False):
     privacy: AnyPrivacy
 
 
-class FedAsync(Servers, total=False):
-    mixing: float
-    halve_at: Sequence[int]
-
-
 class FedProx(FedAvg, total=False):
     mu: float
+
+
+class Hermes(Servers, total=False):
+    loss_weights: bool
+    allocation: Allocator | bool
+    fraction: float
+    epochs: int
+    keep_optimizer: bool
+    shard_size: int | None
+    gate: PushGate | bool
+    prefetch: bool
+    validation: float | AnyDataset
+    optimizer: ServerOptimizer | None
+    data_server: bool | None
 
 
 class DiLoCo(FedAvg, total=False):
@@ -150,8 +192,35 @@ class ETree(Rounds, total=False):
     nodes: int | None
 
 
+class FedAsync(Servers, total=False):
+    discount: str
+    discount_a: float
+    discount_b: int
+    max_staleness: int | None
+    concurrency: int | None
+    mixing: float
+    halve_at: Sequence[int]
+    fraction: float
+    epochs: int
+    local_steps: int | None
+    mu: float
+    keep_optimizer: bool
+    optimizer: ServerOptimizer | None
+
+
 class FedBuff(Servers, total=False):
+    discount: str
+    discount_a: float
+    discount_b: int
+    max_staleness: int | None
+    concurrency: int | None
     buffer_size: int
     server_lr: float
     distinct: bool
+    fraction: float
+    epochs: int
+    local_steps: int | None
+    mu: float
+    keep_optimizer: bool
+    rule: Rule | None
     optimizer: ServerOptimizer | None

@@ -17,22 +17,23 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import ServerSettings
-from rolecall.architectures.base.building.parameters import check_ranges
-from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.servers import parameter_server_app
+from rolecall.architectures.base.families.servers import GRADIENT_SERVERS
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.clocks import Clocks
-from rolecall.architectures.base.server.gradients import GradientMean, GradientServer
+from rolecall.architectures.base.server.gradients import BarrierServer, GradientMean
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
 from rolecall.architectures.base.training.trainers import TrainingReport, Worker
+from rolecall.core.options import option
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update
+from rolecall.learn import Update
 from rolecall.learn.metrics import mean_metrics
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("AccumulatingWorker", "ProactiveServer", "app")
+
+_SAMPLES = option(256, "the server asks for the gradients once the workers have read this many in total", minimum=1)
 
 
 class BatchCounter(msgspec.Struct):
@@ -41,7 +42,7 @@ class BatchCounter(msgspec.Struct):
     batches: int = 0
 
 
-class AccumulatingWorker(PushWorker):
+class AccumulatingWorker(PushWorker, takes="samples batch_size lr"):
     """Accumulates gradients until the server asks for them, or until it alone has processed `samples` samples.
 
     It logs each push with the metrics `first_batch`, `batches`, and `stale_batches` (computed on the previous model).
@@ -49,9 +50,10 @@ class AccumulatingWorker(PushWorker):
 
     counter = rc.State(BatchCounter)
 
-    def __init__(self, samples: int = 256, batch_size: int = DEFAULT_BATCH_SIZE, lr: LearningRate = 0.1) -> None:
-        super().__init__(batch_size=batch_size, lr=lr)
-        self.samples = samples
+    samples: int = _SAMPLES
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._turn = anyio.Lock()
         self._round = 0  # of the latest job
         self._requested = 0
@@ -110,25 +112,17 @@ class AccumulatingWorker(PushWorker):
         self._batches: list[Update] = []
 
 
-class ProactiveServer(GradientServer):
+class ProactiveServer(BarrierServer, takes="rounds samples period_s lr quorum deadline_s fraction"):
     """Asks all workers for their gradients once they have processed `samples` samples in total, or after `period_s`."""
 
     accumulators: rc.Group[AccumulatingWorker] = rc.many("trainers")
     workers_keep_training: ClassVar[bool] = False
 
-    def __init__(
-        self,
-        rounds: int,
-        samples: int = 256,
-        period_s: float | None = None,
-        lr: LearningRate = 0.1,
-        quorum: int | float = 0.5,
-        deadline_s: float | None = None,
-    ) -> None:
-        super().__init__(rounds, lr, quorum, deadline_s)
-        check_ranges(self, samples=samples, period_s=period_s)
-        self.samples = samples
-        self.period_s = period_s
+    samples: int = _SAMPLES
+    period_s: float | None = option(None, "the longest time before it asks", minimum=0)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._reported = Counter[int]()  # samples by round
         self._has_enough = anyio.Event()
 
@@ -161,49 +155,13 @@ class ProactiveServer(GradientServer):
         await asked.call(AccumulatingWorker.request_push, round, keep_training)
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    samples: int = 256,
-    period_s: float | None = None,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    shards: int = 1,
-    **common: Unpack[ServerSettings],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data; options as for `ps.app`. A round is one update.
+PDP = GRADIENT_SERVERS.variant("pdp", coordinator=ProactiveServer, trainer=AccumulatingWorker, refuses={"rule": None})
 
-    Args:
-        samples: the server asks for the gradients when the workers have reported this many samples in total. On
-            simulated nodes without `devices`, batches take no time, and every worker reads this many.
-        period_s: the maximum time in seconds before it asks.
+
+@PDP.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.PDP]) -> rc.App:
+    """Build an application from a model and data, as `ps.app` does. A round is one update.
+
+    On simulated nodes without `devices`, batches take no time, and every worker reads `samples` samples.
     """
-    return build("pdp", ProactiveServer, model, data, samples, period_s, batch_size, shards, common)
-
-
-def build(
-    name: str,
-    server: type[ProactiveServer],
-    model: AnyModel,
-    data: AnyData,
-    samples: int,
-    period_s: float | None,
-    batch_size: int,
-    shards: int,
-    common: ServerSettings,
-) -> rc.App:
-    """Build the application of PDP or APDP."""
-    check_count(name, 1, samples=samples)
-    return parameter_server_app(
-        name,
-        server,
-        model,
-        data,
-        common,
-        server_options={"samples": samples, "period_s": period_s},
-        worker=AccumulatingWorker,
-        worker_options={"samples": samples},
-        pushes="gradient",
-        batch_size=batch_size,
-        shards=shards,
-    )
+    return PDP.build(model, data, given)

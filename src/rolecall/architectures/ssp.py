@@ -9,58 +9,31 @@ from __future__ import annotations
 from typing import Unpack
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import ServerSettings
-from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.servers import parameter_server_app
+from rolecall.architectures.base.families.servers import GRADIENT_SERVERS
 from rolecall.architectures.base.server.clocks import Clocks
-from rolecall.architectures.base.server.gradients import GradientServer
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
+from rolecall.architectures.base.server.gradients import BarrierServer
 
 __all__ = ("StaleSynchronousServer", "app")
 
 
-class StaleSynchronousServer(GradientServer):
+class StaleSynchronousServer(BarrierServer, takes="rounds staleness lr quorum deadline_s fraction"):
     """Lets a worker start while it is at most `staleness` jobs ahead of the slowest; 0 is a barrier at every step."""
 
-    def __init__(
-        self,
-        rounds: int,
-        staleness: int = 0,
-        lr: LearningRate = 0.1,
-        quorum: int | float = 0.5,
-        deadline_s: float | None = None,
-    ) -> None:
-        super().__init__(rounds, lr, quorum, deadline_s)
-        check_count(type(self).__name__, 0, staleness=staleness)
-        self.staleness = staleness
+    staleness: int = rc.option(0, "how many steps a worker may be ahead of the slowest; 0 gives `ps`", minimum=0)
 
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
-        return clocks[worker] - clocks.slowest <= self.staleness
+        return self.jobs_done == 0 if self._selects_for_steps() else clocks[worker] - clocks.slowest <= self.staleness
+
+    def _has_barrier(self) -> bool:
+        return self.staleness == 0
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    staleness: int = 3,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    shards: int = 1,
-    **common: Unpack[ServerSettings],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data; options as for `ps.app`.
+SSP = GRADIENT_SERVERS.variant("ssp", coordinator=StaleSynchronousServer, defaults={"staleness": 3})
 
-    `staleness` is how many steps a worker may be ahead of the slowest when it starts the next; 0 gives `ps`.
-    """
-    check_count("ssp", 0, staleness=staleness)
-    return parameter_server_app(
-        "ssp",
-        StaleSynchronousServer,
-        model,
-        data,
-        common,
-        server_options={"staleness": staleness},
-        pushes="gradient",
-        batch_size=batch_size,
-        shards=shards,
-    )
+
+@SSP.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.SSP]) -> rc.App:
+    """Build an application from a model and data, as `ps.app` does."""
+    return SSP.build(model, data, given)

@@ -5,21 +5,70 @@ A codec sees only the trained parameters. Running statistics and counters are se
 
 from __future__ import annotations
 
-from typing import cast
+from collections.abc import Iterable
+from typing import Final, cast
 
 import msgspec
 import numpy as np
 from msgspec import structs
 
+import rolecall as rc
+from rolecall.architectures.base.host import merging
 from rolecall.core.errors import ConfigError, WrongType
-from rolecall.core.tensor_buffers import TensorSpec
+from rolecall.core.tensor_buffers import Part, Spec, TensorSpec, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
-from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, decode_update
+from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed, decode_update
 from rolecall.learn.codecs.vectors import plan_of
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("EncodedModel", "EncodedResult", "decode_model", "decode_result", "encode_model", "encode_result")
+
+EXACT: Final = ("statistics", "counter", "frozen")
+"""The parts of a model that no codec sees."""
+
+
+class CodecRole(rc.Role):
+    """Base of the roles at either end of a link between a server and its clients, with the codec of each direction."""
+
+    upload_codec: Codec | None = rc.element(optional=True)
+    download_codec: Codec | None = rc.element(optional=True)
+
+    @property
+    def _upload(self) -> Codec:
+        return self.upload_codec or Uncompressed()
+
+    @property
+    def _download(self) -> Codec:
+        return self.download_codec or Uncompressed()
+
+    def _is_compressing(self) -> bool:
+        return self.upload_codec is not None or self.download_codec is not None
+
+    async def _encode_download(self, params: Tensors, version: int) -> EncodedModel:
+        return await merging(self, params, encode_model, self._download, params, self.rng("download", version))
+
+
+def encode_trained(
+    codec: Codec, values: Tensors, start: Tensors | None, state: Tensors | None, rng: np.random.Generator
+) -> tuple[Encoded, Tensors | None]:
+    """Return the trained tensors encoded, as their difference from `start` if it is given, and the codec's state."""
+    trained = values.only("trained")
+    return codec.encode(trained if start is None else trained - start.only("trained"), state, rng)
+
+
+def decode_trained(
+    codec: Codec, encoded: Encoded, like: Tensors, start: Tensors | None, exact: Tensors, parts: Iterable[Part] = EXACT
+) -> Tensors:
+    """Return `like` with the tensors of `encode_trained`, and with `exact` as its `parts`; raise `MalformedUpdate`."""
+    try:
+        exact.require_spec(like.only(*parts).spec, "its buffers")
+    except WrongType as error:
+        raise MalformedUpdate(str(error)) from None
+    trained = decode_update(codec, encoded, like.only("trained"))
+    if start is not None:
+        trained = start.only("trained") + trained
+    return trained if len(trained) == len(like) else join_tensors([like, trained, exact], like.spec)
 
 
 class EncodedResult(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -35,11 +84,10 @@ def encode_result(
 ) -> tuple[EncodedResult, Tensors | None]:
     """Return a result that was computed from the model `start` as a message, and the codec's next state."""
     if isinstance(result, Gradient):
-        values = result.values.of_spec(start.spec, "the gradient").only("trained")
-        encoded, state = codec.encode(values, state, rng)
+        encoded, state = encode_trained(codec, result.values.of_spec(start.spec, "the gradient"), None, state, rng)
         return EncodedResult(encoded, gradient=structs.replace(result, values=NO_TENSORS)), state
     params = result.params.of_spec(start.spec, "the trained model")
-    encoded, state = codec.encode(params.only("trained") - start.only("trained"), state, rng)
+    encoded, state = encode_trained(codec, params, start, state, rng)
     return EncodedResult(encoded, structs.replace(result, params=params.only("statistics", "counter"))), state
 
 
@@ -48,18 +96,13 @@ def decode_result(codec: Codec, sent: EncodedResult, params: Tensors) -> Update 
     message = cast(object, sent)  # between roles of one process nothing else checks the types
     if not isinstance(message, EncodedResult):
         raise MalformedUpdate(f"it is of type {type(message).__name__}, expected EncodedResult")
-    trained = params.only("trained")
-    decoded = decode_update(codec, sent.encoded, trained)
     if isinstance(sent.gradient, Gradient):
-        values = decoded if trained is params else _zeros(params.spec).replace(decoded)
-        return structs.replace(sent.gradient, values=values)
+        like = params if params.only("trained") is params else _zeros(params.spec)
+        return structs.replace(sent.gradient, values=decode_trained(codec, sent.encoded, like, None, NO_TENSORS, ()))
     if not isinstance(sent.update, Update):
         raise MalformedUpdate("it holds neither an update nor a gradient")
-    try:
-        buffers = sent.update.params.of_spec(params.only("statistics", "counter").spec, "its buffers")
-    except WrongType as error:
-        raise MalformedUpdate(str(error)) from None
-    return structs.replace(sent.update, params=params.replace(trained + decoded).replace(buffers))
+    model = decode_trained(codec, sent.encoded, params, params, sent.update.params, ("statistics", "counter"))
+    return structs.replace(sent.update, params=model)
 
 
 class EncodedModel(msgspec.Struct, frozen=True):
@@ -85,14 +128,20 @@ def require_model_codec(codec: Codec | None, option: str, problem: str) -> Codec
 
 def encode_model(codec: Codec, params: Tensors, rng: np.random.Generator) -> EncodedModel:
     """Return a model as a message, by a codec for which `encodes_models` holds."""
-    encoded, _ = codec.encode(params.only("trained"), None, rng)
-    return EncodedModel(encoded, params.only("statistics", "counter", "frozen"), params.spec)
+    return EncodedModel(encode_trained(codec, params, None, None, rng)[0], params.only(*EXACT), params.spec)
 
 
 def decode_model(codec: Codec, sent: EncodedModel) -> Tensors:
     """Return the model that `encode_model` encoded; raise `MalformedUpdate`."""
-    zeros = _zeros(sent.spec)
-    return zeros.replace(decode_update(codec, sent.encoded, zeros.only("trained"))).replace(sent.others)
+    return decode_trained(codec, sent.encoded, _zeros(sent.spec), None, sent.others)
+
+
+def join_tensors(parts: Iterable[Tensors], spec: Spec) -> Tensors:
+    """Return the model that is made of these parts, with one copy; of two tensors with one name, the later counts."""
+    layout = layout_of(spec)
+    buffers = layout.filled({name: array for part in parts for name, array in part.items()})
+    raw = (buffer.view(np.uint8).data for buffer in buffers)
+    return Tensors.from_buffers(spec, list(zip(layout.sizes, raw, strict=True)))
 
 
 def _zeros(spec: tuple[TensorSpec, ...]) -> Tensors:

@@ -11,8 +11,9 @@ from typing import cast
 import msgspec
 import numpy as np
 
-from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures.hermes.gate import count_from
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import check_values
 
 
 class WorkerLoad(msgspec.Struct, frozen=True):
@@ -92,10 +93,8 @@ class Allocator:
         if not isinstance(cast(object, self.batch_sizes), Collection):
             hint = "Give a list of sizes, or () to keep the builder's batch_size"
             raise ConfigError("Allocator", f"batch_sizes is {self.batch_sizes!r}", hint=hint)
-        for size in self.batch_sizes:
-            check_count("Allocator", 1, batch_sizes=size)
-        if self.max_shard_size is not None:
-            check_count("Allocator", 2, max_shard_size=self.max_shard_size)
+        check_values(self, count_from(1), batch_sizes=list(self.batch_sizes))
+        check_values(self, count_from(2), max_shard_size=self.max_shard_size)
 
     def record(self, state: AllocationState, worker: str, timing: RoundTiming, workers: Collection[str]) -> bool:
         """Add a round to `state`; return whether its worker needs a new workload. `workers` are the live workers."""

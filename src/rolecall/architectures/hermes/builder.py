@@ -5,19 +5,20 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Final, SupportsFloat, Unpack
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import ServerSettings
-from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.app.spec import with_fields
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.ranges import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyData, AnyDataset, AnyModel, validated_shard
 from rolecall.architectures.base.families.rounds import clients_test
-from rolecall.architectures.base.families.servers import parameter_server_app
+from rolecall.architectures.base.families.servers import SERVERS, connect_workers, make_roles
 from rolecall.architectures.hermes.allocation import Allocator
 from rolecall.architectures.hermes.data import (
+    VALIDATION,
     DataServer,
-    check_validation,
     is_one_dataset,
     list_validation,
     read_pool,
@@ -25,126 +26,110 @@ from rolecall.architectures.hermes.data import (
 )
 from rolecall.architectures.hermes.gate import PushGate
 from rolecall.architectures.hermes.server import HermesServer, require_shared_layers
-from rolecall.architectures.hermes.worker import HermesWorker, check_shard_size
+from rolecall.architectures.hermes.worker import HermesWorker
 from rolecall.core.errors import ConfigError
-from rolecall.core.ids import expand_range
-from rolecall.learn import DEFAULT_BATCH_SIZE, ArrayDataset, dataset_of, hold_out
+from rolecall.core.options import Configurable, check_values
+from rolecall.learn import ArrayDataset, dataset_of, hold_out
 from rolecall.learn.data.classes import align_data
 
 DEFAULT_VALIDATION: Final = 0.05
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    epochs: int = 1,
-    batch_size: int = DEFAULT_BATCH_SIZE,
-    shard_size: int | None = None,
-    keep_optimizer: bool = False,
-    gate: PushGate | bool = True,
-    loss_weights: bool = True,
-    allocation: Allocator | bool = True,
-    data_server: bool | None = None,
-    prefetch: bool = True,
-    validation: float | AnyDataset = DEFAULT_VALIDATION,
-    **common: Unpack[ServerSettings],
-) -> rc.App:
-    """Build a Hermes application; options that are not listed are those of `fedavg.app`.
+class HermesSettings(Configurable):
+    """The keywords of Hermes that become elements, or shape its application."""
 
-    A round of the run consists of as many local rounds as there are workers, no matter which workers run them.
-
-    Args:
-        epochs: passes over the shard in a local round; the paper uses 5.
-        batch_size, shard_size: each worker's initial sizes, which the allocator may change. By default, a shard is as
-            large as the worker's partition, up to 2,500 samples.
-        gate: decides when a worker pushes. With False, it pushes after every local round and holds no samples out.
-        loss_weights: weight the global and the pushed model by the inverse of their losses; with False, equally.
-        allocation: balances the workers' round times. With False, all sizes stay fixed.
-        data_server: the server's node holds the training data, and sends the shards. With False, each worker samples
-            them from its own partition. By default it is on for a single dataset, and off for per-client data. A
-            worker's shards come from all samples if `partition` is "iid", and otherwise from its own partition.
-        prefetch: a worker fetches its next shard from the data server while it trains.
-        validation: the data that the server measures losses on: a dataset, or the fraction of each client's training
-            data to hold out. With a fraction, the server's node must be able to read the clients' data. Without
-            `loss_weights`, nothing is validated or held out.
-        common: `upload` and `download` are "half" by default, and None sends models at their own precision.
-    """
-    common = {"upload": "half", "download": "half", **common}
-    given: object = validation  # `data` may be a name, so users try one here too
-    if isinstance(given, str):
-        hint = "Give a fraction of the training data, or the samples themselves, such as an ArrayDataset"
-        raise ConfigError("hermes", f"validation is the string {given!r}", hint=hint)
-    if "local_steps" in common:
-        hint = "Give shard_size= and epochs="
-        raise ConfigError("hermes", "local_steps is decided by the size of a worker's shard", hint=hint)
-    if data_server not in (None, True, False):
-        raise ConfigError("hermes", f"data_server is {data_server!r}", hint="Give True, False, or None for the default")
-    check_shard_size(shard_size)
-    if loss_weights:
-        require_shared_layers(model)
-    is_fraction = isinstance(validation, SupportsFloat)
-    fraction = float(validation) if isinstance(validation, SupportsFloat) else 0.0
-    check_validation(fraction)
-    if not loss_weights and not (is_fraction and fraction in (0, DEFAULT_VALIDATION)):
-        warn_of_no_effect("hermes", "validation", "loss_weights is off", "Remove one of the two")
-    test = common.get("test")
-    if not is_fraction and validation is (getattr(data, "held_out", None) if test is None else test):
-        hint = "Give other samples, or a fraction of the training data"
-        raise ConfigError("hermes", "validation is the test data, which would leak into training", hint=hint)
-    if isinstance(given, list | tuple) and getattr(dataset_of(given), "held_out", None) is not None:
-        hint = "Join them into one dataset, or give a fraction of the training data"
-        raise ConfigError("hermes", "validation is a pair of datasets, of which the second would be ignored", hint=hint)
-    built = parameter_server_app(
-        "hermes",
-        HermesServer,
-        model,
-        data,
-        common,
-        server_options={"loss_weights": loss_weights, "allocation": allocation is not False},
-        server_elements=_make_element("allocation", allocation, "allocator", Allocator),
-        worker=HermesWorker,
-        worker_options={
-            "epochs": epochs,
-            "keep_optimizer": keep_optimizer,
-            "shard_size": shard_size,
-            "gate": gate is not False,
-            "prefetch": prefetch,
-        },
-        batch_size=batch_size,
+    gate: PushGate | bool = rc.option(
+        True, "decides when a worker pushes; with False, it does after every local round and holds no samples out"
     )
-    [clients] = (key for key in built.roles if key != "server")
-    server, worker = built.roles["server"]["coordinator"], built.roles[clients]["trainer"]
+    allocation: Allocator | bool = rc.option(True, "balances the workers' round times; with False, sizes stay fixed")
+    data_server: bool | None = rc.option(
+        None,
+        "the server's node holds the training data and sends the shards; with False, each worker samples them from its "
+        "own partition. By default it is on for a single dataset",
+        choices=(None, True, False),
+        hint="Give True, False, or None for the default",
+    )
+    validation: float | AnyDataset = rc.option(
+        DEFAULT_VALIDATION,
+        "the data that the server measures losses on: a dataset, or the fraction of each client's training data to "
+        "hold out, which the server's node must then be able to read",
+    )
 
-    parameters = BuilderParameters("hermes")
-    held_out = parameters.refer(validation=fraction) if is_fraction else {"validation": 0.0}
-    source = {**_describe_data(worker.elements["data"], len(expand_range(clients))), **held_out}
-    if is_fraction:
-        validating = rc.ElementSpec(factory=read_validation, options=source)
-    else:
-        _, aligned = align_data(data, validation)
+
+def _assemble(build: Build) -> rc.App:
+    if build["loss_weights"]:
+        require_shared_layers(build.model)
+    fraction = _read_fraction(build)
+    gate = _make_element("gate", build["gate"], "push_gate", PushGate)
+    allocator = _make_element("allocation", build["allocation"], "allocator", Allocator)
+    switches = build.parameters.refer(gate=build["gate"] is not False, allocation=build["allocation"] is not False)
+    held_out = {"validation": 0.0} if fraction is None else build.parameters.refer(validation=fraction)
+    server, worker, workload = make_roles(
+        build, {"allocation": switches["allocation"]}, {"gate": switches["gate"], "client": "$ordinal", **held_out}
+    )
+    source = {**_describe_data(workload.data, workload.clients), **held_out}
+    if fraction is None:
+        _, aligned = align_data(build.data, build["validation"])
         validating = rc.ElementSpec(factory=list_validation, options={"dataset": dataset_of(aligned)})
-    of_server = {"coordinator": structs.replace(server, elements={**server.elements, "validation_data": validating})}
+    else:
+        validating = rc.ElementSpec(factory=read_validation, options=source)
 
-    weighted = {"loss_weights": server.options["loss_weights"]}  # a parameter, which `--set` can change
-    elements = {**_make_element("gate", gate, "push_gate", PushGate), **worker.elements}
-    if is_one_dataset(data) if data_server is None else data_server:
-        pool = rc.ElementSpec(factory=read_pool, options={**source, **weighted})
-        of_server["data"] = rc.RoleSpec(DataServer, {}, {"samples": pool})
+    beside: dict[str, rc.RoleSpec] = {}
+    elements = {**gate, **worker.elements}
+    if is_one_dataset(build.data) if build["data_server"] is None else build["data_server"]:
+        pool = rc.ElementSpec(factory=read_pool, options={**source, **build.refer("loss_weights")})
+        beside["data"] = rc.RoleSpec(DataServer, {}, {"samples": pool})
         # A worker needs the dataset only to test on what it holds out, or for a DataLoader's settings.
         if isinstance(source["dataset"], str | ArrayDataset) and not clients_test(server):
             del elements["data"]
-    elif not prefetch:
+    elif not build["prefetch"]:
         warn_of_no_effect("hermes", "prefetch=False", "there is no data server", "Remove it, or give data_server=True")
-    options = {**worker.options, **held_out, **weighted, "client": "$ordinal"}
-    worker = structs.replace(worker, options=options, elements=elements)
-    sources = {clients: {"data_servers": ["server/data"] if "data" in of_server else []}}
-    return structs.replace(
-        built,
-        parameters={**built.parameters, **parameters.values},
-        roles={"server": of_server, clients: {"trainer": worker}},
-        relationships={**built.relationships, **sources},
-    )
+    server = structs.replace(server, elements={**server.elements, **allocator, "validation_data": validating})
+    app = connect_workers(build, server, structs.replace(worker, elements=elements), workload, **beside)
+    sources = {f"client[1-{workload.clients}]": {"data_servers": ["server/data"] if beside else []}}
+    return with_fields(app, relationships={**app.relationships, **sources})
+
+
+HERMES = SERVERS.variant(
+    "hermes",
+    _assemble,
+    coordinator=HermesServer,
+    trainer=HermesWorker,
+    settings=[HermesSettings],
+    defaults={"upload": "half", "download": "half"},
+    fixed={"client": UNSET},
+    refuses={"local_steps": "local_steps is decided by the size of a worker's shard. Give shard_size= and epochs="},
+    on_request=["fraction"],
+)
+
+
+@HERMES.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.Hermes]) -> rc.App:
+    """Build an application from a model and data, as `fedavg.app` does.
+
+    A round of the run consists of as many local rounds as there are workers, no matter which workers run them. A local
+    round is `epochs` passes over a shard; the paper uses 5. The allocator may change `batch_size` and `shard_size`.
+    """
+    return HERMES.build(model, data, given)
+
+
+def _read_fraction(build: Build) -> float | None:
+    """Return `validation` if it is a fraction, or None for a dataset; raise `ConfigError` for anything else."""
+    given, test = build["validation"], build["test"]
+    fraction = float(given) if isinstance(given, SupportsFloat) else None
+    check_values("hermes", VALIDATION, validation=fraction)
+    if isinstance(given, str):  # `data` may be a name, so users try one here too
+        hint = "Give a fraction of the training data, or the samples themselves, such as an ArrayDataset"
+        raise ConfigError("hermes", f"validation is the string {given!r}", hint=hint)
+    if fraction is None and given is (getattr(build.data, "held_out", None) if test is None else test):
+        hint = "Give other samples, or a fraction of the training data"
+        raise ConfigError("hermes", "validation is the test data, which would leak into training", hint=hint)
+    if isinstance(given, list | tuple) and getattr(dataset_of(build["validation"]), "held_out", None) is not None:
+        hint = "Join them into one dataset, or give a fraction of the training data"
+        raise ConfigError("hermes", "validation is a pair of datasets, of which the second would be ignored", hint=hint)
+    if not build["loss_weights"] and fraction not in (0, DEFAULT_VALIDATION):
+        warn_of_no_effect("hermes", "validation", "loss_weights is off", "Remove one of the two")
+    return fraction
 
 
 def _make_element(option: str, given: object, slot: str, kind: type[PushGate | Allocator]) -> dict[str, rc.ElementSpec]:

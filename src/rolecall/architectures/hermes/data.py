@@ -12,20 +12,19 @@ import rolecall as rc
 from rolecall.architectures.base.families.elements import own_data
 from rolecall.architectures.base.host import derive_data_seed
 from rolecall.architectures.hermes.shards import ArrayShard, ItemShard, pack, unpack
-from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn import Dataset, ItemDataset, Partition, dataset_of, hold_out, shard
 from rolecall.learn.data.views import part_of
 from rolecall.wire import size_bytes
 
 FIRST_SHARD_SIZE: Final = 2500
-
-
-def check_validation(fraction: float) -> None:
-    """Raise `ConfigError` for a fraction of the data that cannot be the validation part."""
-    if not 0 <= fraction < 1:
-        hint = "Give a fraction of the training data from 0 to below 1, or a dataset"
-        raise ConfigError("hermes", f"validation is {fraction}", hint=hint)
+VALIDATION: Final = rc.option(
+    0.0,
+    "the fraction of the training data that is reserved for the server's validation",
+    minimum=0,
+    below=1,
+    hint="Give a fraction of the training data from 0 to below 1, or a dataset",
+)
 
 
 def split_validation(data: Dataset, fraction: float) -> tuple[Dataset, Dataset]:

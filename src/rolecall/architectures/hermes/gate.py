@@ -5,12 +5,19 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from numbers import Integral
 from statistics import mean, pstdev
 
 import msgspec
 
-from rolecall.architectures.base.building.ranges import check_count
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Option, check_values, option
+
+
+def count_from(least: int) -> Option:
+    """Return the declaration of an integer of at least `least`."""
+    hint = f"Give an integer, {least} or more"
+    return Option(minimum=least, valid=lambda value: isinstance(value, Integral) and value is not True, hint=hint)
 
 
 class GateState(msgspec.Struct, frozen=True):
@@ -49,12 +56,10 @@ class PushGate:
     reset: bool = False
 
     def __post_init__(self) -> None:
-        if not -math.inf < self.alpha <= 0:
-            raise ConfigError("PushGate", f"alpha is {self.alpha}", hint="Give a finite z-score of 0 or less")
-        if not 0 <= self.beta <= 1:
-            raise ConfigError("PushGate", f"beta is {self.beta}", hint="Give a fraction from 0 to 1")
-        check_count("PushGate", 1, patience=self.patience)
-        check_count("PushGate", 2, window=self.window)
+        check_values(self, option(maximum=0, hint="Give a finite z-score of 0 or less"), alpha=self.alpha)
+        check_values(self, option(minimum=0, maximum=1, hint="Give a fraction from 0 to 1"), beta=self.beta)
+        check_values(self, count_from(1), patience=self.patience)
+        check_values(self, count_from(2), window=self.window)
         if self.beta == 0 and -self.alpha > math.sqrt(self.window - 1):
             problem = f"no z-score among {self.window} losses reaches alpha={self.alpha}, so the gate would never open"
             raise ConfigError("PushGate", problem, hint="Give a larger window, an alpha nearer to 0, or a beta above 0")

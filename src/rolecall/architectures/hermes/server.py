@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import ClassVar
 
 import msgspec
 
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.host import derive_data_seed, merging
-from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.server.worker import Job, Push
+from rolecall.architectures.base.server.combining import MergingServer
+from rolecall.architectures.base.server.worker import Job, Push, Pushed
 from rolecall.architectures.hermes.allocation import AllocationState, Allocator, WorkerLoad
 from rolecall.architectures.hermes.worker import HermesJob, HermesPush
 from rolecall.core.errors import ConfigError
@@ -21,7 +22,7 @@ from rolecall.core.tensors import Tensors
 class HermesState(msgspec.Struct):
     """The allocator's measurements and choices, and the workers that continue from a model of their own.
 
-    With an upload codec, `pulled` has the exact model that each worker pulled last, since it pushes the difference.
+    `pulled` has the exact model that each worker pulled last, if a codec or a transform needs the difference from it.
     """
 
     timings: AllocationState = msgspec.field(default_factory=AllocationState)
@@ -46,8 +47,8 @@ def require_shared_layers(model: object) -> None:
         raise ConfigError("hermes", problem, hint="Give loss_weights=False")
 
 
-class HermesServer(ParameterServer):
-    """Merges pushed models, and replies to the pusher alone. See `hermes.app` for the options.
+class HermesServer(MergingServer, takes="rounds quorum deadline_s loss_weights allocation fraction"):
+    """Merges pushed models, and replies to the pusher alone.
 
     Each merge is logged with `merged` (the worker), `push_weight` and, with loss weights, `global_loss` and
     `pushed_loss`. Each new workload is logged with `allocated` (the worker) and `target_s`.
@@ -58,18 +59,10 @@ class HermesServer(ParameterServer):
     allocator: Allocator = rc.element(default=Allocator)
     hermes = rc.State(HermesState)
     _validation: Sequence[learn.Dataset] = ()
+    receives: ClassVar[Pushed | None] = "model"
 
-    def __init__(
-        self,
-        rounds: int,
-        quorum: int | float = 0.5,
-        deadline_s: float | None = None,
-        loss_weights: bool = True,
-        allocation: bool = True,
-    ) -> None:
-        super().__init__(rounds, quorum, deadline_s)
-        self.loss_weights = loss_weights
-        self.allocation = allocation
+    loss_weights: bool = rc.option(True, "weight the global and the pushed model by their inverse losses, or equally")
+    allocation: bool = rc.option(True, "balance the workers' round times")
 
     async def setup(self) -> None:
         await super().setup()
@@ -81,7 +74,7 @@ class HermesServer(ParameterServer):
                 raise ConfigError(self.id, "there are no validation samples to measure losses on", hint=hint)
 
     def assign(self, worker: rc.RoleId) -> Job:
-        lacks_reference = self.upload_codec is not None and worker not in self.hermes.pulled  # resumed with a codec
+        lacks_reference = self._needs_reference() and worker not in self.hermes.pulled  # resumed with a codec
         pull = worker not in self.hermes.independent or lacks_reference
         if not self.allocation:
             return HermesJob(pull=pull)
@@ -93,7 +86,7 @@ class HermesServer(ParameterServer):
         if self.allocation and isinstance(update, HermesPush):
             self._allocate(worker, update)
         if update.values:
-            await self._merge(worker, update.values)
+            await self._merge(worker, update.values, update.samples)
             self.hermes.independent.pop(worker, None)
             self.hermes.pulled.pop(worker, None)
         else:
@@ -115,7 +108,7 @@ class HermesServer(ParameterServer):
             text = "no gate has opened in %d rounds, so the model is untrained. Give more rounds, or gate=False."
             self.logger.warning(text, self.state.round)
 
-    async def _merge(self, worker: rc.RoleId, pushed: Tensors) -> None:
+    async def _merge(self, worker: rc.RoleId, pushed: Tensors, samples: int) -> None:
         """Average the two cumulative gradients `(w0 - w) / lr`, which is to average the two models."""
         weight = 0.5
         losses: dict[str, float] = {}
@@ -130,7 +123,8 @@ class HermesServer(ParameterServer):
             weight = 1.0
         self.log(round=self.state.round + 1, merged=worker, push_weight=weight, **losses)
         if weight:
-            self.set_model(await merging(self, pushed, Tensors.mean, [self.params, pushed], [1 - weight, weight]))
+            mixed = await merging(self, pushed, Tensors.mean, [self.params, pushed], [1 - weight, weight])
+            self.progress.optimizer = await self._move_to(mixed, samples, self.progress.optimizer)
 
     async def _measure_loss(self, params: Tensors) -> float:
         scores = [

@@ -10,11 +10,11 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.building.ranges import check_count
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.training.transforming import has_transforms
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
-from rolecall.architectures.hermes.data import DataServer, SamplePool, ShardReply, check_validation, split_validation
+from rolecall.architectures.hermes.data import VALIDATION, DataServer, SamplePool, ShardReply, split_validation
 from rolecall.architectures.hermes.gate import GateState, PushGate
 from rolecall.architectures.hermes.shards import unpack
 from rolecall.core.endpoints import TaskHandle
@@ -55,25 +55,22 @@ class ShardRequest(msgspec.Struct, frozen=True):
 
 
 class HermesWorkerState(msgspec.Struct):
-    """The state of the gate, the shard that is being prefetched and, with an upload codec, the model pulled last."""
+    """The gate's state, the shard that is being prefetched and, for a codec or a transform, the model pulled last."""
 
     gate: GateState = GateState()
     prefetched: ShardRequest | None = None
     pulled: Tensors | None = None
 
 
-class HermesWorker(PushWorker):
-    """Trains its own model on a new shard in each job. See `hermes.app` for the options.
+class HermesWorker(
+    PushWorker, takes="epochs batch_size lr keep_optimizer shard_size gate prefetch validation client loss_weights"
+):
+    """Trains its own model on a new shard in each job.
 
     Shards come from the relationship `data_servers`, or from the element `data` if that has no member. Each job is
     logged with `clock`, `shard_size`, `batch_size`, `compute_s`, `shard_wait_s` and, with the gate, `gate_loss`.
 
     The role must be named `trainer`.
-
-    Args:
-        client: the worker's index, from 0.
-        validation: the fraction of `data` that is reserved for the server's validation, and not trained on.
-        loss_weights: the server's option; without it, nothing is reserved.
     """
 
     data: learn.Dataset = rc.element(optional=True)
@@ -86,32 +83,24 @@ class HermesWorker(PushWorker):
     _is_warm = False
     _has_warned = False
 
-    def __init__(
-        self,
-        epochs: int = 1,
-        batch_size: int = learn.DEFAULT_BATCH_SIZE,
-        lr: learn.LearningRate = 0.1,
-        keep_optimizer: bool = False,
-        shard_size: int | None = None,
-        gate: bool = True,
-        prefetch: bool = True,
-        validation: float = 0.0,
-        client: int = 0,
-        loss_weights: bool = True,
-    ) -> None:
-        super().__init__("model", epochs, batch_size=batch_size, lr=lr, keep_optimizer=keep_optimizer)
-        check_shard_size(shard_size)
-        check_validation(validation)
-        self.shard_size = shard_size
-        self.gate = gate
-        self.prefetch = prefetch
-        self.validation = validation if loss_weights else 0.0
-        self.client = client
+    pushes = "model"
+    shard_size: int | None = rc.option(
+        None, "the initial size of a shard; by default that of the worker's partition, up to 2,500 samples", minimum=2
+    )
+    gate: bool = rc.option(True, "push only when the element `push_gate` opens")
+    prefetch: bool = rc.option(True, "fetch the next shard from the data server while training")
+    validation: float = VALIDATION
+    client: int = rc.option(0, "the worker's index, from 0")
+    loss_weights: bool = rc.option(True, "the server's option; without it, no samples are reserved for validation")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.validation = self.validation if self.loss_weights else 0.0
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Run one local round."""
         if job.pull:
-            self.hermes.pulled = None if self.upload_codec is None else params
+            self.hermes.pulled = params if self.upload_codec is not None or has_transforms(self, "on_client") else None
         asked_s = anyio.current_time()
         shard, batch_size, available = await self._next_shard(job)
         began_s = anyio.current_time()
@@ -197,9 +186,3 @@ class HermesWorker(PushWorker):
         seed = self.seed("shard", request.clock)
         [shard] = await self.compute(self._pool.draw, 0, request.shard_size, seed, request.max_shard_size, cost=0)
         return shard, request.batch_size, self._pool.count_available(0)
-
-
-def check_shard_size(shard_size: int | None) -> None:
-    """Raise `ConfigError` for a shard that is too small to hold a sample out of."""
-    if shard_size is not None:
-        check_count("hermes", 2, shard_size=shard_size)

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 from msgspec import UNSET, structs
 
 import rolecall as rc
-from rolecall.app.spec import with_fields
-from rolecall.architectures.base.building.architecture import Architecture, Build
-from rolecall.architectures.base.building.old_settings import ServerSettings
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import check_count
+from rolecall.architectures.base.building.architecture import Architecture, Build, role_class
+from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.families.common import CommonSettings
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers, prepare_workload
+from rolecall.architectures.base.families.elements import (
+    AnyData,
+    AnyModel,
+    Workload,
+    has_personal_layers,
+    prepare_workload,
+)
 from rolecall.architectures.base.families.rounds import (
+    Aggregation,
     aggregation_elements,
     clients_test,
     connect_clients,
     make_coordinator,
     make_trainer,
 )
-from rolecall.architectures.base.rounds.compression import AnyCodec, Codecs, make_model_codec
+from rolecall.architectures.base.rounds.compression import Codecs, with_codecs
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer
@@ -31,11 +34,10 @@ from rolecall.architectures.base.server.shards import require_shardable, with_sh
 from rolecall.architectures.base.server.testers import BackgroundClientTester
 from rolecall.architectures.base.server.worker import Pushed, PushWorker
 from rolecall.core.errors import ConfigError
-from rolecall.core.options import Configurable, constructor_options
+from rolecall.core.options import Configurable, Option, constructor_options
 from rolecall.learn import DEFAULT_BATCH_SIZE
-from rolecall.learn.codecs import make_codec
 
-__all__ = ("ServerSettings", "parameter_server_app")
+__all__ = ("parameter_server_app",)
 
 
 class Sharding(Configurable):
@@ -46,36 +48,58 @@ class Sharding(Configurable):
     )
 
 
-def assemble_servers(
-    build: Build, server_elements: Mapping[str, rc.ElementSpec] | None = None, **worker_options: Any
-) -> rc.App:
-    """Return the application of the roles `server/coordinator` and `client*/trainer`."""
+def make_roles(
+    build: Build, server_options: Mapping[str, Any] | None = None, worker_options: Mapping[str, Any] | None = None
+) -> tuple[rc.RoleSpec, rc.RoleSpec, Workload]:
+    """Return the server's role, the workers' role, and the workload of a call."""
     if build.architecture.fixed.get("pushes") == "gradient" and has_personal_layers(build.model):
         hint = "Use an architecture whose workers train locally, such as fedavg or fedasync, or remove local="
         problem = "personal layers would never be trained, since workers only push gradients"
         raise ConfigError(build.name, problem, hint=hint)
-    shards = build.get("shards") or 1
-    if shards > 1:
-        if not issubclass(server := build.role_class("coordinator"), GradientServer):
-            raise ConfigError("shards", f"{server.__name__} is not a GradientServer", hint="Remove shards=")
-        require_shardable(build.model)
     workload = prepare_workload(build)
-    serving = make_coordinator(build, workload, {**(server_elements or {}), **aggregation_elements(build)})
-    if clients_test(serving):
-        serving = structs.replace(serving, extensions=[BackgroundClientTester, *serving.extensions])
-    working = make_trainer(build, workload, serving, **worker_options)
-    app = connect_clients(build, {"coordinator": serving}, working, workload.clients)
-    return _with_codecs(app if shards == 1 else with_shards(app, shards), build["upload"], build["download"])
+    server = make_coordinator(build, workload, aggregation_elements(build), **server_options or {})
+    if clients_test(server):
+        server = structs.replace(server, extensions=[BackgroundClientTester, *server.extensions])
+    return server, make_trainer(build, workload, server, **worker_options or {}), workload
+
+
+def connect_workers(
+    build: Build, server: rc.RoleSpec, worker: rc.RoleSpec, workload: Workload, **beside: rc.RoleSpec
+) -> rc.App:
+    """Return the application of the roles `server/coordinator` and `client*/trainer`, and those `beside` the first."""
+    app = connect_clients(build, {"coordinator": server, **beside}, worker, workload.clients)
+    if (shards := build.get("shards") or 1) > 1:
+        if not issubclass(found := role_class(app.roles["server"]["coordinator"]), GradientServer):
+            raise ConfigError("shards", f"{found.__name__} is not a GradientServer", hint="Remove shards=")
+        require_shardable(build.model)
+        app = with_shards(app, shards)
+    roles = dict.fromkeys(("coordinator", "trainer", "shard"))
+    return with_codecs(app, build["upload"], build["download"], extensions=roles)
 
 
 SERVERS = Architecture(
     "servers",
-    assemble_servers,
+    lambda build: connect_workers(build, *make_roles(build)),
     {"coordinator": ParameterServer, "trainer": PushWorker},
-    settings=(CommonSettings, MinimumSettings, Codecs),
+    settings=(CommonSettings, MinimumSettings, Codecs, Aggregation),
     defaults={"rounds": 100},
-    refuses=dict.fromkeys(("secure", "privacy"), "a parameter server has no privacy analysis. Use fedavg"),
+    refuses={
+        **dict.fromkeys(("secure", "privacy"), "a parameter server has no privacy analysis. Use fedavg"),
+        "rule": "it applies each push on its own, and a rule compares several. Use ps, fedbuff or fedat",
+    },
     on_request=["local_steps"],
+)
+GRADIENT_SERVERS = SERVERS.variant(
+    "gradient servers",
+    coordinator=GradientServer,
+    settings=[Sharding],
+    fixed={"pushes": "gradient"},
+    on_request=["fraction"],
+    refuses={
+        **dict.fromkeys(("epochs", "local_steps", "mu"), "its workers push gradients, and take no steps. Use fedbuff"),
+        "keep_optimizer": "the optimizer runs on the server, where it always keeps its state. Remove it",
+        "optimizer": "its server steps with the model's own optimizer. Set that: TorchModel(Net, optimizer='adamw')",
+    },
 )
 
 
@@ -109,48 +133,29 @@ def parameter_server_app(
         shards: the number of nodes that a `GradientServer` divides the model's tensors among.
         defaults: the builder's defaults for `common`, where they differ from 100 rounds and a learning rate of 0.1.
     """
-    given = {**(common or {}), **(server_options or {}), **(worker_options or {}), "batch_size": batch_size}
-    given |= {"shards": shards} | ({} if clients is None else {"clients": clients})
-    always = ("rounds", "lr", "quorum", "deadline_s")
-    fixed = {
-        key: UNSET for role in (server, worker) for key in constructor_options(role) if key not in {*given, *always}
+    given = {**(common or {}), "batch_size": batch_size, "shards": shards}
+    if clients is not None and given.get("clients") not in (None, clients):
+        raise ConfigError("clients", f"clients={clients} contradicts {given['clients']}", hint="Give it once")
+    if (worker_options or {}).get("keep_optimizer"):
+        require_kept_optimizer(model)
+
+    def assemble(build: Build) -> rc.App:
+        # The roles are made for packaged classes, since a user's may give any name another meaning.
+        serving, working, workload = make_roles(build)
+        options = {**serving.options, **build.parameters.refer(**server_options or {})}
+        if "lr" not in {*constructor_options(server), *(server_options or ())}:
+            del options["lr"]
+        serving = rc.RoleSpec(server, options, {**serving.elements, **(server_elements or {})}, serving.extensions)
+        options = {**working.options, **build.parameters.refer(**worker_options or {})}
+        if pushes is not None and pushes != constructor_options(worker).get("pushes", Option(pushes)).default:
+            options["pushes"] = pushes
+        working = structs.replace(working, class_=worker, options=options)
+        return connect_workers(build, serving, working, workload)
+
+    refuses = {
+        **dict.fromkeys(("epochs", "local_steps", "mu", "keep_optimizer"), "it is a worker's. Use worker_options="),
+        **dict.fromkeys(("fraction", "rule", "optimizer"), "it is a server's. Use server_options= or server_elements="),
     }
-    architecture = SERVERS.variant(
-        name,
-        partial(assemble_servers, server_elements=server_elements),
-        coordinator=server,
-        trainer=worker,
-        settings=[Sharding],
-        defaults={"lr": 0.1, "quorum": 0.5, "deadline_s": None, **(defaults or {})},
-        fixed=fixed | ({} if pushes is None else {"pushes": pushes}),
-    )
-    return architecture.build(model, data, given)
-
-
-def _with_codecs(app: rc.App, upload: AnyCodec | None, download: AnyCodec | None) -> rc.App:
-    """Return an application all of whose roles have the codecs; with either given, both are parameters."""
-    if upload is None and download is None:
-        return app
-    make_codec(upload)  # fail before the run
-    make_model_codec(download)
-    parameters = BuilderParameters(app.name)
-    given = parameters.refer(upload=upload, download=download)
-    codecs = {
-        "upload_codec": rc.ElementSpec(factory=make_codec, options={"given": given["upload"]}),
-        "download_codec": rc.ElementSpec(factory=make_model_codec, options={"given": given["download"]}),
-    }
-    roles = {
-        key: {name: structs.replace(spec, elements={**spec.elements, **codecs}) for name, spec in specs.items()}
-        for key, specs in app.roles.items()
-    }
-    return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
-
-
-def choose_job_length(who: str, epochs: int, local_steps: int | None) -> dict[str, int]:
-    """Return the worker's option for the length of a job; raise `ConfigError` if both are given."""
-    if local_steps is None:
-        return {"epochs": epochs}
-    check_count(who, 1, local_steps=local_steps)
-    if epochs != 1:
-        raise ConfigError(who, "local_steps= overrides epochs=", hint="Give only one of them")
-    return {"local_steps": local_steps}
+    fixed = {"pushes": pushes if pushes == "gradient" else UNSET}
+    architecture = GRADIENT_SERVERS.variant(name, assemble, defaults=defaults, fixed=fixed, refuses=refuses)
+    return architecture.build(model, data, given | ({} if clients is None else {"clients": clients}))

@@ -13,12 +13,13 @@ import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.encoding import (
+    CodecRole,
     EncodedModel,
     EncodedResult,
     decode_model,
     decode_result,
-    encode_model,
     encode_result,
+    encode_trained,
     encodes_models,
     require_model_codec,
 )
@@ -31,7 +32,7 @@ from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
-from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed, decode_update, make_codec
+from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, decode_update, make_codec
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("AnyCodec", "CompressingClient", "CompressingRelay", "CompressingServer", "make_model_codec", "with_codecs")
@@ -74,15 +75,7 @@ class DownlinkState(msgspec.Struct):
     versions: dict[rc.RoleId, int] = {}
 
 
-class _Codecs(rc.Role):
-    upload_codec: Codec | None = rc.element(optional=True)
-    download_codec: Codec | None = rc.element(optional=True)
-
-    def _is_compressing(self) -> bool:
-        return self.upload_codec is not None or self.download_codec is not None
-
-
-class CompressingClient(Worker, ReleasingClient, _Codecs):
+class CompressingClient(Worker, ReleasingClient, CodecRole):
     """Extends a worker: decodes the model that it receives, and encodes the change or gradient that it returns."""
 
     uplink = rc.State(UplinkState)
@@ -99,16 +92,13 @@ class CompressingClient(Worker, ReleasingClient, _Codecs):
             result = await self._release(await getattr(self, work)(params, round, *extra), params, round)
         finally:
             self._decoded_calls -= 1
-        codec, rng = self.upload_codec or Uncompressed(), self.rng("upload", round)
-        sent, self.uplink.codec = await merging(
-            self, params, encode_result, codec, result, params, self.uplink.codec, rng
-        )
+        state, rng = self.uplink.codec, self.rng("upload", round)
+        sent, self.uplink.codec = await merging(self, params, encode_result, self._upload, result, params, state, rng)
         return sent
 
     def _decode_download(self, download: Download) -> Tensors:
-        codec = self.download_codec or Uncompressed()
         if download.model is not None:
-            return decode_model(codec, download.model)
+            return decode_model(self._download, download.model)
         if download.changes is None or download.version is None:
             return download.params
         missing = download.version - self.uplink.version
@@ -116,7 +106,7 @@ class CompressingClient(Worker, ReleasingClient, _Codecs):
             raise rc.Refused(f"{self.id} lacks the model that the changes apply to. It gets a whole model next time.")
         trained = self.uplink.copy.only("trained")
         for change in download.changes[len(download.changes) - missing :]:
-            trained = trained + decode_update(codec, change, trained)
+            trained = trained + decode_update(self._download, change, trained)
         return self.uplink.copy.replace(trained).replace(download.params)
 
     @contextmanager
@@ -129,7 +119,7 @@ class CompressingClient(Worker, ReleasingClient, _Codecs):
             yield
 
 
-class CompressingServer(Tolerant, _Codecs):
+class CompressingServer(Tolerant, CodecRole):
     """Extends a role that calls workers: encodes the model, and decodes their results before they are validated.
 
     If the download codec can encode a whole model, the encoded model is sent, and the workers' changes are added to the
@@ -145,7 +135,7 @@ class CompressingServer(Tolerant, _Codecs):
     async def prepare_download(self, params: Tensors, round: int) -> Tensors:
         codec = self.download_codec
         if codec is not None and encodes_models(codec):
-            self._encoded_model = await merging(self, params, encode_model, codec, params, self.rng("download", round))
+            self._encoded_model = await self._encode_download(params, round)
         elif codec is not None:
             self.downlink = await merging(self, params, self._advance, codec, params, round)
             params = self.downlink.published or params
@@ -157,7 +147,7 @@ class CompressingServer(Tolerant, _Codecs):
         if state.published is None:
             return DownlinkState(published=params)
         before = state.published.only("trained")
-        change, kept = codec.encode(params.only("trained") - before, state.codec, self.rng("download", round))
+        change, kept = encode_trained(codec, params, before, state.codec, self.rng("download", round))
         changes = [*state.changes, change][-_MOST_CHANGES:]
         while changes and sum(each.nbytes for each in changes) >= before.nbytes:
             del changes[0]
@@ -188,9 +178,7 @@ class CompressingServer(Tolerant, _Codecs):
         async def decode(who: rc.RoleId, sent: EncodedResult) -> Sent:
             if self.downlink.published is not None:
                 self.downlink.versions[who] = version
-            return cast(
-                Sent, await merging(self, params, decode_result, self.upload_codec or Uncompressed(), sent, params)
-            )
+            return cast(Sent, await merging(self, params, decode_result, self._upload, sent, params))
 
         return _DecodedCall(self.patient(regroup(self.compressing_clients, members)).call_each(bind), decode)
 
@@ -260,19 +248,19 @@ def with_codecs(
     upload: AnyCodec | None,
     download: AnyCodec | None,
     *,
-    extensions: Mapping[str, type[rc.Role]] | None = None,
+    extensions: Mapping[str, type[rc.Role] | None] | None = None,
 ) -> rc.App:
     """Return an application that compresses its messages. If either codec is given, both become parameters.
 
-    `extensions` maps prefixes of role names to the extension that those roles get. By default, `coordinator` is the
-    server and `trainer` the client.
+    `extensions` maps prefixes of role names to the extension that those roles get, or to None for the roles of a
+    parameter server, which need none. By default, `coordinator` is the server and `trainer` the client.
     """
     if upload is None and download is None:
         return app
     make_codec(upload)  # fail before the run
     kinds = extensions or {"coordinator": CompressingServer, "trainer": CompressingClient}
-    is_tree = any(issubclass(kind, CompressingRelay) for kind in kinds.values())
-    make_download = make_model_codec if is_tree else make_codec
+    lacks_common_model = any(kind is None or issubclass(kind, CompressingRelay) for kind in kinds.values())
+    make_download = make_model_codec if lacks_common_model else make_codec
     make_download(download)
     parameters = BuilderParameters(app.name)
     given = parameters.refer(upload=upload, download=download)
@@ -285,7 +273,8 @@ def with_codecs(
         added = [kind for prefix, kind in kinds.items() if name.startswith(prefix)]
         if not added:
             return spec
-        return structs.replace(spec, elements={**spec.elements, **elements}, extensions=[*spec.extensions, *added])
+        extended = [*spec.extensions, *filter(None, added)]
+        return structs.replace(spec, elements={**spec.elements, **elements}, extensions=extended)
 
     roles = {key: {name: extend(name, spec) for name, spec in specs.items()} for key, specs in app.roles.items()}
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})

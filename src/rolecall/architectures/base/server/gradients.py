@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import cast
+from typing import ClassVar, cast
 
 import msgspec
 
@@ -11,10 +11,14 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.server.combining import SamplingServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
-from rolecall.architectures.base.server.worker import Job, Push
+from rolecall.architectures.base.server.worker import Job, Push, Pushed
+from rolecall.architectures.base.training.transforming import has_transforms, transform_change
+from rolecall.core.errors import ConfigError
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
+from rolecall.learn.transforms import Stage
 
 __all__ = ("GradientServer",)
 
@@ -46,11 +50,6 @@ class GradientMean:
         values, weights = zip(*self._held, strict=True)
         return Tensors.mean(values, weights, dtype="float32"), self._buffers.result()  # a + b is b + a
 
-    def gradient_for(self, params: Tensors, staleness: int) -> learn.Gradient:
-        """Return the mean as the argument of `apply_gradient`, with statistics that are blended with the model's."""
-        values, buffers = self.result()
-        return learn.Gradient(values, 1, None, blend_statistics(params, buffers, staleness))
-
 
 class OptimizerMemory(msgspec.Struct):
     """The state of the model's optimizer."""
@@ -67,13 +66,16 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     """
 
     stepping = rc.State(OptimizerMemory)
+    receives: ClassVar[Pushed | None] = "gradient"
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
 
     lr: learn.LearningRate = options.LR
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
+    async def _prepare(self) -> None:
+        await super()._prepare()
         self._mean = GradientMean()
         self._stalenesses: list[int] = []
+        self._samples = 0
 
     def weigh(self, update: Push) -> float:
         """Return the weight of a gradient in the mean."""
@@ -89,6 +91,7 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
         await self._add_gradient(worker, update)
         self._stalenesses.append(staleness)
+        self._samples += update.samples
 
     async def finish_round(self) -> None:
         await self._step_if_due()
@@ -106,10 +109,79 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def _add_gradient(self, worker: rc.RoleId, update: Push) -> None:
         await merging(self, update.values, self._mean.add, update.values, update.buffers, self.weigh(update))
 
+    def _needs_whole_gradients(self) -> bool:
+        """Return whether the server does more than average gradients, which shards could do part by part."""
+        return has_transforms(self, "on_server") or has_transforms(self, "on_result")
+
+    async def _combine_gradients(self) -> tuple[Tensors, Tensors] | None:
+        """Return the gradient and the statistics for the next step, or None to skip it."""
+        mean, self._mean = self._mean, GradientMean()
+        return await merging(self, self.params, mean.result)
+
     async def _step(self, lr: float, staleness: int) -> None:
-        gradient = await merging(self, self.params, self._mean.gradient_for, self.params, staleness)
-        self._mean = GradientMean()
+        samples, self._samples, round = self._samples, 0, self.state.round + 1
+        if combined := await self._combine_gradients():
+            values = await transform_change(
+                self, "on_result", combined[0], round=round, samples=samples, is_gradient=True, step=self.version
+            )
+            await self._apply_gradient(values, combined[1], lr, staleness)
+
+    async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int) -> None:
+        gradient = await merging(self, self.params, make_gradient, self.params, values, buffers, staleness)
         step = partial(learn.apply_gradient, lr=lr, memory=self.stepping.memory)
         found = await self.compute(step, cast(learn.Differentiable, self.model), self.params, gradient)
         self.stepping.memory = found.memory
         self.set_model(found.update.params)
+
+
+class BarrierServer(GradientServer, SamplingServer):
+    """Base class of servers that can wait for all gradients of a step, and then combine them by a `rule`.
+
+    At a barrier, a `fraction` of the workers is drawn for each step, and a round is that step.
+    """
+
+    rule: learn.Rule | None = rc.element(optional=True)
+
+    def _has_barrier(self) -> bool:
+        return True
+
+    def _selects_for_steps(self) -> bool:
+        return self.fraction < 1 and self._has_barrier()
+
+    def scale_lr(self, gradients: int) -> float:
+        return 1.0 if self._selects_for_steps() else super().scale_lr(gradients)
+
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        self._held: dict[rc.RoleId, Push] = {}
+        if self.rule is not None and not self._has_barrier():
+            raise ConfigError("rule", f"{self.id} has no barrier at which gradients meet", hint="Give staleness=0")
+
+    async def _begin_round(self) -> None:
+        await super()._begin_round()
+        if self._selects_for_steps():
+            self._workers_in_round = self._count_selected(len(self.clocks))
+
+    def _needs_whole_gradients(self) -> bool:
+        return self.rule is not None or super()._needs_whole_gradients()
+
+    async def _add_gradient(self, worker: rc.RoleId, update: Push) -> None:
+        if self.rule is None:
+            return await super()._add_gradient(worker, update)
+        self._held[worker] = update
+
+    async def _combine_gradients(self) -> tuple[Tensors, Tensors] | None:
+        if self.rule is None:
+            return await super()._combine_gradients()
+        pushes, self._held = [self._held[who] for who in sorted(self._held)], {}
+        updates = [learn.Update(push.values.replace(push.buffers), push.samples, push.loss) for push in pushes]
+        found = await self._apply_rule(self.rule, updates, self._count_selected(len(self.progress.clocks)))
+        if found is None:
+            return None
+        buffers = found.select({name: name for name in pushes[0].buffers})
+        return found.replace(buffers * 0), buffers
+
+
+def make_gradient(params: Tensors, values: Tensors, buffers: Tensors, staleness: int) -> learn.Gradient:
+    """Return the argument of `apply_gradient`, with statistics that are blended with the model's."""
+    return learn.Gradient(values, 1, None, blend_statistics(params, buffers, staleness))

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 import msgspec
-import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model
-from rolecall.architectures.base.host import merging
-from rolecall.core.errors import WrongType
-from rolecall.core.tensor_buffers import Spec, layout_of
+from rolecall.architectures.base.encoding import CodecRole, EncodedModel, decode_model, decode_trained
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
-from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed, decode_update
+from rolecall.learn.codecs import Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate, update_fault
 from rolecall.learn.model import NO_TENSORS
 
@@ -54,27 +48,23 @@ class Push(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_relative: bool = False
 
 
-class ServerLink(rc.Role):
+class ServerLink(CodecRole):
     """Base of the roles at either end of the link between a parameter server and a worker."""
 
-    upload_codec: Codec | None = rc.element(optional=True)
-    download_codec: Codec | None = rc.element(optional=True)
     _offered: tuple[int, PulledModel] | None = None
 
-    async def _encode_model(self, params: Tensors, version: int) -> PulledModel:
+    async def _offer(self, params: Tensors, version: int) -> PulledModel:
         """Return a version of the model as it is sent; it is encoded once for all workers."""
         if self.download_codec is None:
             return PulledModel(params)
         if self._offered is None or self._offered[0] != version:
-            rng = self.rng("download", version)
-            encoded = await merging(self, params, encode_model, self.download_codec, params, rng)
-            self._offered = version, PulledModel(encoded=encoded)
+            self._offered = version, PulledModel(encoded=await self._encode_download(params, version))
         return self._offered[1]
 
-    async def _decode_model(self, pulled: PulledModel) -> Tensors:
+    async def _accept_model(self, pulled: PulledModel) -> Tensors:
         if pulled.encoded is None:
             return pulled.params
-        return await self.compute(decode_model, self.download_codec or Uncompressed(), pulled.encoded, cost=0)
+        return await self.compute(decode_model, self._download, pulled.encoded, cost=0)
 
     def _accept_push(self, worker: rc.RoleId, push: object, like: Tensors, pulled: Tensors | None = None) -> Push:
         """Return a push decoded, and with the parts of the model, which a worker's own code may have lost.
@@ -85,8 +75,14 @@ class ServerLink(rc.Role):
         if not isinstance(push, Push):
             raise InvalidUpdate(worker, f"it is of type {type(push).__name__}, not a Push")
         try:
-            push = _decode_push(self.upload_codec or Uncompressed(), push, like, pulled)
-        except (MalformedUpdate, WrongType) as error:
+            if push.is_relative and pulled is None:
+                raise MalformedUpdate("it is the difference from a model that was not sent")
+            if push.encoded is not None:
+                values = decode_trained(
+                    self._upload, push.encoded, like, pulled if push.is_relative else None, push.values
+                )
+                push = structs.replace(push, values=values, encoded=None, is_relative=False)
+        except MalformedUpdate as error:
             raise InvalidUpdate(worker, str(error)) from None
         gradient = Gradient(push.values, push.samples, push.loss, push.buffers)
         measured = Update(NO_TENSORS, push.samples, push.loss, push.metrics)
@@ -96,34 +92,3 @@ class ServerLink(rc.Role):
         values = push.values and push.values.of_spec(like.spec, "its tensors")
         buffers = push.buffers.of_spec(tuple(entry for entry in like.spec if entry.name in push.buffers), "its buffers")
         return structs.replace(push, values=values, buffers=buffers)
-
-
-def encode_push(
-    codec: Codec, push: Push, pulled: Tensors | None, state: Tensors | None, rng: np.random.Generator
-) -> tuple[Push, Tensors | None]:
-    """Return a push with its trained tensors encoded, as differences from `pulled` if given, and the codec's state."""
-    trained = push.values.only("trained")
-    encoded, state = codec.encode(trained if pulled is None else trained - pulled.only("trained"), state, rng)
-    exact = push.values.only("statistics", "counter", "frozen")
-    return structs.replace(push, values=exact, encoded=encoded, is_relative=pulled is not None), state
-
-
-def _decode_push(codec: Codec, push: Push, like: Tensors, pulled: Tensors | None) -> Push:
-    if push.encoded is None:
-        return push
-    push.values.require_spec(like.only("statistics", "counter", "frozen").spec, "its buffers")
-    trained = decode_update(codec, push.encoded, like.only("trained"))
-    if push.is_relative:
-        if pulled is None:
-            raise MalformedUpdate("it is the difference from a model that was not sent")
-        trained = pulled.only("trained") + trained
-    values = join_tensors([trained, push.values], like.spec) if push.values else trained
-    return structs.replace(push, values=values, encoded=None, is_relative=False)
-
-
-def join_tensors(parts: Iterable[Tensors], spec: Spec) -> Tensors:
-    """Return the model that is made of these parts, with one copy."""
-    layout = layout_of(spec)
-    buffers = layout.filled({name: array for part in parts for name, array in part.items()})
-    raw = (buffer.view(np.uint8).data for buffer in buffers)
-    return Tensors.from_buffers(spec, list(zip(layout.sizes, raw, strict=True)))

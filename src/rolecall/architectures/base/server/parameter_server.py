@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import NamedTuple, TypeVar, TypeVarTuple
+from typing import ClassVar, NamedTuple, TypeVar, TypeVarTuple
 
 import anyio
 import msgspec
@@ -18,14 +18,16 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
-from rolecall.architectures.base.server.worker import Job, Push, PushWorker
-from rolecall.core.errors import CallerError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
+from rolecall.architectures.base.server.worker import Job, Push, Pushed, PushWorker
+from rolecall.architectures.base.training.transforming import has_transforms, transform_change
+from rolecall.core.errors import CallerError, ConfigError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
 from rolecall.core.groups import Within
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Update
+from rolecall.learn import OptimizerState, Update
 from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.transforms import Stage
 
 __all__ = ("ParameterServer", "blend_statistics")
 
@@ -42,17 +44,23 @@ class Exclusion(msgspec.Struct, frozen=True):
 
 
 class ServerProgress(msgspec.Struct):
-    """How often the model has changed, the clock of each worker, and the workers whose last job has failed."""
+    """How often the model has changed, the clock of each worker, and the workers whose last job has failed.
+
+    `optimizer` is the state of the server optimizer; `params` says that it is no model.
+    """
 
     version: int = 0
     clocks: dict[rc.RoleId, int] = {}
     excluded: dict[rc.RoleId, Exclusion] = {}
+    optimizer: OptimizerState = OptimizerState()
+    params: None = None
 
 
 class _Arrival(NamedTuple):
     worker: rc.RoleId
     result: Push | Exception
-    pulled: Tensors | None = None  # a codec may have encoded the push as the difference from it
+    pulled: Tensors | None = None  # codecs and transforms see a pushed model as its difference from this one
+    is_probe: bool = False
 
 
 class ParameterServer(RoundCoordinator, ServerLink):
@@ -75,6 +83,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     Attributes:
         clocks: the clocks of the active workers, and which of them are busy.
         jobs_done: how many jobs have ended in this round, failed ones included.
+        receives: what the workers push, as in `PushWorker.pushes`. Transforms of the stage `on_server` need it.
     """
 
     trainers: rc.Group[PushWorker] = rc.many()
@@ -83,6 +92,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     jobs_done = 0
     _workers_in_round = 1
     _tasks: TaskGroup
+    receives: ClassVar[Pushed | None] = None
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
 
     quorum: int | float = with_default(
         options.QUORUM, 0.5, "how many workers must remain: a fraction, or an int for a count"
@@ -182,6 +193,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
             raise ended
 
     async def _prepare(self) -> None:
+        if self.receives is None and has_transforms(self, "on_server"):
+            hint = 'Set receives = "gradient", "model" or "change" in its class, or transform `on_client`'
+            raise ConfigError("transforms", f"{self.id} does not declare what its workers push", hint=hint)
         self.clocks = Clocks(self.progress.clocks)
         self._members: tuple[rc.RoleId, ...] = ()
 
@@ -237,8 +251,11 @@ class ParameterServer(RoundCoordinator, ServerLink):
         pulled = await self._offer_model(jobs)
         for worker, job in jobs.items():
             job = structs.replace(job, round=self.state.round + 1, clock=self.clocks[worker], version=self.version)
-            exact = None if self.upload_codec is None else self._choose_reference(worker, job)
+            exact = self._choose_reference(worker, job) if self._needs_reference() else None
             self.run_in_background(self._call_worker, worker, job, pulled if job.pull else None, exact)
+
+    def _needs_reference(self) -> bool:
+        return self.upload_codec is not None or (self.receives == "model" and has_transforms(self, "on_server"))
 
     def _choose_reference(self, worker: rc.RoleId, job: Job) -> Tensors | None:
         """Return the exact model that an encoded difference from this job is added to; None if the push is whole."""
@@ -247,7 +264,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> PulledModel | None:
         """Return the model as it is sent with these jobs."""
         is_pulled = any(job.pull for job in jobs.values())
-        return await self._encode_model(self.params, self.version) if is_pulled else None
+        return await self._offer(self.params, self.version) if is_pulled else None
 
     async def _call_worker(
         self, worker: rc.RoleId, job: Job, pulled: PulledModel | None, exact: Tensors | None
@@ -257,13 +274,14 @@ class ParameterServer(RoundCoordinator, ServerLink):
             return
         called = self.trainers.only([worker]).within(quorum=0, deadline_s=self.deadline_s)
         replies = await called.call(PushWorker.work, pulled, job)
-        self._arrive.send_nowait(_Arrival(worker, replies[worker] if replies else replies.failures[worker], exact))
+        result = replies[worker] if replies else replies.failures[worker]
+        self._arrive.send_nowait(_Arrival(worker, result, exact, job.is_probe))
 
     async def _receive_next(self) -> None:
         arrival = await self._arrivals.receive()
         if isinstance(arrival, Exception):
             raise arrival
-        worker, result, pulled = arrival
+        worker, result, pulled, is_probe = arrival
         if not isinstance(result, Exception):
             result = await merging(self, self.params, self._validate, worker, result, pulled)
         clock = self.clocks[worker]
@@ -276,7 +294,23 @@ class ParameterServer(RoundCoordinator, ServerLink):
         staleness = max(0, self.version - result.version)
         self.log(round=self.state.round + 1, pushed=worker, clock=clock, version=self.version, staleness=staleness)
         self._measured.append((worker, Update(NO_TENSORS, result.samples, result.loss, result.metrics)))
+        if result.values and not is_probe:
+            result = await self._transform_push(worker, result, pulled, clock)
         await self.on_update(worker, result, staleness)
+
+    async def _transform_push(self, worker: rc.RoleId, push: Push, pulled: Tensors | None, clock: int) -> Push:
+        values = await transform_change(
+            self,
+            "on_server",
+            push.values,
+            (pulled or self.params) if self.receives == "model" else None,
+            round=self.state.round + 1,
+            samples=push.samples,
+            client=worker,
+            is_gradient=self.receives == "gradient",
+            step=clock,
+        )
+        return structs.replace(push, values=values)
 
     def _validate(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
         try:

@@ -2,11 +2,11 @@
 
 Tensors go directly between workers and shards. The coordinator keeps the clocks and tells all shards the same sequence
 of additions and steps, so a worker pulls one version from all of them, and a push counts on all of them or on none.
+A rule, or a transform on the server, needs whole gradients: they then go to the coordinator, which divides the result.
 """
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar
 
@@ -16,11 +16,12 @@ from msgspec import structs
 import rolecall as rc
 from rolecall import learn
 from rolecall.app.spec import with_fields
+from rolecall.architectures.base.encoding import join_tensors
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import derive_deadline
-from rolecall.architectures.base.server.gradients import GradientMean, GradientServer
-from rolecall.architectures.base.server.links import PulledModel, ServerLink, join_tensors
-from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
+from rolecall.architectures.base.server.links import PulledModel, ServerLink
+from rolecall.architectures.base.server.worker import Job, Push, PushWorker, copy_states, restore_states
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
@@ -90,12 +91,12 @@ class ParameterShard(ServerLink):
     async def reserve(self, clocks: dict[rc.RoleId, int], version: int) -> None:
         """Keep the current tensors for the jobs that these workers are about to start."""
         self._require_loaded()
-        pulled = await self._encode_model(self._tensors, version)
+        pulled = await self._offer(self._tensors, version)
         self._reserved |= {worker: _Reservation(clock, pulled) for worker, clock in clocks.items()}
 
     @rc.service
     async def release(self, workers: list[rc.RoleId]) -> None:
-        """Discard the jobs of excluded workers."""
+        """Discard the jobs of workers that are excluded, or that have pushed to the coordinator."""
         self._require_loaded()
         for worker in workers:
             self._reserved.pop(worker, None)
@@ -126,8 +127,14 @@ class ParameterShard(ServerLink):
     async def step(self, lr: float, staleness: int) -> None:
         """Take an optimizer step along the running mean."""
         self._require_loaded()
-        gradient = await merging(self, self._tensors, self._mean.gradient_for, self._tensors, staleness)
-        self._mean = GradientMean()
+        mean, self._mean = self._mean, GradientMean()
+        await self.step_along(*await merging(self, self._tensors, mean.result), lr, staleness)
+
+    @rc.service
+    async def step_along(self, values: Tensors, buffers: Tensors, lr: float, staleness: int) -> None:
+        """Take an optimizer step along a gradient of the shard's tensors."""
+        self._require_loaded()
+        gradient = await merging(self, self._tensors, make_gradient, self._tensors, values, buffers, staleness)
         found = await self.compute(_step_part, self.model, self._tensors, gradient, lr, self.state.memory, cost=0)
         self._tensors = found.update.params
         self.state.memory = found.memory
@@ -155,11 +162,10 @@ class ShardCoordinator(rc.Extension, GradientServer):
     """
 
     shards: rc.Group[ParameterShard] = rc.many()
-    _excluded: tuple[rc.RoleId, ...] = ()
 
     @rc.task(resumable=True)
     async def run(self) -> None:
-        self._progress_before = copy.deepcopy(self.progress)
+        self._before_round = copy_states(self, "progress", "transform_state")
         while True:
             try:
                 return await super().run()
@@ -171,36 +177,27 @@ class ShardCoordinator(rc.Extension, GradientServer):
                 if not lost and self.shards.ids == self._all_shards.ids:
                     raise
                 why = summary_of(lost[0]) if lost else "the shards have changed"
-                self._rewind_progress()
+                restore_states(self, self._before_round)  # also forgets the jobs that failed because of the shard
             self.logger.warning("round %d starts again from the last model: %s", self.state.round + 1, why)
-            self._excluded = ()
-            self._stalenesses = []
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         if self.shards.ids != self._all_shards.ids:
             raise _ShardsChanged
         params = await super().round(round, params)
-        self._progress_before = copy.deepcopy(self.progress)
+        self._before_round = copy_states(self, "progress", "transform_state")
         return params
 
-    def _rewind_progress(self) -> None:
-        """Forget the jobs of the interrupted round, also those that have failed because of the shard."""
-        before = self._progress_before
-        self.progress.version = before.version
-        self.progress.clocks = dict(before.clocks)
-        self.progress.excluded = dict(before.excluded)
-
     def fault(self, sent: Push, like: Tensors) -> str | None:
-        return None  # the shards have checked the gradient
+        return super().fault(sent, like) if self._needs_whole_gradients() else None  # else the shards have checked it
 
     def on_exclude(self, worker: rc.RoleId) -> None:
         super().on_exclude(worker)
-        self._excluded += (worker,)
+        self._released.append(worker)
 
     async def after_job(self) -> None:
-        if excluded := self._excluded:
-            self._excluded = ()
-            await self._all_shards.call(ParameterShard.release, list(excluded))
+        if released := self._released:
+            self._released = []
+            await self._all_shards.call(ParameterShard.release, released)
         await super().after_job()
 
     async def finish_round(self) -> None:
@@ -210,26 +207,42 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     async def _prepare(self) -> None:
         await super()._prepare()
+        self._released: list[rc.RoleId] = []
         # A shard that is lost must fail the calls, not just leave the group.
         self._all_shards = self.shards.within(quorum=1.0, deadline_s=derive_deadline(self.deadline_s, [1]))
         if not self._all_shards:
             raise RelationshipError(self.id, "shards", "has no member left", hint='Give them on_failure="rerun"')
-        names = assign_keys(self.params.spec, self._all_shards.ids)
+        self._names = names = assign_keys(self.params.spec, self._all_shards.ids)
         if len(names) > len(self.params):
             text = "only %d of the %d shards get a tensor, since tensors are not split. Lower shards."
             self.logger.warning(text, len(self.params), len(names))
         parts = await merging(self, self.params, split_tensors, self.params, names)
         await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
 
+    async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
+        whole = self._needs_whole_gradients()
+        await super()._send_jobs({who: structs.replace(job, bypasses_shards=whole) for who, job in jobs.items()})
+
     async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> None:
         clocks = {worker: self.clocks[worker] for worker in jobs}
         await self._all_shards.call(ParameterShard.reserve, clocks, self.version)
 
     async def _add_gradient(self, worker: rc.RoleId, update: Push) -> None:
+        if self._needs_whole_gradients():
+            self._released.append(worker)
+            return await super()._add_gradient(worker, update)
         await self._all_shards.call(ParameterShard.add, worker, self.weigh(update))
 
     async def _step(self, lr: float, staleness: int) -> None:
+        if self._needs_whole_gradients():
+            return await super()._step(lr, staleness)
         await self._all_shards.call(ParameterShard.step, lr, staleness)
+        self.progress.version += 1
+
+    async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int) -> None:
+        parts = await merging(self, values, split_tensors, values, self._names)
+        statistics, step = split_tensors(buffers, self._names), ParameterShard.step_along
+        await self._all_shards.call_each(lambda shard: step.bind(parts[shard], statistics[shard], lr, staleness))
         self.progress.version += 1
 
 
@@ -243,12 +256,14 @@ class ShardClient(rc.Extension, PushWorker):
         if self._spec is None:
             self._spec = (await self.compute(self.model.parameters, cost=0)).spec
         replies = await self.shards.call(ParameterShard.pull, job.clock)
-        parts = {shard: await self._decode_model(reply) for shard, reply in replies.items()}
+        parts = {shard: await self._accept_model(reply) for shard, reply in replies.items()}
         self._names = {shard: list(part) for shard, part in parts.items()}
         largest = max(parts.values(), key=lambda part: part.nbytes)
         return await merging(self, largest, join_tensors, parts.values(), self._spec)
 
     async def _send(self, push: Push, job: Job, start: Tensors) -> Push:
+        if job.bypasses_shards:
+            return await super()._send(push, job, start)
         gradient = push.values.of_spec(start.spec, "the gradient")
         values = await merging(self, gradient, split_tensors, gradient, self._names)
         buffers = split_tensors(push.buffers, self._names)

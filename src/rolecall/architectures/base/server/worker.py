@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal, TypeAlias, cast, get_args
+import copy
+from typing import Any, ClassVar, Literal, TypeAlias, cast, get_args
 
 import anyio
 import msgspec
@@ -12,13 +13,16 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
-from rolecall.architectures.base.encoding import require_model_codec
+from rolecall.architectures.base.encoding import EXACT, encode_trained, require_model_codec
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.server.links import PulledModel, Push, ServerLink, encode_push
-from rolecall.architectures.base.training.local import compute_gradient, train_locally
+from rolecall.architectures.base.server.links import PulledModel, Push, ServerLink
+from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
+from rolecall.architectures.base.training.transforming import has_transforms, transform_change
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import resolve_batch_size
+from rolecall.learn.transforms import Stage
 
 __all__ = ("Job", "Push", "PushWorker")
 
@@ -32,10 +36,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         pull: whether the server's model is sent with the job. If not, the worker starts from `training.local`, and an
             upload codec rounds the whole model instead of its change, which can lose small updates.
         epochs, local_steps, batch_size: override the worker's own settings for this job.
-        is_probe: the server discards the result, so the worker's optimizer, personal layers and codec forget the job.
+        is_probe: the server discards the result, so the worker's optimizer, personal layers, transforms and codec
+            forget the job.
         round: the server's round, counted from 1. The server sets this and the following fields.
         clock: the number of the worker's earlier jobs; it selects the batches.
         version: the version of the server's model.
+        bypasses_shards: the gradient goes to the coordinator, whose rule or transforms need all of it.
     """
 
     pull: bool = True
@@ -46,6 +52,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     clock: int = 0
     version: int = 0
     is_probe: bool = False
+    bypasses_shards: bool = False
 
 
 class PushWorkerState(msgspec.Struct):
@@ -72,6 +79,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
     model: learn.Model = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - no code assigns it
     training = rc.State(PushWorkerState)
     activate_on_call: ClassVar[bool] = True
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_client",)
 
     pushes: Pushed = rc.option("gradient", "what a job returns", choices=get_args(Pushed))
     epochs: int = options.EPOCHS
@@ -80,6 +88,11 @@ class PushWorker(Worker, LocalTester, ServerLink):
     lr: learn.LearningRate = options.LR
     mu: float = options.MU
     keep_optimizer: bool = options.KEEP_OPTIMIZER
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.local_steps is not None and self.epochs != 1:
+            raise ConfigError(type(self).__name__, "local_steps= overrides epochs=", hint="Give only one of them")
 
     @rc.task
     async def work(self, pulled: PulledModel | None, job: Job) -> Push:
@@ -90,15 +103,15 @@ class PushWorker(Worker, LocalTester, ServerLink):
         if job.pull:
             self.training.version = job.version
         began_s = anyio.current_time()
-        before = structs.replace(self.training, codecs=dict(self.training.codecs)) if job.is_probe else None
+        before = copy_states(self, "training", "transform_state", "objective_state") if job.is_probe else {}
         try:
             with self.busy():
                 push = await self.compute_push(params, job)
+            require_objectives_used(self)
             push = structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
-            return await self._send(push, job, params)
+            return await self._send(await self._transform_push(push, job, params), job, params)
         finally:
-            if before is not None:
-                self.training = before
+            restore_states(self, before)
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Return the result of a job that starts from `params`."""
@@ -153,7 +166,22 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     async def _pull(self, pulled: PulledModel | None, job: Job) -> Tensors | None:
         """Return the server's model."""
-        return None if pulled is None else await self._decode_model(pulled)
+        return None if pulled is None else await self._accept_model(pulled)
+
+    async def _transform_push(self, push: Push, job: Job, start: Tensors) -> Push:
+        if not push.values or not has_transforms(self, "on_client"):
+            return push
+        values = await transform_change(
+            self,
+            "on_client",
+            push.values.of_spec(start.spec, "the pushed tensors"),
+            (self._choose_reference(job, start) or start) if self.pushes == "model" else None,
+            round=job.round,
+            samples=push.samples,
+            is_gradient=self.pushes == "gradient",
+            step=job.clock,
+        )
+        return structs.replace(push, values=values)
 
     async def _send(self, push: Push, job: Job, start: Tensors) -> Push:
         """Return the push of a job that began at `start` as it is sent to the server."""
@@ -174,15 +202,26 @@ class PushWorker(Worker, LocalTester, ServerLink):
         if self.upload_codec is None or not push.values:
             return push
         states, rng = self.training.codecs, self.rng(f"upload {to}", job.clock)
-        push, state = await merging(
-            self, push.values, encode_push, self.upload_codec, push, pulled, states.get(to), rng
+        encoded, state = await merging(
+            self, push.values, encode_trained, self.upload_codec, push.values, pulled, states.get(to), rng
         )
         if state is not None:
             states[to] = state
-        return push
+        return structs.replace(push, values=push.values.only(*EXACT), encoded=encoded, is_relative=pulled is not None)
 
     def _batch_size(self, job: Job) -> int:
         return resolve_batch_size(self.data, job.batch_size or self.batch_size)
+
+
+def copy_states(role: rc.Role, *names: str) -> dict[str, Any]:
+    """Return copies of those of these states that a role has, so that it can forget work that is discarded."""
+    return {name: copy.deepcopy(getattr(role, name)) for name in names if hasattr(role, name)}
+
+
+def restore_states(role: rc.Role, states: dict[str, Any]) -> None:
+    """Return a role to the result of `copy_states`."""
+    for name, state in states.items():
+        setattr(role, name, copy.deepcopy(state))
 
 
 def _subtract(push: Push, pulled: Tensors) -> Push:

@@ -1,0 +1,91 @@
+"""What servers share that choose among their workers, or combine their pushes: `fraction`, `rule` and `optimizer`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import ClassVar
+
+import rolecall as rc
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.rounds.selectors import round_half_up
+from rolecall.architectures.base.server.parameter_server import ParameterServer
+from rolecall.architectures.base.training.transforming import require_transformed, transform_change
+from rolecall.core.errors import ConfigError, QuorumMissed
+from rolecall.core.options import with_default
+from rolecall.core.tensors import Tensors
+from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
+from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated
+from rolecall.learn.transforms import Stage
+
+
+class SamplingServer(ParameterServer):
+    """Base class of servers that keep only a `fraction` of their workers busy, and draw the next one at random."""
+
+    _warned_counts: frozenset[int] = frozenset()
+
+    fraction: float = with_default(options.FRACTION, 1.0, "the fraction of the clients that train at a time")
+
+    def candidates(self) -> Iterable[rc.RoleId]:
+        limit = self._limit_busy_workers()
+        return super().candidates() if limit is None else self._draw_workers(limit)
+
+    def _limit_busy_workers(self) -> int | None:
+        return None if self.fraction == 1 else self._count_selected(len(self.clocks))
+
+    def _count_selected(self, workers: int) -> int:
+        return max(1, round_half_up(self.fraction * workers))
+
+    def _draw_workers(self, limit: int) -> Iterator[rc.RoleId]:
+        workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
+        for index in self.rng(f"select {self.jobs_done}", self.state.round).permutation(len(workers)):
+            if len(self.clocks.busy) >= limit:
+                return
+            yield workers[index]
+
+    async def _apply_rule(self, rule: Rule, updates: Sequence[Update], expected: int) -> Tensors | None:
+        """Return what a rule makes of the updates that have arrived of `expected`; None if the step is skipped.
+
+        Raises:
+            QuorumMissed: more updates are missing than the rule tolerates, and the quorum is not 0.
+        """
+        name, needed, count = type(rule).__name__, count_needed_updates(rule), len(updates)
+        if expected < needed:
+            hint = "Raise the number of clients in a step, buffer or tier, or choose another rule"
+            raise ConfigError("rule", f"{name} needs {needed} updates, and {self.id} combines {expected}", hint=hint)
+        adapted = adapt_rule(rule, count, expected) if count < expected else rule
+        if adapted is None and self.quorum:
+            where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
+            raise QuorumMissed(where, needed, count, {}, hint="Add clients, or set quorum=0 to skip such steps")
+        is_weaker = adapted is None or count_tolerated(adapted, count) < count_tolerated(rule, expected)
+        if is_weaker and count not in self._warned_counts:
+            self._warned_counts |= {count}
+            effect = "such steps are skipped" if adapted is None else "it tolerates fewer faulty ones"
+            self.logger.warning("%s got %d of %d updates, so %s.", name, count, expected, effect)
+        if adapted is None:
+            return None
+        return (await self.compute(adapted, updates)).of_spec(updates[0].params.spec, f"the result of {name}")
+
+
+class MergingServer(SamplingServer):
+    """Base class of servers that combine trained models or their changes, and may have a server optimizer."""
+
+    optimizer: ServerOptimizer | None = rc.element(optional=True)
+    transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
+
+    def set_model(self, params: Tensors) -> None:
+        require_transformed(self, "on_result")
+        super().set_model(params)
+
+    async def _move_to(self, combined: Tensors, samples: int, state: OptimizerState) -> OptimizerState:
+        """Make the next model from a combined one, by the transforms and the optimizer; return the latter's state."""
+        params, round = self.params, self.state.round + 1
+        combined = await transform_change(
+            self, "on_result", combined, params, round=round, samples=samples, step=self.version
+        )
+        if self.optimizer is not None:
+            trained = params.only("trained"), combined.only("trained")
+            moved, state = await merging(self, params, self.optimizer.step, *trained, state)
+            combined = await merging(self, params, combined.replace, moved)
+        self.set_model(combined)
+        return state
