@@ -84,6 +84,7 @@ nav:
       - algorithms/compression.md
       - algorithms/privacy.md
       - algorithms/failures.md
+      - algorithms/rounds.md
       - algorithms/building-blocks.md
   - Deployment:
       - deployment/nodes.md
@@ -97,6 +98,7 @@ nav:
       - coming-from/roleml.md
       - coming-from/decentralizepy.md
   - Reference: # docs/generate_reference.py adds the commands and the API
+      - reference/builders.md
       - reference/roles.md
       - reference/application-file.md
       - reference/metrics.md

@@ -126,5 +126,10 @@ def _are_peers(run: RunState, one: RoleId, other: RoleId) -> bool:
         return one.name == other.name
     if run.roles[one].role_class is run.roles[other].role_class:
         return True
-    first, second = _state_type(run, one), _state_type(run, other)
+    first, second = (_own_state_type(_state_type(run, role)) for role in (one, other))
     return one.name == other.name and (issubclass(first, second) or issubclass(second, first))
+
+
+def _own_state_type(state: Any) -> Any:
+    """Return the type of the part `state` of several states, since each combined class has its own type for all."""
+    return getattr(state, "__annotations__", {}).get("state", state) if state.__name__ == "States" else state

@@ -25,7 +25,7 @@ ROLE_KINDS: Final = ("coordinator", "trainer", "aggregator", "selector")
 """The roles that a keyword of the same name replaces."""
 COMMON_WORDS: Final = (
     "epochs", "local_steps", "keep_optimizer", "fraction", "upload", "download", "rule", "optimizer", "secure",
-    "privacy", "transforms",
+    "privacy", "objective", "transforms",
 )  # fmt: skip
 """The keywords that every builder either applies or refuses with a reason."""
 

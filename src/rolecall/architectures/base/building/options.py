@@ -14,7 +14,7 @@ EPOCHS = option(1, "the passes over a client's data in one round or job", minimu
 LOCAL_STEPS = option(None, "the batches in one round or job, instead of `epochs`", minimum=1)
 BATCH_SIZE = option(DEFAULT_BATCH_SIZE, "by default that of the `DataLoader` that provides the data, or 32", minimum=1)
 KEEP_OPTIMIZER = option(False, "keep each client's optimizer state between rounds instead of resetting it")
-MU = option(0.0, "the weight of the proximal term `mu / 2 * ||w - w_received||^2` in the clients' loss", minimum=0)
+MU = option(0.0, "the weight of the proximal term, which keeps a client near the model that it received", minimum=0)
 FRACTION = option(1.0, "the fraction of the clients that train in a round", above=0, maximum=1)
 TEST_EVERY = option(1, "the number of rounds from one test to the next; the last round is always tested", minimum=1)
 NODES = option(None, "another name for `clients`", minimum=1)
