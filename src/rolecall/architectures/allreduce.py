@@ -13,28 +13,32 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property, partial
-from typing import Any, Literal, Unpack
+from functools import cached_property
+from typing import Any, ClassVar, Literal, Unpack
 
 import anyio
 import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.architecture import role_class
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.app.spec import with_fields
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator, Vector
 from rolecall.architectures.base.collectives.elastic import ATTEMPTS
+from rolecall.architectures.base.collectives.gradients import step_along
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.families.groups import GROUPS, NO_CODEC, NO_LOCAL_STEPS, OuterOptimizer, connect_groups
+from rolecall.architectures.base.families.peers import finish_peers
 from rolecall.architectures.base.host import may_return, merging, tolerates_losses
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, choose_cut_off
 from rolecall.architectures.base.tolerance import Tolerant, overrides
 from rolecall.core.errors import summary_of
 from rolecall.core.groups import Late
-from rolecall.learn import Gradient, apply_gradient, lr_at
+from rolecall.core.options import Configurable, with_default
+from rolecall.learn import lr_at
 
 __all__ = (
     "AllReduceWorker",
@@ -158,6 +162,7 @@ class AllReduceWorker(RejoiningReplica):
 
     on_failure = "fail"
     shares_optimizer = True
+    transform_stages: ClassVar = ("on_client", "on_result")
     aggregator: AllReduceAggregator = rc.one()
     _formation = 0
     _partners: Collection[rc.RoleId] | None = None  # empty between `abort_step` and `join_formation`
@@ -179,13 +184,9 @@ class AllReduceWorker(RejoiningReplica):
                 await merging(self, mine.values, mine.values.replace, mine.buffers) if mine.buffers else mine.values
             )
             mean = await self.aggregator.reduce(values, round)
-            buffers = mean.only("statistics", "counter") if mine.buffers else mine.buffers
-            gradient = Gradient(mean, mine.samples, mine.loss, buffers)
-            step = partial(apply_gradient, lr=lr_at(self.lr, round + 1), memory=self.state.memory)
-            found = await self.compute(step, self.model, self.params, gradient, cost=0)
+            found = await step_along(self, self.params, mean, lr_at(self.lr, round + 1))
             if not attempt.cancel_called:  # else the coordinator has been told that this step was not made
-                self.state.memory = found.memory
-                stepped = found.update.params
+                stepped, self.state.memory = found
         if stepped is None:
             raise rc.Refused(f"step {round} was aborted")
         await self.finish_round(stepped)
@@ -250,18 +251,14 @@ class CoordinatorState(msgspec.Struct):
 class StepCoordinator(Tolerant):
     """Calls all workers for each step; their gradients do not pass through it.
 
-    Args:
-        deadline_s: how long a step waits for late workers. One that is late or fails is excluded for one round; the
-            exclusion doubles each time this happens.
+    A worker that fails or misses the deadline is excluded for one round; the exclusion doubles each time.
     """
 
     workers: rc.Group[AllReduceWorker] = rc.many()
     state = rc.State(CoordinatorState)
 
-    def __init__(self, rounds: int = 100, deadline_s: float | None = None) -> None:
-        check_ranges(self, rounds=rounds, deadline_s=deadline_s)
-        self.rounds = rounds
-        self.deadline_s = deadline_s
+    rounds: int = with_default(options.ROUNDS, 100)
+    deadline_s: float | None = options.DEADLINE_S
 
     @cached_property
     def _formation(self) -> _Formation:
@@ -454,58 +451,50 @@ class StopsWithWorkers(StepCoordinator):
         return self.rounds
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    kind: Literal["ring", "butterfly", "tree"] = "ring",
-    deadline_s: float | None = None,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
+_KINDS = {"ring": RingAllReduce, "butterfly": ButterflyAllReduce, "tree": TreeAllReduce}
 
-    Args:
-        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one dataset per node; or a single dataset, or its name.
-        kind: the all-reduce algorithm.
-        deadline_s: how long a step waits for late workers, or None for no limit. With a deadline, the run
-            also continues without workers that are lost.
-        common: see `base.peers.peer.Common`. A round is one step; `local_steps` other than 1 is refused.
-    """
-    kinds = {"ring": RingAllReduce, "butterfly": ButterflyAllReduce, "tree": TreeAllReduce}
-    if kind not in kinds:
-        raise rc.errors.ConfigError("allreduce", f"there is no kind {kind!r}", hint=f"Give one of {', '.join(kinds)}")
-    if (
-        kind != "ring"
-        and (given := common.get("aggregator")) is not None
-        and not issubclass(role_class(given), kinds[kind])
-    ):
+
+class AllReduceKind(Configurable):
+    """The keyword that chooses the class of the aggregators."""
+
+    kind: Literal["ring", "butterfly", "tree"] = rc.option("ring", "the all-reduce algorithm", choices=tuple(_KINDS))
+
+
+def _assemble(build: Build) -> rc.App:
+    kind = build["kind"]
+    if kind != "ring" and build["aggregator"] and not issubclass(build.role_class("aggregator"), _KINDS[kind]):
         raise rc.errors.ConfigError("allreduce", f"aggregator= overrides kind={kind!r}", hint="Remove one of them")
-    if (local_steps := common.get("local_steps", 1)) != 1:
-        problem = f"local_steps is {local_steps}, but the gradients are summed after every step"
-        raise rc.errors.ConfigError("allreduce", problem, hint="Remove it, or use wagma or dpsgd for local steps")
-    parameters = BuilderParameters("allreduce", rounds=60, lr=0.5)
-    deadline = {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)
-    app = peers_app(
-        f"{kind}-allreduce",
-        AllReduceWorker,
-        model,
-        data,
-        common,
-        options=deadline,
-        beside={"aggregator": rc.RoleSpec(kinds[kind])},
-        related={"aggregator": {"members": "node*/aggregator"}},
-        parameters=parameters,
-        unused=["local_steps"],
-    )
-    extensions = [] if common.get("early_stopping") is None else [StopsWithWorkers]
-    coordinator = rc.RoleSpec(StepCoordinator, parameters.refer_to(common, "rounds") | deadline, extensions=extensions)
-    rounds = common.get("rounds", 60)  # a worker of the user's may not refer to it
-    return msgspec.structs.replace(
-        app,
-        parameters={**app.parameters, "rounds": rounds},
-        roles={**app.roles, "node1": {"coordinator": coordinator}},
-        relationships={**app.relationships, "node1/coordinator": {"workers": "node*/worker"}},
+    related, beside = {"aggregator": {"members": "node*/aggregator"}}, {"aggregator": rc.RoleSpec(_KINDS[kind])}
+    built = connect_groups(build, related, beside=beside)
+    extensions = [] if build["early_stopping"] is None else [StopsWithWorkers]
+    built = with_fields(
+        built,
+        name=f"{kind}-allreduce",
+        roles={**built.roles, "node1": {"coordinator": build.role("coordinator", extensions=extensions)}},
+        relationships={**built.relationships, "node1/coordinator": {"workers": "node*/worker"}},
         start="node1/coordinator.run",
-        on_failure=None if deadline_s is None else "continue",
+        on_failure=None if build["deadline_s"] is None else "continue",
     )
+    return finish_peers(build, built)
+
+
+ALLREDUCE = GROUPS.variant(
+    "allreduce",
+    _assemble,
+    trainer=AllReduceWorker,
+    aggregator=RingAllReduce,
+    coordinator=StepCoordinator,
+    settings=[AllReduceKind, OuterOptimizer],
+    defaults={"rounds": 60, "lr": 0.5},
+    refuses=NO_LOCAL_STEPS | NO_CODEC,
+    on_request=["deadline_s"],
+)
+
+
+@ALLREDUCE.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.AllReduce]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does. A round is one step.
+
+    With `deadline_s`, the run also continues without lost workers.
+    """
+    return ALLREDUCE.build(model, data, given)

@@ -10,30 +10,35 @@ the all-reduce turns into a parameter server where one machine has most of the b
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Unpack, cast
+from typing import Any, Final, Unpack
 
 import anyio
-import msgspec
+from msgspec import UNSET
 
 import rolecall as rc
-from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import check_at_least, warn_of_no_effect
-from rolecall.architectures.base.collectives.gradients import SharedStepPeer, refuse_local_steps
-from rolecall.architectures.base.collectives.parts import PartReducer, refer_to_codec
+from rolecall.app.spec import with_fields
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.ranges import warn_of_no_effect
+from rolecall.architectures.base.collectives.gradients import SharedStepPeer
+from rolecall.architectures.base.collectives.parts import PartReducer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.families.groups import (
+    GROUPS,
+    NO_LOCAL_STEPS,
+    GroupCodec,
+    OuterOptimizer,
+    connect_groups,
+    refer_to_codec,
+)
+from rolecall.architectures.base.families.peers import finish_peers, prepare_peers
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.matchmaking import NEAR_S, JoinRequest
-from rolecall.core.ids import expand_range
+from rolecall.core.options import Configurable, check_values
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
-from rolecall.learn.codecs import Codec
 
 __all__ = ("DeDLOCHelper", "DeDLOCWorker", "app", "balance_load")
 
@@ -50,30 +55,22 @@ class _Progress:
     total: float = 0.0
 
 
-class DeDLOCWorker(SharedStepPeer):
-    """Accumulates gradients until all workers together have `target_batch_size` samples.
-
-    `helpers` maps the node name of each helper to its bandwidth, in the same unit as the workers' `bandwidth`.
-    """
+class DeDLOCWorker(SharedStepPeer, takes="rounds batch_size lr test_every deadline_s"):
+    """Accumulates gradients until all workers together have `target_batch_size` samples."""
 
     reducers: rc.Group[PartReducer] = rc.many()
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = 30.0,
-        target_batch_size: int = 256,
-        bandwidth: float = 1.0,
-        helpers: dict[str, float] | None = None,
-    ) -> None:
-        super().__init__(rounds, 1, batch_size, lr, test_every, deadline_s)
-        self.helpers = helpers or {}
-        _check_options(type(self).__name__, target_batch_size, [bandwidth], list(self.helpers.values()))
-        self.target_batch_size = target_batch_size
-        self.bandwidth = bandwidth
+    deadline_s: float | None = 30.0
+    target_batch_size: int = rc.option(
+        256, "the samples of all workers that trigger a step; each worker still finishes its batch", minimum=1
+    )
+    bandwidth: float = rc.option(1.0, "this worker's bandwidth, in any unit", above=0)
+    helpers: dict[str, float] | None = rc.option(None, "the bandwidth of each helper, by the name of its node")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.helpers = self.helpers or {}
+        check_values(self, rc.option(above=0), helpers=list(self.helpers.values()))
 
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
         mean, progress = RunningMean(), _Progress()
@@ -115,10 +112,11 @@ class DeDLOCWorker(SharedStepPeer):
     def divide_work(self, requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, float]:
         # A helper that has stopped answering cannot be told from a slow one, so a second attempt uses none.
         is_first_attempt = not any(request.attempt for request in requests.values())
-        helpers = [who for who in self.reducers if is_first_attempt and who.home in self.helpers]
+        known = self.helpers or {}
+        helpers = [who for who in self.reducers if is_first_attempt and who.home in known]
         helpers = [who for who in helpers if not any(who in request.unreachable for request in requests.values())]
         bandwidths = [request.bandwidth for request in requests.values()]
-        fractions = balance_load(bandwidths, [self.helpers[who.home] for who in helpers])
+        fractions = balance_load(bandwidths, [known[who.home] for who in helpers])
         return {who: fraction for who, fraction in zip([*requests, *helpers], fractions, strict=True) if fraction}
 
 
@@ -155,83 +153,59 @@ def balance_load(workers: Sequence[float], helpers: Sequence[float] = ()) -> lis
     return [fraction / total for fraction in fractions]
 
 
-def _are_bandwidths(values: object) -> bool:
-    if not isinstance(values, list | tuple):
-        return False
-    return all(isinstance(value, int | float) and 0 < value < math.inf for value in cast("Sequence[object]", values))
+class Bandwidths(Configurable):
+    """The keywords that balance the load."""
+
+    bandwidths: Sequence[float] = rc.option(
+        (), "the workers' bandwidths in any unit; a short list is repeated", above=0
+    )
+    helpers: Sequence[float] = rc.option(
+        (), "the bandwidths of additional nodes, `helper1` and so on, that only reduce gradients", above=0
+    )
 
 
-def _check_options(who: str, target_batch_size: int, bandwidths: Sequence[float], helpers: Sequence[float]) -> None:
-    check_at_least(who, 1, target_batch_size=target_batch_size)
-    for name, values in (("bandwidths", bandwidths), ("helpers", helpers)):
-        if not _are_bandwidths(values):
-            raise rc.errors.ConfigError(who, f"{name} is {values!r}", hint="Give a list of bandwidths above 0")
+def _read_bandwidths(build: Build, name: str) -> list[float]:
+    if not isinstance(build[name], list | tuple) or not all(isinstance(value, int | float) for value in build[name]):
+        raise rc.errors.ConfigError("dedloc", f"{name} is {build[name]!r}", hint="Give a list of bandwidths above 0")
+    return [float(value) for value in build[name]]
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    target_batch_size: int = 256,
-    bandwidths: Sequence[float] = (),
-    helpers: Sequence[float] = (),
-    codec: Codec | str | None = None,
-    deadline_s: float | None = 30.0,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
-
-    Args:
-        model, data: as for `dpsgd.app`. Steps use the model's optimizer.
-        target_batch_size: the total number of samples, over all workers, that triggers a step. Each worker finishes its
-            current batch, so a step has slightly more.
-        bandwidths: the workers' bandwidths in any unit, for load balancing; a short list is repeated. By default all
-            are 1.
-        helpers: the bandwidths of additional nodes, `helper1` and so on, that only reduce gradients.
-        codec: a dense codec for the gradients, such as `"half"`.
-        deadline_s: how long a step waits for late workers, or None for no limit.
-        common: see `dpsgd.app`. A round is one step, and `batch_size` is the size of one
-            local batch; `local_steps` other than 1 is refused.
-    """
-    _check_options("dedloc", target_batch_size, bandwidths, helpers)
-    refuse_local_steps("dedloc", common)
-    parameters = BuilderParameters("dedloc", rounds=60, lr=0.5)
-    options = parameters.refer(target_batch_size=target_batch_size, deadline_s=deadline_s)
-    if bandwidths:
-        options["bandwidth"] = {"$cycle": [float(bandwidth) for bandwidth in bandwidths]}
+def _assemble(build: Build) -> rc.App:
+    options: dict[str, Any] = {}
+    if bandwidths := _read_bandwidths(build, "bandwidths"):
+        options["bandwidth"] = {"$cycle": bandwidths}
+    if helpers := _read_bandwidths(build, "helpers"):
+        options["helpers"] = {f"helper{number}": bandwidth for number, bandwidth in enumerate(helpers, 1)}
+    workload = prepare_peers(build)
+    if len(bandwidths) > (count := workload.clients):
+        reason = f"there are only {count} workers"
+        warn_of_no_effect("dedloc", f"bandwidths[{count}:]", reason, "Give at most one for each")
+    related = {"worker": {"members": "node*/worker", "reducers": "node*/worker"}}
+    built = connect_groups(build, related, workload=workload, without=["helpers"], **options)
     if helpers:
-        options["helpers"] = {f"helper{number}": float(bandwidth) for number, bandwidth in enumerate(helpers, 1)}
-    elements = refer_to_codec(codec, parameters)
-    built = peers_app(
-        "dedloc",
-        DeDLOCWorker,
-        model,
-        data,
-        {**common, "server_network": None} if helpers else common,  # it applies to the helpers, which are added below
-        options=options,
-        elements=elements,
-        related={"worker": {"members": "node*/worker", "reducers": "node*/worker"}},
-        parameters=parameters,
-        unused=["local_steps"],
-    )
-    if len(bandwidths) > (count := len(expand_range(next(iter(built.nodes))))):
-        warn_of_no_effect(
-            "dedloc", f"bandwidths[{count}:]", f"there are only {count} workers", "Give at most one for each"
+        nodes = f"helper[1-{len(helpers)}]"
+        of_workers = {**built.relationships["node*/worker"], "reducers": ["node*/worker", "helper*/reducer"]}
+        built = with_fields(
+            built,
+            nodes={**built.nodes, nodes: rc.NodeSpec()},
+            roles={**built.roles, nodes: {"reducer": rc.RoleSpec(DeDLOCHelper, elements=refer_to_codec(build))}},
+            relationships={**built.relationships, "node*/worker": of_workers, nodes: {"members": "node*/worker"}},
         )
-    if not helpers:
-        return built
-    nodes = f"helper[1-{len(helpers)}]"
-    of_workers = {**built.relationships["node*/worker"], "reducers": ["node*/worker", "helper*/reducer"]}
-    built = msgspec.structs.replace(
-        built,
-        nodes={**built.nodes, nodes: rc.NodeSpec()},
-        roles={**built.roles, nodes: {"reducer": rc.RoleSpec(DeDLOCHelper, elements=elements)}},
-        relationships={**built.relationships, "node*/worker": of_workers, nodes: {"members": "node*/worker"}},
-    )
-    return with_hardware(
-        built,
-        common.get("devices"),
-        common.get("network"),
-        clients="node*",
-        server_network=common.get("server_network"),
-    )
+    return finish_peers(build, built)
+
+
+DEDLOC = GROUPS.variant(
+    "dedloc",
+    _assemble,
+    trainer=DeDLOCWorker,
+    settings=[Bandwidths, GroupCodec, OuterOptimizer],
+    defaults={"rounds": 60, "lr": 0.5},
+    fixed={"bandwidth": UNSET},
+    refuses=NO_LOCAL_STEPS,
+)
+
+
+@DEDLOC.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.DeDLOC]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does. A round is one step."""
+    return DEDLOC.build(model, data, given)

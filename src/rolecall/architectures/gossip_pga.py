@@ -12,27 +12,24 @@ loss that is not positive leaves H unchanged.
 from __future__ import annotations
 
 import math
-from typing import Unpack
+from typing import ClassVar, Unpack
 
 import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import check_at_least, warn_of_long_period, warn_of_no_effect
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.ranges import warn_of_long_period, warn_of_no_effect
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import refer_to_training
+from rolecall.architectures.base.families.groups import NO_COMMON_MODEL, NO_RULE
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
-from rolecall.architectures.base.peers.changing_graphs import AnyTopology
-from rolecall.architectures.base.peers.sharing import AnySharing
 from rolecall.architectures.cosgd import CooperativeWorker
-from rolecall.architectures.dpsgd import AdaptThenCombine, DPSGDState, mixing_app
+from rolecall.architectures.dpsgd import MIXING, AdaptThenCombine, DPSGDState, assemble_mixing
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 
 __all__ = ("GlobalAverageSchedule", "PGAWorker", "app")
 
@@ -57,24 +54,19 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, AdaptThenCombine):
     """Gossips in each round, and averages with all workers every `period` rounds; logs each adapted `period`."""
 
     state = rc.State(PGAState)
+    transform_stages: ClassVar = ("on_client",)  # in a global average, no node receives single models
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = None,
-        period: int = 6,
-        adaptive: bool = False,
-        warmup: int = 0,
-    ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
-        _check_schedule(period, adaptive, warmup)
-        self.period = period
-        self.adaptive = adaptive
-        self.warmup = warmup
+    period: int = rc.option(6, "H, the rounds between two global averages; with `adaptive`, its first value", minimum=1)
+    adaptive: bool = rc.option(False, "let the period grow as the training loss falls")
+    warmup: int = rc.option(
+        0, "the rounds for which an adaptive period is fixed, while `F_init` is measured", minimum=0
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.warmup and not self.adaptive:
+            problem = f"warmup is {self.warmup}, but the period is fixed"
+            raise ConfigError("gossip-pga", problem, hint="Give adaptive=True too")
 
     async def mix(self, params: Tensors, round: int) -> Tensors:
         if self.adaptive and round + 1 >= self.schedule.due:
@@ -134,56 +126,24 @@ def _append_loss(params: Tensors, loss: float) -> Tensors:
     return params | Tensors({_LOSS: np.array([loss, 1.0] if math.isfinite(loss) else [0.0, 0.0])})
 
 
-def _check_schedule(period: int, adaptive: bool, warmup: int) -> None:
-    check_at_least("gossip-pga", 1, period=period)
-    check_at_least("gossip-pga", 0, warmup=warmup)
-    if warmup and not adaptive:
-        raise ConfigError("gossip-pga", f"warmup is {warmup}, but the period is fixed", hint="Give adaptive=True too")
+def _assemble(build: Build) -> rc.App:
+    warn_of_long_period(build.name, build["rounds"], "global average", period=build["period"])
+    warn_of_long_period(build.name, build["rounds"], "adaptation of the period", warmup=build["warmup"])
+    if build["period"] == 1 and not build["adaptive"]:
+        for name in filter(build.is_changed, ("topology", "sharing", "upload")):
+            warn_of_no_effect(build.name, f"{name}=", "every round is a global average", "Raise period")
+    return assemble_mixing(build, {"worker": {"members": "node*/worker"}})
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    period: int = 6,
-    adaptive: bool = False,
-    warmup: int = 0,
-    topology: AnyTopology = "ring",
-    sharing: AnySharing = None,
-    epochs: int | None = None,
-    keep_optimizer: bool = True,
-    deadline_s: float | None = None,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
+GOSSIP_PGA = MIXING.variant(
+    "gossip-pga", _assemble, trainer=PGAWorker, defaults={"topology": "ring"}, refuses=NO_RULE | NO_COMMON_MODEL
+)
 
-    Args:
-        model, data, topology, epochs, keep_optimizer, common: as for `dpsgd.app`.
-        period: H, the number of rounds between two global averages; with `adaptive`, its initial value.
-        adaptive: let the period grow as the training loss falls.
-        warmup: the number of rounds for which an adaptive period stays fixed, while `F_init` is measured.
-        sharing: what neighbours send each other, as for `dpsgd.app`. Global averages are always exact.
-        deadline_s: how long a round waits for neighbours; a global average waits H times as long.
+
+@GOSSIP_PGA.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.GossipPGA]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does.
+
+    Global averages are never compressed, and wait `period` times as long as `deadline_s`.
     """
-    _check_schedule(period, adaptive, warmup)
-    rounds = common.get("rounds", 100)
-    warn_of_long_period("gossip-pga", rounds, "global average", period=period)
-    warn_of_long_period("gossip-pga", rounds, "adaptation of the period", warmup=warmup)
-    if period == 1 and not adaptive:
-        for name, value, default in ("topology", topology, "ring"), ("sharing", sharing, None):
-            if value != default:
-                warn_of_no_effect("gossip-pga", f"{name}=", "every round is a global average", "Raise period")
-    parameters = BuilderParameters("gossip-pga", rounds=100, lr=0.3)
-    return mixing_app(
-        PGAWorker,
-        model,
-        data,
-        common,
-        parameters,
-        topology=topology,
-        deadline_s=deadline_s,
-        sharing=sharing,
-        options=parameters.refer(period=period, adaptive=adaptive, warmup=warmup),
-        elements=refer_to_training(epochs, keep_optimizer, common, parameters),
-        related={"worker": {"members": "node*/worker"}},
-    )
+    return GOSSIP_PGA.build(model, data, given)

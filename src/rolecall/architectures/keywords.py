@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from typing import Literal
 
     from rolecall.app.hardware import Devices, Networks
     from rolecall.architectures.base.families.elements import AnyDataset, AnyRole, AnyTest
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from rolecall.architectures.hermes.allocation import Allocator
     from rolecall.architectures.hermes.gate import PushGate
     from rolecall.learn import EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
+    from rolecall.learn.codecs import Codec
     from rolecall.learn.objectives import Objective
     from rolecall.learn.transforms import Transform
 
@@ -23,13 +25,13 @@ if TYPE_CHECKING:
 class Common(TypedDict, total=False):
     rounds: int
     lr: LearningRate
+    test_every: int
     deadline_s: float | None
     objective: Objective | Sequence[Objective] | None
     transforms: Sequence[Transform]
     clients: int | None
     partition: Partition
     test: AnyTest | None
-    test_every: int
     early_stopping: EarlyStopping | int | None
     devices: Devices | None
     network: Networks | None
@@ -39,16 +41,8 @@ class Common(TypedDict, total=False):
 
 
 class Peers(Common, total=False):
-    local_steps: int
     batch_size: int
     nodes: int | None
-    epochs: int | None
-    keep_optimizer: bool
-    topology: AnyTopology
-    sharing: AnySharing
-    upload: AnySharing
-    adapt_first: bool
-    secure: AnySecure
 
 
 class Rounds(Common, total=False):
@@ -72,6 +66,38 @@ class Servers(Common, total=False):
     download: AnyCodec | None
 
 
+class AllReduce(Peers, total=False):
+    coordinator: AnyRole | None
+    aggregator: AnyRole | None
+    kind: Literal["ring", "butterfly", "tree"]
+    optimizer: ServerOptimizer | None
+
+
+class RNA(Peers, total=False):
+    probes: int
+    upload: Codec | str | None
+    codec: Codec | str | None
+    optimizer: ServerOptimizer | None
+
+
+class DeDLOC(Peers, total=False):
+    target_batch_size: int
+    helpers: Sequence[float]
+    bandwidths: Sequence[float]
+    upload: Codec | str | None
+    codec: Codec | str | None
+    optimizer: ServerOptimizer | None
+
+
+class WAGMA(Peers, total=False):
+    local_steps: int
+    tau: int
+    size: int
+    aggregator: AnyRole | None
+    epochs: int | None
+    keep_optimizer: bool
+
+
 class ASP(Servers, total=False):
     fraction: float
     shards: int
@@ -82,7 +108,35 @@ class EBSP(Servers, total=False):
     shards: int
 
 
-DPSGD = Peers
+class Moshpit(Peers, total=False):
+    local_steps: int
+    group_size: int
+    averages: int
+    epochs: int | None
+    keep_optimizer: bool
+    upload: Codec | str | None
+    codec: Codec | str | None
+
+
+class PRSGD(Peers, total=False):
+    local_steps: int
+    budget_s: float | None
+    epochs: int | None
+    keep_optimizer: bool
+    upload: Codec | str | None
+    codec: Codec | str | None
+    optimizer: ServerOptimizer | None
+
+
+class DPSGD(Peers, total=False):
+    local_steps: int
+    epochs: int | None
+    keep_optimizer: bool
+    topology: AnyTopology
+    sharing: AnySharing
+    upload: AnySharing
+    adapt_first: bool
+    secure: AnySecure
 
 
 class PS(ASP, total=False):
@@ -104,6 +158,30 @@ class FedSGD(Rounds, total=False):
     batch_size: int | None
     selector: AnyRole | None
     rule: Rule | None
+
+
+class GossipPGA(Peers, total=False):
+    local_steps: int
+    period: int
+    adaptive: bool
+    warmup: int
+    epochs: int | None
+    keep_optimizer: bool
+    topology: AnyTopology
+    sharing: AnySharing
+    upload: AnySharing
+
+
+class SelSync(Peers, total=False):
+    local_steps: int
+    delta: float
+    window: int
+    smoothing: float | None
+    rotate: bool
+    epochs: int | None
+    keep_optimizer: bool
+    upload: Codec | str | None
+    codec: Codec | str | None
 
 
 class PDP(APDP, total=False):

@@ -15,19 +15,16 @@ from typing import Unpack
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import check_at_least
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
-from rolecall.architectures.base.collectives.parts import refer_to_codec
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app, refer_to_training
+from rolecall.architectures.base.families.groups import GROUPS, NO_COMMON_MODEL, GroupCodec, assemble_groups
+from rolecall.architectures.base.families.peers import TrainingSettings
 from rolecall.architectures.base.peers.changing_graphs import name_members
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
-from rolecall.learn.codecs import Codec
 
 __all__ = ("MoshpitState", "MoshpitWorker", "app", "list_planned_peers")
 
@@ -47,21 +44,9 @@ class MoshpitWorker(CatchUpPeer):
     planned_peers: list[rc.RoleId] | None = rc.element(optional=True)
     """All peers of the application, including those absent at the start, so that every peer builds the same grid."""
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = 30.0,
-        group_size: int = 4,
-        averages: int = 1,
-    ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
-        _check_options(type(self).__name__, group_size, averages)
-        self.group_size = group_size
-        self.averages = averages
+    deadline_s: float | None = 30.0
+    group_size: int = rc.option(4, "the side M of the grid, which gets as many dimensions d as it needs", minimum=2)
+    averages: int = rc.option(1, "the number of group averages in a round; with d, a full grid is in sync", minimum=1)
 
     async def setup(self) -> None:
         await super().setup()
@@ -120,45 +105,22 @@ def _count_dimensions(side: int, peers: int) -> int:
     return dimensions
 
 
-def _check_options(who: str, group_size: int, averages: int) -> None:
-    check_at_least(who, 2, group_size=group_size)
-    check_at_least(who, 1, averages=averages)
-
-
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    group_size: int = 4,
-    averages: int = 1,
-    epochs: int | None = None,
-    keep_optimizer: bool = True,
-    codec: Codec | str | None = None,
-    deadline_s: float | None = 30.0,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
-
-    Args:
-        model, data, epochs, keep_optimizer: as for `dpsgd.app`.
-        group_size: the side M of the grid, which gets as many dimensions d as it needs for all nodes.
-        averages: the number of group averages after the local steps of a round. With d, a full grid is in sync.
-        codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
-        deadline_s: how long a group waits for late members, or None for no limit.
-        common: see `rolecall.architectures.base.peers.peer.Common`.
-    """
-    _check_options("moshpit", group_size, averages)
-    parameters = BuilderParameters("moshpit", rounds=100, lr=0.3)
-    elements = refer_to_codec(codec, parameters) | refer_to_training(epochs, keep_optimizer, common, parameters)
+def _assemble(build: Build) -> rc.App:
     planned = rc.ElementSpec(factory=list_planned_peers, options={"count": "$count"})
-    return peers_app(
-        "moshpit",
-        MoshpitWorker,
-        model,
-        data,
-        common,
-        options=parameters.refer(group_size=group_size, averages=averages, deadline_s=deadline_s),
-        elements={**elements, "planned_peers": planned},
-        related={"worker": {"members": "node*/worker"}},
-        parameters=parameters,
-    )
+    return assemble_groups(build, elements={"planned_peers": planned})
+
+
+MOSHPIT = GROUPS.variant(
+    "moshpit",
+    _assemble,
+    trainer=MoshpitWorker,
+    settings=[TrainingSettings, GroupCodec],
+    defaults={"rounds": 100, "lr": 0.3},
+    refuses=NO_COMMON_MODEL,
+)
+
+
+@MOSHPIT.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.Moshpit]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does."""
+    return MOSHPIT.build(model, data, given)

@@ -23,19 +23,14 @@ from typing import Unpack
 import anyio
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import check_at_least
-from rolecall.architectures.base.collectives.gradients import SharedStepPeer, SharedStepState, refuse_local_steps
-from rolecall.architectures.base.collectives.parts import refer_to_codec
+from rolecall.architectures import keywords
+from rolecall.architectures.base.collectives.gradients import SharedStepPeer, SharedStepState
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.families.groups import GROUPS, NO_LOCAL_STEPS, GroupCodec, OuterOptimizer
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.matchmaking import POLL_S
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
-from rolecall.learn.codecs import Codec
 
 __all__ = ("RNAState", "RNAWorker", "app")
 
@@ -54,24 +49,16 @@ class RNAState(SharedStepState):
     last_contribution: int = -1
 
 
-class RNAWorker(SharedStepPeer):
+class RNAWorker(SharedStepPeer, takes="rounds batch_size lr test_every deadline_s probes"):
     """Computes gradients in the background, and joins an all-reduce when one of `probes` random workers has one."""
 
     workers: rc.Group[RNAWorker] = rc.many("members")
     state = rc.State(RNAState)
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = 30.0,
-        probes: int = 2,
-    ) -> None:
-        super().__init__(rounds, 1, batch_size, lr, test_every, deadline_s)
-        check_at_least(type(self).__name__, 1, probes=probes)
-        self.probes = probes
+    deadline_s: float | None = 30.0
+    probes: int = rc.option(
+        2, "how many random workers may start an all-reduce; more give shorter rounds with fewer gradients", minimum=1
+    )
 
     async def main(self) -> None:
         try:
@@ -144,38 +131,16 @@ class RNAWorker(SharedStepPeer):
         return is_ready()
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    probes: int = 2,
-    codec: Codec | str | None = None,
-    deadline_s: float | None = 30.0,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
+RNA = GROUPS.variant(
+    "rna",
+    trainer=RNAWorker,
+    settings=[GroupCodec, OuterOptimizer],
+    defaults={"rounds": 100, "lr": 0.5},
+    refuses=NO_LOCAL_STEPS,
+)
 
-    Args:
-        model, data: as for `dpsgd.app`.
-        probes: how many random workers may start the all-reduce of a round. More probes give shorter rounds with
-            fewer gradients.
-        codec: a dense codec for the gradients, such as `"half"`.
-        deadline_s: how long a round waits for the probed workers, and for workers that do not answer.
-        common: see `rolecall.architectures.base.peers.peer.Common`. A round is one step; `local_steps` other than 1 is
-            refused.
-    """
-    check_at_least("rna", 1, probes=probes)
-    refuse_local_steps("rna", common)
-    parameters = BuilderParameters("rna", rounds=100, lr=0.5)
-    return peers_app(
-        "rna",
-        RNAWorker,
-        model,
-        data,
-        common,
-        options=parameters.refer(probes=probes, deadline_s=deadline_s),
-        elements=refer_to_codec(codec, parameters),
-        related={"worker": {"members": "node*/worker"}},
-        parameters=parameters,
-        unused=["local_steps"],
-    )
+
+@RNA.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.RNA]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does. A round is one step."""
+    return RNA.build(model, data, given)

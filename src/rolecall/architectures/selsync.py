@@ -19,22 +19,21 @@ from functools import partial
 from typing import Any, Unpack
 
 import numpy as np
-from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import check_at_least, check_positive, warn_of_no_effect
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.ranges import warn_of_no_effect
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
-from rolecall.architectures.base.collectives.parts import refer_to_codec
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.families.groups import GROUPS, NO_COMMON_MODEL, GroupCodec, assemble_groups
+from rolecall.architectures.base.families.peers import TrainingSettings, prepare_peers
 from rolecall.architectures.base.host import derive_data_seed, merging
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.cosgd import CooperativeWorker
+from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, apply_gradient, lr_at
-from rolecall.learn.codecs import Codec
+from rolecall.learn import Dataset, apply_gradient, lr_at
 from rolecall.learn.model import computation, resolve_batch_size
 
 __all__ = ("ChunkRotation", "SelSyncWorker", "app", "relative_change")
@@ -84,23 +83,18 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
     state = rc.State(SelSyncState)
     chunks: ChunkRotation | None = rc.element(optional=True)
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = None,
-        delta: float = 0.3,
-        window: int = 25,
-        smoothing: float | None = None,
-    ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
-        _check_threshold(delta, window, smoothing)
-        self.delta = delta
-        self.window = window
-        self.smoothing = smoothing
+    delta: float = rc.option(0.3, "the smoothed relative change at which a worker requests an average", minimum=0)
+    window: int = rc.option(
+        25,
+        "how many squared norms, and changes, are smoothed; until there are so many, each step is averaged",
+        minimum=1,
+    )
+    smoothing: float | None = rc.option(
+        None, "the factor of the exponential smoothing; by default the number of workers over 100", above=0, maximum=1
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._wants_average = False
         self._averages = 0
         self._chunk: tuple[int, Dataset] | None = None
@@ -113,10 +107,15 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         super().restore(unreported)
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        state = self.state
-        self._wants_average = round * self.local_steps + 1 < self.window  # the window is not full at the first step
+        return await self._train_stepwise(self._run_tracked_steps, params, round)
+
+    async def _run_tracked_steps(self, params: Tensors, round: int) -> Tensors:
+        state, epochs = self.state, self.local_training.epochs
+        earlier = round * self.local_steps if epochs is None else len(state.squared_norms)
+        self._wants_average = earlier + 1 < self.window  # the window is not full at the first step
         smoothing = self.smoothing or min(1.0, len(self.members) / 100)
-        for _ in range(self.local_steps):
+        last_turn = state.turn + (epochs or 0)  # an epoch is a pass over one chunk
+        for _ in range(self.local_steps) if epochs is None else iter(lambda: state.turn, last_turn):
             params, norm = await self._step(params, round, *await self._next_batch())
             if norm is None:
                 continue
@@ -199,67 +198,38 @@ def _smooth(values: Sequence[float], smoothing: float) -> float:
     return float(np.average(values[::-1], weights=(1 - smoothing) ** np.arange(len(values))))
 
 
-def _check_threshold(delta: float, window: int, smoothing: float | None) -> None:
-    check_at_least("selsync", 0, delta=delta)
-    check_at_least("selsync", 1, window=window)
-    check_positive("selsync", at_most=1, smoothing=smoothing)
+class Rotation(Configurable):
+    """The keyword that becomes the workers' element `chunks`."""
 
-
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    delta: float = 0.3,
-    window: int = 25,
-    smoothing: float | None = None,
-    rotate: bool = True,
-    codec: Codec | str | None = None,
-    deadline_s: float | None = None,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
-
-    Args:
-        model: as for `dpsgd.app`. With `train=` or personal layers, the length of a step divided by the learning rate
-            is used as the gradient norm.
-        data: one chunk per worker; or a single dataset, or its name, which `partition` splits.
-        delta: the smoothed relative change at which a worker requests an average.
-        window: the number of squared gradient norms, and of their changes, that are smoothed. Until there are so many,
-            every step is averaged.
-        smoothing: the factor of the exponential smoothing; by default the number of workers divided by 100.
-        rotate: **every worker reads every chunk**, so the data must be readable on all nodes. With False, each worker
-            reads only its own.
-        codec: a dense codec for the models, such as `"half"`. Changes below its precision are lost.
-        deadline_s: how long a step waits for late workers, or None for no limit.
-        common: see `rolecall.architectures.base.peers.peer.Common`. Workers vote every `local_steps` steps (default 1).
-    """
-    _check_threshold(delta, window, smoothing)
-    if window == 1 and smoothing is not None:
-        warn_of_no_effect("selsync", f"smoothing={smoothing}", "window is 1", "Raise window, or remove smoothing")
-    parameters = BuilderParameters("selsync", rounds=200, lr=0.3)
-    built = peers_app(
-        "selsync",
-        SelSyncWorker,
-        model,
-        data,
-        common,
-        options=parameters.refer(delta=delta, window=window, smoothing=smoothing, deadline_s=deadline_s),
-        elements=refer_to_codec(codec, parameters),
-        related={"worker": {"members": "node*/worker"}},
-        parameters=parameters,
+    rotate: bool = rc.option(
+        True, "every worker reads every chunk, so the data must be readable on all nodes; with False, only its own"
     )
-    return _with_rotation(built) if rotate else built
 
 
-def _with_rotation(built: rc.App) -> rc.App:
-    ((nodes, roles),) = built.roles.items()
-    worker = roles["worker"]
-    own = worker.elements["data"]
+def _assemble(build: Build) -> rc.App:
+    if build["window"] == 1 and (smoothing := build["smoothing"]) is not None:
+        warn_of_no_effect("selsync", f"smoothing={smoothing}", "window is 1", "Raise window, or remove smoothing")
+    workload = prepare_peers(build)
+    own = workload.data
     options = {key: value for key, value in own.options.items() if key not in ("index", "given")}
     if "given" in own.options:
         options["parts"] = own.options["given"]["$cycle"]
-    chunks = rc.ElementSpec(
-        ChunkRotation, options={**options, "first": "$ordinal", "count": "$count", "factory": own.factory}
-    )
-    worker = structs.replace(worker, elements={**worker.elements, "chunks": chunks})
-    return structs.replace(built, roles={nodes: {**roles, "worker": worker}})
+    options |= {"first": "$ordinal", "count": "$count", "factory": own.factory}
+    elements = {"chunks": rc.ElementSpec(ChunkRotation, options=options)} if build["rotate"] else {}
+    return assemble_groups(build, elements=elements, workload=workload)
+
+
+SELSYNC = GROUPS.variant(
+    "selsync",
+    _assemble,
+    trainer=SelSyncWorker,
+    settings=[Rotation, TrainingSettings, GroupCodec],
+    defaults={"rounds": 200, "lr": 0.3},
+    refuses=NO_COMMON_MODEL,
+)
+
+
+@SELSYNC.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.SelSync]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does. The workers vote once in each round."""
+    return SELSYNC.build(model, data, given)

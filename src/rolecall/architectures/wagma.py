@@ -13,6 +13,7 @@ participants before each global average, and form groups from these until the ne
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar, Unpack
@@ -21,27 +22,27 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures import keywords
 from rolecall.architectures.allreduce import ButterflyAllReduce
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.ranges import warn_of_long_period
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app
+from rolecall.architectures.base.families.groups import GROUPS, NO_CODEC, NO_COMMON_MODEL, assemble_groups
+from rolecall.architectures.base.families.peers import TrainingSettings
 from rolecall.architectures.base.host import is_lost, merging, tolerates_losses
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant
-from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate, Update, validate_updates
+from rolecall.learn import Update, validate_updates
 
 __all__ = ("Contribution", "GroupAggregator", "GroupMean", "WAGMAWorker", "app", "group_of")
 
 T = TypeVar("T")
-_DEFAULT_TAU = 10
 
 
 class Contribution(msgspec.Struct, frozen=True):
@@ -63,12 +64,16 @@ class GroupAggregator(Tolerant):
 
     members: rc.Group[GroupAggregator] = rc.many()
 
-    def __init__(self, size: int = 4, deadline_s: float | None = None) -> None:
-        check_ranges(self, deadline_s=deadline_s)
-        if size < 2 or size & (size - 1):
-            raise ConfigError("GroupAggregator", f"size is {size}", hint="Give a power of two, at least 2")
-        self.size = size
-        self.deadline_s = deadline_s
+    size: int = rc.option(
+        4,
+        "the group size; the paper uses about the square root of the number of nodes",
+        valid=lambda size: size >= 2 and math.log2(size).is_integer(),
+        hint="Give a power of two, at least 2",
+    )
+    deadline_s: float | None = options.DEADLINE_S
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.last: Contribution | None = None
         self.all: rc.Group[GroupAggregator] | None = None
         self.means = dict[int, GroupMean]()
@@ -134,7 +139,7 @@ class GroupAggregator(Tolerant):
         return self.last
 
 
-class WAGMAWorker(Matchmaker, Peer):
+class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test_every tau deadline_s"):
     """Takes a step, then averages with its group's latest models or, every `tau` steps, with all workers.
 
     Without a deadline or a failure policy, a lost worker fails the application. With one, a worker keeps its own model
@@ -146,19 +151,7 @@ class WAGMAWorker(Matchmaker, Peer):
     group: GroupAggregator = rc.one()
     aggregator: AllReduceAggregator = rc.one()
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        tau: int = _DEFAULT_TAU,
-        deadline_s: float | None = None,
-    ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
-        check_ranges("WAGMAWorker", tau=tau)
-        self.tau = tau
+    tau: int = rc.option(10, "the number of rounds between two global averages", minimum=1)
 
     async def setup(self) -> None:
         if self.state.round == 0:
@@ -236,40 +229,31 @@ def group_of(rank: int, step: int, size: int, count: int) -> list[int]:
     return [other for other in range(count) if other & ~free == rank & ~free]
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    size: int = 4,
-    tau: int = _DEFAULT_TAU,
-    deadline_s: float | None = None,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
+def _assemble(build: Build) -> rc.App:
+    if build.is_changed("tau"):
+        warn_of_long_period("wagma", build["rounds"], "global average", tau=build["tau"])
+    beside = {kind: build.role(kind) for kind in ("group", "aggregator")}
+    built = assemble_groups(build, related={kind: {"members": f"node*/{kind}"} for kind in beside}, beside=beside)
+    return built if build["deadline_s"] is None else rc.with_policy(built, "continue")
 
-    Args:
-        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one dataset per node; or a single dataset, or its name.
-        size: the group size, a power of two. The paper uses about the square root of the number of nodes.
-        tau: the number of steps between two global averages.
-        deadline_s: how long a group waits for a member that does not answer; the global average waits `tau` times as
-            long for late workers. With a deadline, the run also continues without workers that are lost.
-        common: see `rolecall.architectures.base.peers.peer.Common`.
+
+WAGMA = GROUPS.variant(
+    "wagma",
+    _assemble,
+    trainer=WAGMAWorker,
+    group=GroupAggregator,
+    aggregator=ButterflyAllReduce,
+    settings=[TrainingSettings],
+    defaults={"rounds": 150, "lr": 0.3},
+    refuses=NO_CODEC | NO_COMMON_MODEL,
+    on_request=["deadline_s"],
+)
+
+
+@WAGMA.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.WAGMA]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does.
+
+    With `deadline_s`, the run also continues without lost workers; a global average waits `tau` times as long.
     """
-    if tau != _DEFAULT_TAU:
-        warn_of_long_period("wagma", common.get("rounds", 150), "global average", tau=tau)
-    parameters = BuilderParameters("wagma", rounds=150, lr=0.3)
-    deadline = {} if deadline_s is None else parameters.refer(deadline_s=deadline_s)
-    group = rc.RoleSpec(GroupAggregator, parameters.refer(size=size) | deadline)
-    built = peers_app(
-        "wagma",
-        WAGMAWorker,
-        model,
-        data,
-        common,
-        options=parameters.refer(tau=tau) | deadline,
-        beside={"group": group, "aggregator": rc.RoleSpec(ButterflyAllReduce)},
-        related={"group": {"members": "node*/group"}, "aggregator": {"members": "node*/aggregator"}},
-        parameters=parameters,
-    )
-    return built if deadline_s is None else rc.with_policy(built, "continue")
+    return WAGMA.build(model, data, given)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
+
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.collectives.elastic import ElasticAllReduce
@@ -11,6 +13,7 @@ from rolecall.architectures.base.peers.catching_up import RejoiningReplica
 from rolecall.architectures.base.peers.matchmaking import Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.core.tensors import Tensors
+from rolecall.learn.model import LOCAL
 
 __all__ = ("CatchUpPeer",)
 
@@ -40,6 +43,21 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         if self.codec is not None and not self._has_warned_of_rounding:
             await self._warn_of_rounding(params, round)
         return None if average is None else average.values
+
+    async def _train_stepwise(
+        self, train: Callable[[Tensors, int], Awaitable[Tensors]], params: Tensors, round: int
+    ) -> Tensors:
+        """Run a round's training of many calls; reset the optimizer and transform the change only once."""
+        settings, memory, first = self.local_training, self.state.memory, len(self.unreported)
+        if memory and not settings.keep_optimizer:
+            self.state.memory = memory.select({name: name for name in memory if name.startswith((LOCAL, "state."))})
+        self.local_training, self.transforms_each_call = structs.replace(settings, keep_optimizer=True), False
+        try:
+            trained = await train(params, round)
+        finally:
+            self.local_training, self.transforms_each_call = settings, True
+        samples = sum(update.samples for update in self.unreported[first:])
+        return await self.transform_trained(trained, params, round, samples)
 
     async def _warn_of_rounding(self, params: Tensors, round: int) -> None:
         """Compare the codec's error with the change of the model, in the first average and then in tested rounds."""

@@ -1,20 +1,29 @@
-"""Peers that hold the same model, because all make the same optimizer step with an all-reduced gradient."""
+"""Peers that hold the same model, because all make the same step with the result of an all-reduce."""
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
+
+import msgspec
+from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.peers.replicas import PeerState
+from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
+from rolecall.architectures.base.peers.replicas import PeerState, Replica
+from rolecall.architectures.base.training.transforming import (
+    Transforming,
+    TransformState,
+    has_transforms,
+    transform_change,
+)
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Dataset, Gradient, apply_gradient, lr_at
+from rolecall.learn import Dataset, Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
 
 __all__ = ("SharedStepPeer", "SharedStepState")
 
@@ -34,6 +43,7 @@ class SharedStepPeer(CatchUpPeer):
 
     state = rc.State(SharedStepState)
     shares_optimizer = True
+    transform_stages: ClassVar = ("on_client", "on_result")
 
     @abstractmethod
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
@@ -51,11 +61,8 @@ class SharedStepPeer(CatchUpPeer):
         if not any(average.weights.values()):
             return params
         lr = lr_at(self.lr, round + 1) * self.scale_lr(average.weights)
-        mean = Gradient(average.values, 1, None, average.values.only("statistics", "counter"))
-        step = partial(apply_gradient, self.model, params, mean, lr=lr, memory=self.state.memory)
-        stepped = await self.compute(step, cost=0)
-        self.state.memory = stepped.memory
-        return stepped.update.params
+        params, self.state.memory = await step_along(self, params, average.values, lr)
+        return params
 
     async def compute_next_gradient(self, params: Tensors) -> tuple[Tensors, int]:
         """Return the next finite gradient with the updated buffers, and the size of its batch."""
@@ -70,8 +77,72 @@ class SharedStepPeer(CatchUpPeer):
         return super()._batch_settings(data, self.state.round)
 
 
-def refuse_local_steps(builder: str, common: Common) -> None:
-    """Raise `ConfigError` where a builder that averages gradients was given several local steps."""
-    if (local_steps := common.get("local_steps", 1)) != 1:
-        problem = f"local_steps is {local_steps}, but all workers take each step together"
-        raise ConfigError(builder, problem, hint="Remove it, or use moshpit or prsgd for local steps")
+class CommonState(msgspec.Struct, frozen=True):
+    """The state of the outer optimizer and of the transforms `on_result`; `params` says that it is no model."""
+
+    params: None = None
+    optimizer: OptimizerState = OptimizerState()
+    transforms: TransformState = msgspec.field(default_factory=TransformState)
+
+
+class CommonStepping(rc.Extension, RejoiningReplica):
+    """Extends workers that hold one model: keeps the state of `optimizer=` and `on_result` identical on all of them.
+
+    The state advances only when a round ends, since a step can be aborted, and is downloaded with the model.
+    """
+
+    outer_optimizer: ServerOptimizer | None = rc.element(optional=True)
+    common_state = rc.State(CommonState)
+    next_common_state: CommonState | None = None
+
+    async def finish_round(self, params: Tensors) -> None:
+        is_needed = self.outer_optimizer is not None or has_transforms(self, "on_result")
+        if is_needed and self.next_common_state is None and self.state.round == 0 and params is not self.params:
+            problem = "an override bypasses `optimizer=` and the transforms `on_result`"
+            raise ConfigError(self.id, problem, hint="Call the overridden method with super(), or remove them")
+        self.common_state, self.next_common_state = self.next_common_state or self.common_state, None
+        await super().finish_round(params)
+
+    def describe_model(self) -> CommonModel:
+        found = super().describe_model()
+        return structs.replace(found, extra=[found.extra, self.common_state])
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        extra, common = found.extra
+        self.common_state, self.next_common_state = msgspec.convert(common, CommonState), None
+        await super().adopt_model(structs.replace(found, extra=extra))
+
+
+async def step_along(role: Replica, params: Tensors, mean: Tensors, lr: float) -> tuple[Tensors, Tensors | None]:
+    """Return the model and the optimizer's memory after a step along the mean of all gradients and buffers."""
+    mean = await transform_mean(role, mean)
+    gradient = Gradient(mean, 1, None, mean.only("statistics", "counter"))
+    step = partial(apply_gradient, lr=lr, memory=role.state.memory)
+    stepped = await role.compute(step, role.model, params, gradient, cost=0)
+    return await apply_outer_optimizer(role, params, stepped.update.params), stepped.memory
+
+
+async def transform_mean(role: Replica, mean: Tensors, start: Tensors | None = None) -> Tensors:
+    """Return the mean gradient, or the mean of the models trained from `start`, after the transforms `on_result`."""
+    if isinstance(role, CommonStepping) and isinstance(role, Transforming):
+        _copy_result_state(role.common_state.transforms, role.transform_state)
+    known: dict[str, Any] = {"round": role.state.round + 1, "samples": 0, "is_gradient": start is None}
+    return await transform_change(role, "on_result", mean, start, **known)
+
+
+async def apply_outer_optimizer(role: Replica, start: Tensors, result: Tensors) -> Tensors:
+    """Return the next model, given the common model before a round and the round's result."""
+    if isinstance(role, CommonStepping):
+        state, transforms = role.common_state.optimizer, TransformState()
+        if role.outer_optimizer is not None:
+            result, state = await merging(role, start, role.outer_optimizer.step, start, result, state)
+        if isinstance(role, Transforming):
+            _copy_result_state(role.transform_state, transforms)
+        role.next_common_state = CommonState(None, state, transforms)
+    return result
+
+
+def _copy_result_state(source: TransformState, target: TransformState) -> None:
+    for key in {*source.tensors, *target.tensors}:
+        if key.endswith("on_result"):
+            target.tensors[key], target.numbers[key] = source.tensors.get(key, {}), source.numbers.get(key, {})

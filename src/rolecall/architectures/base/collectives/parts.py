@@ -12,7 +12,6 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.encoding import EncodedModel, decode_model, encode_model, require_model_codec
 from rolecall.architectures.base.host import merging
 from rolecall.core.tensor_buffers import DTYPES, TensorSpec
@@ -110,18 +109,10 @@ class PartReducer(rc.Role):
         return values
 
 
-def make_dense_codec(given: Codec | str | None = None) -> Codec | None:
+def make_dense_codec(given: Codec | str | None = None, option: str = "codec") -> Codec | None:
     """Like `make_codec`, but raise `ConfigError` for a sparse codec or one with error feedback."""
     problem = "does not keep every value, which an all-reduce in changing groups needs"
-    return require_model_codec(make_codec(given), "codec", problem)
-
-
-def refer_to_codec(codec: Codec | str | None, parameters: BuilderParameters) -> dict[str, rc.ElementSpec]:
-    """Return the element for a builder's option `codec`."""
-    make_dense_codec(codec)  # fail before the run
-    return {
-        "codec": rc.ElementSpec(factory=make_dense_codec, options={"given": parameters.refer(codec=codec)["codec"]})
-    }
+    return require_model_codec(make_codec(given), option, problem)
 
 
 def drop_frozen(tensors: Tensors) -> Tensors:
