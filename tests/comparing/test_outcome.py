@@ -7,6 +7,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import CATALOGUE, fedavg
+from rolecall.architectures.base import FederationState
 from rolecall.comparing.measuring import ModelQuality, models, outcome, samples_trained
 from rolecall.comparing.workload import packaged
 from rolecall.core.randomness import seed_for
@@ -46,7 +47,7 @@ def test_of_several_models_it_is_their_mean_and_their_largest_distance() -> None
     history = run()
     params = history.final
     assert params is not None
-    state = fedavg.FederationState(2, params + 1.0)
+    state = FederationState(2, params + 1.0)
     history = structs.replace(history, states={**history.states, "client1/trainer": state})
     assert outcome(history).accuracy == history.last("accuracy")  # that of the role which the application names
     history = structs.replace(history, app=structs.replace(history.app, model=None))

@@ -2,7 +2,7 @@
 
 In each round, selected trainers train the global model on their own data. The mean of their models, weighted by
 samples, is the next global model. Each responsibility is a separate role, so a variant replaces only one of them. The
-roles are defined in `rolecall.architectures.base` and re-exported here.
+roles are defined in `rolecall.architectures.base`; the main ones are re-exported here.
 """
 
 from __future__ import annotations
@@ -13,46 +13,13 @@ from typing import Unpack
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base import (
-    Attacker,
-    ClientConfigurator,
-    ClientCoordinator,
-    ClientSelector,
     ClientTester,
     CollectiveAggregator,
-    ContinuousTrainer,
     Coordinator,
-    CumulativeAggregator,
     CyclicSelector,
-    DataReport,
-    DataReporter,
-    EpochsByData,
-    FastestSelector,
-    FederationState,
-    GradientAggregator,
-    GradientTrainer,
-    LayeredCollectiveAggregator,
-    LayeredPlannedTrainer,
-    LeafTester,
-    Learner,
-    LocalTester,
-    LossSelector,
-    Monitor,
-    Organizer,
-    PerClientSettings,
-    PlannedTrainer,
     RandomSelector,
-    RoundCoordinator,
-    RoundHooks,
-    Stalled,
     Tester,
-    Tolerant,
     Trainer,
-    TrainingReport,
-    TrainingTimeProber,
-    UpdateAggregator,
-    Worker,
-    WorkerStatus,
-    invert,
 )
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
@@ -63,47 +30,14 @@ from rolecall.core.options import constructor_options
 
 __all__ = (
     "Aggregator",
-    "Attacker",
-    "ClientConfigurator",
-    "ClientCoordinator",
-    "ClientSelector",
     "ClientTester",
     "CollectiveAggregator",
-    "ContinuousTrainer",
     "Coordinator",
-    "CumulativeAggregator",
     "CyclicSelector",
-    "DataReport",
-    "DataReporter",
-    "EpochsByData",
-    "FastestSelector",
-    "FederationState",
-    "GradientAggregator",
-    "GradientTrainer",
-    "LayeredCollectiveAggregator",
-    "LayeredPlannedTrainer",
-    "LeafTester",
-    "Learner",
-    "LocalTester",
-    "LossSelector",
-    "Monitor",
-    "Organizer",
-    "PerClientSettings",
-    "PlannedTrainer",
     "RandomSelector",
-    "RoundCoordinator",
-    "RoundHooks",
-    "Stalled",
     "Tester",
-    "Tolerant",
     "Trainer",
-    "TrainingReport",
-    "TrainingTimeProber",
-    "UpdateAggregator",
-    "Worker",
-    "WorkerStatus",
     "app",
-    "invert",
 )
 
 Aggregator = CollectiveAggregator

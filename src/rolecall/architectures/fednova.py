@@ -11,6 +11,7 @@ import math
 from collections.abc import Mapping
 from typing import Unpack
 
+import numpy as np
 from msgspec import structs
 
 import rolecall as rc
@@ -24,13 +25,19 @@ __all__ = ("CountingTrainer", "NormalizingCoordinator", "app", "normalized")
 
 
 class CountingTrainer(Trainer):
-    """Reports its number of local steps as the metric `steps` of its update."""
+    """Reports its number of local steps as the metric `steps` of its update.
+
+    Where several optimizers have made fewer steps for some tensors, `extra` has their numbers as `steps/NAME`.
+    """
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         update = await super().fitted(params, step, seed)
         all_batches = step.epochs * math.ceil(len(self.data) / step.batch_size)  # for models that do not say
         steps = self.steps_made or update.metrics.get("steps") or self.local_steps or all_batches
-        return structs.replace(update, metrics={**update.metrics, "steps": steps})
+        fewer = Tensors({f"steps/{name}": np.array([count]) for name, count in self._layer_steps.items()})
+        return structs.replace(
+            update, metrics={**update.metrics, "steps": steps}, extra=update.extra | fewer if fewer else update.extra
+        )
 
 
 class NormalizingCoordinator(Coordinator):
@@ -40,6 +47,10 @@ class NormalizingCoordinator(Coordinator):
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         steps = sent.metrics.get("steps", 0)
+        if any(
+            name.startswith("steps/") and (count.shape != (1,) or count[0] < 1) for name, count in sent.extra.items()
+        ):
+            return "its `extra` has a number of steps that is not one number >= 1"
         return None if 1 <= steps < math.inf else f"its metric `steps` is {steps}, expected a finite number >= 1"
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
@@ -49,11 +60,27 @@ class NormalizingCoordinator(Coordinator):
 def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.RoleId, Update]:
     """Return the updates as if each client had taken the mean number of steps from `params`, in its own direction."""
     start, mean = params.only("trained"), mean_metrics(sent.values())["steps"]
+    means = {
+        name: float(
+            np.average(
+                [_count_steps(each, name) for each in sent.values()], weights=[each.samples for each in sent.values()]
+            )
+        )
+        for name in start
+        if any(f"steps/{name}" in each.extra for each in sent.values())
+    }
     found = dict[rc.RoleId, Update]()
     for who, update in sent.items():
-        moved = start + (update.params.only("trained") - start) * (mean / update.metrics["steps"])
-        found[who] = structs.replace(update, params=update.params.replace(moved))
+        change = update.params.only("trained") - start
+        scaled = change * (mean / update.metrics["steps"])
+        for name, own_mean in means.items():
+            scaled = scaled.replace(change.select({name: name}) * (own_mean / _count_steps(update, name)))
+        found[who] = structs.replace(update, params=update.params.replace(start + scaled))
     return found
+
+
+def _count_steps(update: Update, name: str) -> float:
+    return float(update.extra[f"steps/{name}"][0]) if f"steps/{name}" in update.extra else update.metrics["steps"]
 
 
 FEDNOVA = fedavg.FEDAVG.variant(

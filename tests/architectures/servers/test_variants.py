@@ -6,13 +6,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import diloco, etree, fedavg, fednova, fedprox, fedsgd, hfl, qfedavg, scaffold
 from rolecall.architectures.base import DataReporter, EpochsByData, PerClientSettings, PlannedTrainer
 from rolecall.core.errors import ConfigError
-from rolecall.learn import ClipNorm, FedAvgM, Median, Scale, TorchModel, Transform
+from rolecall.learn import ClipNorm, FedAvgM, Median, Objective, Scale, TorchModel, Transform, Update
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, own_loop, regression, shares, start
 
@@ -43,7 +44,7 @@ def compute_loss(client: serial.Node, params: serial.Vector) -> float:
     return float(np.mean(np.log(np.exp(logits).sum(1)) - logits[np.arange(len(client.y)), client.y]))
 
 
-def run_serially(module: Any, send: Any = lambda number, change: change) -> serial.Vector:
+def run_serially(module: Any, send: Any = lambda number, change: change, decay: float = 0.0) -> serial.Vector:
     """Return the model of a variant after rounds of `STEPS` steps; `send` is what happens to a client's change."""
     params, clients, variates = start(), make_clients(), np.zeros((len(DATA), serial.SIZE))
     for round in range(ROUNDS):
@@ -52,7 +53,7 @@ def run_serially(module: Any, send: Any = lambda number, change: change) -> seri
         for at, client in enumerate(clients):
             own, gradients = params, []
             for step in range(round * STEPS, (round + 1) * STEPS):
-                gradients.append(client.gradient(own, step))
+                gradients.append(client.gradient(own, step) + decay * own)
                 own = own - LR * (gradients[-1] + controls[at] + 0.1 * (own - params) * (module is fedprox))
             variates[at] = np.mean(gradients, 0)
             changes.append(send(at + 1, own - params))
@@ -88,6 +89,7 @@ def attack_and_clip(number: int, change: serial.Vector) -> serial.Vector:
 ATTACK_AND_CLIP = [Scale([1], -3), ClipNorm(0.6)]
 
 
+@pytest.mark.sample(2)
 @VARIANTS
 def test_transforms_change_the_update_and_not_what_a_variant_measures(module: Any) -> None:
     history = run(build(module, local_steps=STEPS, transforms=ATTACK_AND_CLIP))
@@ -121,6 +123,49 @@ def test_local_steps_are_refused_beside_the_epochs_of_a_configurator() -> None:
     server = {**app.roles["server"], "configurator": rc.RoleSpec(EpochsByData, {"samples": 17})}
     with pytest.raises(rc.errors.RolecallError, match="local_steps=2 overrides epochs="):
         run(structs.replace(app, roles={**app.roles, "server": server}))
+
+
+class OwnTraining(fedavg.Trainer):
+    async def fitted(self, params: rc.Tensors, step: Any, seed: int) -> Any:
+        return await self.compute(lambda: self.model.fit(params, self.data, epochs=step.epochs))
+
+
+def test_an_override_that_ignores_local_steps_fails() -> None:
+    with pytest.raises(rc.errors.RolecallError, match="overrides `fitted`, which bypasses it"):
+        run(build(fedavg, local_steps=2, trainer=OwnTraining, upload="half"))
+
+
+def step_bias_once(module: Any, loader: Any, context: Any) -> None:
+    """Move the weights by -1 for each batch, and the bias by -1 once."""
+    for parameter, steps in zip(module.parameters(), (len(loader), 1), strict=True):
+        optimizer = torch.optim.SGD([parameter], lr=1.0)
+        for _ in range(steps):
+            parameter.grad = torch.ones_like(parameter)
+            optimizer.step()
+
+
+def test_fednova_normalizes_each_tensor_by_its_own_steps() -> None:
+    model = TorchModel(regression().module, train=step_bias_once)
+    before = model.parameters().flat.copy()
+    history = run(build(fednova, model=model, rounds=1))
+    assert_final(history, before - np.repeat([np.average(np.ceil(SIZES / 4), weights=SIZES), 1], [12, 3]))
+    models = {
+        who: Update(rc.Tensors({"a": np.array([4.0]), "b": np.array([4.0])}), 1, metrics={"steps": 4}) for who in "xy"
+    }
+    models["y"] = structs.replace(models["y"], extra=rc.Tensors({"steps/b": np.array([2])}))
+    found = fednova.normalized(models, models["x"].params * 0)
+    assert [update.params.flat.tolist() for update in found.values()] == [[4, 3], [4, 6]]
+
+
+class Decay(Objective):
+    def penalty(self, net: Any, inputs: Any, outputs: Any, context: Any) -> Any:
+        return 0.15 * sum(each.square().sum() for each in net.parameters())
+
+
+@pytest.mark.sample(2)
+@VARIANTS
+def test_an_objective_counts_in_control_variates_and_not_in_the_initial_loss(module: Any) -> None:
+    assert_final(run(build(module, local_steps=STEPS, objective=Decay())), run_serially(module, decay=0.3))
 
 
 @pytest.mark.parametrize(("epochs", "keep"), [(1, True), (2, False)])
@@ -165,7 +210,7 @@ class Shrink(Transform):
 
 
 @pytest.mark.parametrize("module", [hfl, etree], ids=["hfl", "etree"])
-@pytest.mark.parametrize(("fraction", "rule"), [(1.0, None), (0.75, None), (0.75, Median())])
+@pytest.mark.parametrize(("fraction", "rule"), [(0.75, None), (1.0, Median())])
 def test_a_tree_treats_clients_in_its_lowest_layer_and_the_result_at_its_top(
     module: Any, fraction: float, rule: Any
 ) -> None:

@@ -18,6 +18,7 @@ from rolecall.architectures.base.building.parameters import require_kept_optimiz
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.architectures.base.training.releasing import ReleasingClient
+from rolecall.core.options import constructor_options
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import computation, resolve_batch_size
@@ -152,10 +153,13 @@ class Trainer(Learner, LocalTester):
     activate_on_call: ClassVar[bool] = True
     mu = 0.0
     control: Tensors | None = None
+    extra_objective: learn.Objective | None = None
+    """An objective of the algorithm that applies after the user's."""
     round = 1
     """The current round."""
     steps_made: int | None = None
     """The number of steps in the last training call, or None if the model does not count them."""
+    _layer_steps: Mapping[str, int] = {}
     _samples_read: int | None = None
 
     epochs: int = options.EPOCHS
@@ -186,9 +190,16 @@ class Trainer(Learner, LocalTester):
             self.round, self._samples_read = round, None
             seed = self.seed("fit", round) if self.local_steps is None else self.seed("batches")
             update = await self.fitted(params, self._complete_step(step), seed=seed)
+        if self.local_steps is not None and self._samples_read is None:
+            self._require_own_local_steps()
         samples = self._samples_read or samples
         await self.report(round, samples, update.loss, began_s, update.metrics)
         return update
+
+    def _require_own_local_steps(self) -> None:
+        if constructor_options(type(self)).get("local_steps") == constructor_options(Trainer)["local_steps"]:
+            hint = "Call super().fitted(), or declare the option local_steps in the class and apply it"
+            raise rc.errors.ConfigError("local_steps", f"{self.id} overrides `fitted`, which bypasses it", hint=hint)
 
     def _complete_step(self, step: learn.PlanStep) -> learn.PlanStep:
         """Return the step with the settings that it leaves to the trainer or to a `DataLoader`."""
@@ -230,8 +241,10 @@ class Trainer(Learner, LocalTester):
             keep_optimizer=self.keep_optimizer,
             memory=memory,
             control=self.control,
+            also=self.extra_objective,
         )
-        self.steps_made, self._samples_read = found.steps, count and found.update.samples
+        self.steps_made, self._layer_steps = found.steps, found.layer_steps
+        self._samples_read = None if count is None else found.update.samples
         return found
 
 
