@@ -71,3 +71,13 @@ def test_local_steps_replace_the_epochs_of_a_demo():
     for app in (build_application(variant, WORK, 0), rc.expand(packaged("fedavg", overrides=["local_steps=4"]))):
         options = app.roles["client1"]["trainer"].options
         assert (options["local_steps"], options["epochs"]) == (4, 1)
+
+
+def test_a_refused_option_that_a_role_has_is_set_with_a_warning(caplog):
+    def refusing(model, data, **options):
+        architecture = fedavg.app.architecture.variant("mine", refuses={"epochs": "it has its own. Remove it"})
+        return architecture.build(model, data, options)
+
+    [variant] = plan({"mine": refusing}, epochs=3)
+    assert build_application(variant, WORK, 0).roles["client1"]["trainer"].options["epochs"] == 3
+    assert "its builder refuses it: it has its own" in caplog.text

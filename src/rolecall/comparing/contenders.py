@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import re
 import sys
 import typing
@@ -23,6 +24,8 @@ from rolecall.architectures import CATALOGUE
 from rolecall.architectures.base.building.architecture import Architecture, RefusedKeyword, UnknownKeyword
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, RolecallError, nearest
+
+logger = logging.getLogger(__name__)
 
 _UNBOUND: Final = re.compile(r"(?:unexpected keyword argument|multiple values for keyword argument) '([^']+)'")
 _IMPORTED: Final = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_]")
@@ -149,6 +152,9 @@ class BuiltApp:
                 hint = f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
                 problem = f"{self.contender.name} has no parameter or option {key!r}"
                 raise ConfigError(f"{key}={value}", problem, hint=hint)
+            if self.refused[key]:
+                text = "%s: %s is set in its application, although its builder refuses it: %s."
+                logger.warning(text, self.contender.name, key, self.refused[key])
             app = _set_parameter(app, key, value) if level == "builder" else _set_role_option(app, key, value)
         return app
 

@@ -120,9 +120,11 @@ def require(who: object, name: str, value: object, is_valid: bool, hint: str) ->
 def check_number(who: object, name: str, value: Any, hint: str = "", **bounds: Any) -> float:
     """Return a finite number within the `bounds` of `option`. Unlike `Option.check`, it lets no other type pass."""
     declared = Option(**bounds)
-    is_number = isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value)
+    is_number = not isinstance(value, bool) and isinstance(value, Real) and math.isfinite(value)
     if not (is_number and declared._is_valid(value)):
         words = declared.describe_range()
+        if declared.minimum is not None and declared.maximum is not None:
+            words = f"a number from {declared.minimum:g} to {declared.maximum:g}"
         require(who, name, value, False, hint or f"Give {words if 'number' in words else f'a number of {words}'}")
     return float(value)
 
@@ -134,7 +136,7 @@ def check_fraction(who: object, name: str, value: object, *, zero: bool = False)
 
 def check_integer(who: object, name: str, value: Any, minimum: float = -math.inf, maximum: float = math.inf) -> int:
     """Return an integer from `minimum` to `maximum`."""
-    is_valid = isinstance(value, Integral) and not isinstance(value, bool) and minimum <= int(value) <= maximum
+    is_valid = not isinstance(value, bool) and isinstance(value, Integral) and minimum <= int(value) <= maximum
     words = f" from {minimum} to {maximum}" if maximum < math.inf else f" of {minimum} or more"
     require(who, name, value, is_valid, f"Give an integer{words if minimum > -math.inf else ''}")
     return int(value)

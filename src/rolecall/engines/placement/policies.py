@@ -15,11 +15,6 @@ from rolecall.engines.placement.loads import NodeLoad, RoleLoad
 _TARGETS_TRIED: Final = 8
 
 
-def require_number(where: str, name: str, value: object, least: float) -> float:
-    """Return a setting as a float; raise `ConfigError` unless it is a finite number of at least `least`."""
-    return check_number(where, name, value, minimum=least)
-
-
 class OffloadPolicy(ABC):
     """Base class of offloading policies. Subclasses implement `plan`.
 

@@ -12,7 +12,8 @@ from rolecall.app.spec import App
 from rolecall.app.structure import role_ids
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.ids import matches
-from rolecall.engines.placement.policies import LeastLoaded, OffloadPolicy, ShortestRound, Thresholds, require_number
+from rolecall.core.options import check_number
+from rolecall.engines.placement.policies import LeastLoaded, OffloadPolicy, ShortestRound, Thresholds
 
 POLICIES: Final[dict[str, type[OffloadPolicy]]] = {
     "thresholds": Thresholds,
@@ -54,13 +55,13 @@ class Offloading:
         if not isinstance(dry_run, bool):
             raise ConfigError("offload", f"dry_run is {dry_run!r}", hint="Give true or false")
         self.policy = Thresholds() if policy is None else policy
-        require_number("offload", "the policy's window_s", self.policy.window_s, 0)
+        check_number("offload", "the policy's window_s", self.policy.window_s, minimum=0)
         self.pinned = (pinned,) if isinstance(pinned, str) else tuple(pinned)
         self.targets = (targets,) if isinstance(targets, str) else tuple(targets)
-        self.cooldown_s = require_number("offload", "cooldown_s", cooldown_s, 0)
+        self.cooldown_s = check_number("offload", "cooldown_s", cooldown_s, minimum=0)
         self.dry_run = dry_run
-        self.interval_s = None if interval_s is None else require_number("offload", "interval_s", interval_s, 0.2)
-        self.timeout_s = require_number("offload", "timeout_s", timeout_s, 0.001)
+        self.interval_s = None if interval_s is None else check_number("offload", "interval_s", interval_s, minimum=0.2)
+        self.timeout_s = check_number("offload", "timeout_s", timeout_s, minimum=0.001)
 
     def check(self, app: App) -> None:
         """Raise `ConfigError` if a pattern matches nothing in an expanded application: a typo would unpin a role."""

@@ -6,7 +6,6 @@ import functools
 import math
 from dataclasses import dataclass
 from itertools import accumulate
-from numbers import Integral
 from typing import ClassVar, Final
 
 from rolecall.core.errors import ConfigError
@@ -57,9 +56,8 @@ class SecureSum:
         for name in ("corrupt", "dropouts"):
             check_number(self, name, getattr(self, name), minimum=0, below=1)
         require(self, "dropouts", self.dropouts, self.corrupt + self.dropouts < 1, "corrupt + dropouts must be below 1")
-        require(
-            self, "bits", self.bits, isinstance(self.bits, Integral) and self.bits in _DEFAULT_STEPS, "Give 32 or 64"
-        )
+        require(self, "bits", self.bits, self.bits in tuple(_DEFAULT_STEPS), "Give 32 or 64")
+        check_integer(self, "bits", self.bits)
         if self.step is not None:
             check_number(self, "step", self.step, above=0)
         if self.threshold is not None:
