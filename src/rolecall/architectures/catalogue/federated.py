@@ -35,6 +35,18 @@ DEMOS: dict[str, Demo] = {
         {"rounds": 40, "fraction": 0.5, "epochs": 3, "q": 0.01, "batch_size": 16, "lr": 0.2},
         {"clients": 10},
     ),
+    "moon": Demo(
+        "MOON: federated averaging whose clients keep their representations close to the global model's",
+        "moon",
+        {"rounds": 30, "fraction": 0.5, "epochs": 3, "mu": 1.0, "batch_size": 16, "lr": 0.2},
+        {"clients": 10},
+    ),
+    "feddyn": Demo(
+        "FedDyn: clients regularize their loss so that their optima agree with the global one",
+        "feddyn",
+        {"rounds": 30, "fraction": 0.5, "epochs": 3, "alpha": 0.1, "batch_size": 16, "lr": 0.2},
+        {"clients": 10},
+    ),
     "fedsgd": Demo(
         "FedSGD: clients send gradients, and the server applies them",
         "fedsgd",

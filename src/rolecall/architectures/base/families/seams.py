@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from typing import cast
+from typing import Final, cast
 
 from msgspec import structs
 
@@ -18,8 +18,11 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range
 from rolecall.core.options import Configurable
 from rolecall.learn import Trainable
+from rolecall.learn.codecs.text import build as build_from_text
 from rolecall.learn.objectives import Objective, check_methods, list_objectives, require_support
-from rolecall.learn.transforms import Transform, is_same_client, list_chosen_clients
+from rolecall.learn.transforms import ClipNorm, Scale, SignFlip, Transform, is_same_client, list_chosen_clients
+
+_TRANSFORMS: Final = {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale}
 
 
 class Seams(Configurable):
@@ -28,7 +31,7 @@ class Seams(Configurable):
     objective: Objective | Sequence[Objective] | None = rc.option(
         None, "what each client minimizes besides its loss: an `Objective`, or a list of them"
     )
-    transforms: Sequence[Transform] = rc.option(
+    transforms: Sequence[Transform | str] | str = rc.option(
         (), "what happens to each update on its client, on the server and to the result, such as `[ClipNorm(0.5)]`"
     )
 
@@ -68,6 +71,7 @@ def _with_objectives(
 def _with_transforms(app: rc.App, given: object) -> rc.App:
     """Give the transforms to each role whose class lists one of their stages in `transform_stages`."""
     items = cast("Sequence[object]", given if isinstance(given, list | tuple) else [given])
+    items = [build_from_text(each, "transforms", _TRANSFORMS, {}) if isinstance(each, str) else each for each in items]
     transforms = [each for each in items if isinstance(each, Transform)]
     if others := [instance("transforms", each) for each in items if not isinstance(each, Transform)]:
         hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"

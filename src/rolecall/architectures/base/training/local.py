@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import computation, training
@@ -29,6 +31,26 @@ class Minimizing(rc.Extension):
     local_objective: list[learn.Objective] = rc.element(default=list)
     objective_state = rc.State(ObjectiveState)
     has_used_objectives = False
+
+    async def report(self, round: int, samples: int, *args: Any, **kwargs: Any) -> None:
+        if samples:
+            require_objectives_used(self)
+        await cast(Any, super()).report(round, samples, *args, **kwargs)
+
+    async def _release(self, *args: Any, **kwargs: Any) -> Any:
+        require_objectives_used(self)
+        return await cast(Any, super())._release(*args, **kwargs)
+
+    def _guard_handler(self, channel: Channel[Any, Any], handler: Callable[..., Any]) -> Callable[..., Any]:
+        guarded = super()._guard_handler(channel, handler)
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            result = await guarded(*args, **kwargs)
+            if getattr(result, "samples", 0) and not isinstance(result, learn.Score):
+                require_objectives_used(self)
+            return result
+
+        return call if channel.kind == "task" else guarded
 
 
 def use_objectives(role: rc.Role) -> list[learn.Objective]:

@@ -1,0 +1,91 @@
+"""MOON (Li, He and Song 2021, algorithm 1): federated averaging with a model-contrastive loss.
+
+A client pulls its representation of each sample toward that of the global model, and away from that of its own model of
+its previous round. Only the objective differs from FedAvg, and any builder takes it: `objective=moon.Contrastive()`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Unpack
+
+import rolecall as rc
+from rolecall.architectures import fedavg, keywords
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.seams import with_algorithm_objective
+from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
+from rolecall.learn import Objective, ObjectiveContext
+from rolecall.learn.pytorch.notices import warn_once
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+__all__ = ("Contrastive", "app")
+
+
+class Contrastive(Objective):
+    """MOON's loss, with the options of `app`. It is 0 in a client's first round, which has no previous model."""
+
+    mu: float = 1.0
+    temperature: float = 0.5
+    head: str | None = None
+
+    def __post_init__(self) -> None:
+        MoonSettings(self.mu, self.temperature, self.head)
+
+    def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
+        previous = context.load_model("previous")
+        for model in (net,) if previous is None else (net, context.received, previous):
+            self._find_head(model).register_forward_pre_hook(lambda head, args: setattr(head, "_features", args[0]))
+
+    def penalty(self, net: nn.Module, inputs: Any, outputs: Any, context: ObjectiveContext) -> Tensor | None:
+        import torch
+
+        from rolecall.learn.pytorch.reading import run
+
+        if (previous := context.load_model("previous")) is None:
+            return None
+        run(context.received, inputs)
+        run(previous, inputs)
+        own, *others = (self._read_features(each) for each in (net, context.received, previous))
+        if not own.requires_grad:
+            warn_once("MOON has no effect: no trained layer precedes the head. Add a hidden layer, or give head=.")
+            return None
+        similarities = torch.stack([torch.cosine_similarity(own.flatten(1), other.flatten(1)) for other in others])
+        return -self.mu * (similarities / self.temperature).log_softmax(0)[0].mean()
+
+    def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
+        context.keep_model("previous", net)
+
+    def _find_head(self, net: nn.Module) -> nn.Module:
+        name = self.head or [*net.named_parameters(remove_duplicate=False)][-1][0].rpartition(".")[0]
+        if (head := dict(net.named_modules(remove_duplicate=False)).get(name)) is None:
+            raise ConfigError("head", f"there is no layer {name!r}", hint="Give a name from named_modules()")
+        return head
+
+    def _read_features(self, net: nn.Module) -> Tensor:
+        if (features := vars(self._find_head(net)).get("_features")) is None:
+            raise ConfigError("head", "`forward` does not call that layer", hint="Give the name of the output layer")
+        return features
+
+
+class MoonSettings(Configurable):
+    """The keywords of the objective."""
+
+    mu: float = rc.option(1.0, "the weight of the contrastive loss", minimum=0)
+    temperature: float = rc.option(0.5, "the temperature of the contrastive loss", above=0)
+    head: str | None = rc.option(None, "the layer whose input is the representation; by default the last with weights")
+
+
+def _assemble(build: Build) -> rc.App:
+    return with_algorithm_objective(build, fedavg.assemble_variant(build), Contrastive, "mu", "temperature", "head")
+
+
+MOON = fedavg.FEDAVG.variant("moon", _assemble, settings=[MoonSettings])
+
+
+@MOON.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.Moon]) -> rc.App:
+    """Build an application as `fedavg.app` does. The model must be a torch module with a hidden layer."""
+    return MOON.build(model, data, given)
