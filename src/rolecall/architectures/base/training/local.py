@@ -111,5 +111,5 @@ async def compute_gradient(
     call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=role.objective_state.kept)
     found = await role.compute(partial(gradient, objective=call), model, params, data, cost=rc.Batches(size, size))
     if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
-        role.objective_state.kept = call.memory or None
+        role.objective_state = ObjectiveState(kept=call.memory or None)
     return found

@@ -1,0 +1,261 @@
+"""The keyword `objective` in every architecture, and MOON and FedDyn, which are built on it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib import import_module
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import CATALOGUE, dpsgd, fedavg, fedbuff, feddyn, fedprox, fedsgd, moon
+from rolecall.architectures.base import Trainer
+from rolecall.errors import ApplicationFailed, ConfigError
+from rolecall.learn import MLP, ArrayDataset, ClipNorm, LogisticRegression, Objective, ProximalTerm, TorchModel, Update
+from rolecall.learn.privacy import SecureSum
+from tests.architectures.conftest import small_net, small_shards
+from tests.architectures.families import MATRIX
+from tests.architectures.references import serial_objectives as serial
+from tests.architectures.small import own_loop
+
+SHARDS = small_shards()
+SITES = [ArrayDataset(x, y, 3) for x, y in SHARDS]
+SETTINGS = {"rounds": 5, "epochs": 2, "lr": 0.3, "seed": 7}
+
+
+def build(builder, model=None, **options):
+    return builder.app(model or small_net(), SITES, **{"test": SITES[0], "rounds": 3, "batch_size": 5, **options})
+
+
+def run(app, **options):
+    return rc.run_sync(app, engine="sim", **options)
+
+
+def assert_equal(found, expected, atol=1e-12):
+    for name, values in expected.items():
+        np.testing.assert_allclose(found[name], values, rtol=0, atol=atol, err_msg=name)
+
+
+class Decay(Objective):
+    """Weight decay that grows with the number of the client's calls."""
+
+    def on_start(self, net, context):
+        context.state["calls"] = context.state.get("calls", 0) + 1
+
+    def penalty(self, net, inputs, outputs, context):
+        return 0.01 * context.state["calls"] * sum(value.square().sum() for value in net.parameters())
+
+
+class GradientDecay(Objective):
+    on_start = Decay.on_start
+
+    def adjust_gradients(self, parameters, context):
+        for value in parameters.values():
+            value.grad += 0.02 * context.state["calls"] * value
+
+
+class Counting(Objective):
+    def on_start(self, net, context):
+        CALLS.setdefault(context.client, []).append(context.state.get("calls", 0))
+        context.state["calls"] = CALLS[context.client][-1] + 1
+
+
+CALLS = {}
+
+
+@pytest.mark.sample(6)
+@pytest.mark.parametrize("name", [name for name in CATALOGUE if name in MATRIX])
+def test_objective_and_its_state_work_in_every_architecture(name):
+    demo = CATALOGUE[name]
+    options = MATRIX[name] | {key: demo.fixed[key] for key in demo.fixed.keys() & {"kind"}} | {"rounds": 3, "lr": 0.1}
+    builder = import_module(f"rolecall.architectures.{demo.module}")
+    test = None if name in ("ditto", "fedrep", "ifca") else SITES[0]
+    CALLS.clear()
+    plain, by_loss, by_gradient = (
+        run(build(builder, objective=objective, test=test, seed=1, **options)).final
+        for objective in (None, [Decay()], GradientDecay())
+    )
+    assert by_loss.distance(by_gradient) < 1e-6 < by_loss.distance(plain)
+    assert run(build(builder, objective=Counting(), test=test, seed=1, **options)).final == plain
+    assert len(CALLS) == len(SITES)
+    assert max(map(max, CALLS.values())) > 0
+
+
+def test_gradients_of_an_objective_equal_plain_torch():
+    net = small_net()
+    found = run(build(fedsgd, objective=Decay(), batch_size=None, lr=0.3, fraction=1.0)).final
+    x, y = (torch.from_numpy(np.concatenate(parts)) for parts in zip(*SHARDS, strict=True))
+    for step in (1, 2, 3):
+        net.zero_grad()
+        nn.functional.cross_entropy(net(x), y).backward()
+        for value in net.parameters():
+            value.data -= 0.3 * (value.grad + 0.02 * step * value.data)
+    assert_equal(found, net.state_dict())
+
+
+def test_moon_equals_its_reference():
+    own = {"mu": 2.0, "temperature": 0.3, **SETTINGS}
+    expected = serial.moon(small_net(), SHARDS, count=2, size=5, **own)
+    assert_equal(run(build(moon, fraction=0.5, **own)).final, expected)
+    objective = moon.Contrastive(2.0, 0.3, head="2")
+    assert_equal(run(build(fedavg, fraction=0.5, objective=objective, **SETTINGS)).final, expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "atol"),
+    [({}, 1e-12), ({"model": TorchModel(small_net(), train=own_loop)}, 1e-12), ({"secure": SecureSum()}, 1e-3)],
+    ids=["plain", "train", "secure"],
+)
+def test_feddyn_equals_its_reference(options, atol):
+    expected = serial.feddyn(small_net(), SHARDS, count=3, size=5, alpha=0.2, **SETTINGS)
+    assert_equal(run(build(feddyn, fraction=0.75, alpha=0.2, **SETTINGS, **options)).final, expected, atol)
+
+
+def test_feddyn_counts_only_the_clients_that_reply():
+    class Failing(Objective):
+        def on_start(self, net, context):
+            if (context.client, context.round) == ("client2", 3):
+                raise OSError("no data")
+
+    expected = serial.feddyn(small_net(), SHARDS, count=4, size=5, alpha=0.2, failing=[(1, 3)], **SETTINGS)
+    assert_equal(run(build(feddyn, fraction=1.0, alpha=0.2, objective=Failing(), **SETTINGS)).final, expected)
+
+
+@pytest.mark.parametrize(("builder", "objective"), [(moon, None), (feddyn, None), (fedsgd, Decay())])
+def test_state_is_checkpointed(builder, objective, tmp_path):
+    options = {"fraction": 0.5, "objective": objective, "seed": 1}
+    run(build(builder, rounds=4, **options), checkpoints=tmp_path, checkpoint_every=2)
+    resumed = run(build(builder, rounds=6, **options), resume=tmp_path)
+    assert resumed.resumed_round == 4
+    assert resumed.final == run(build(builder, rounds=6, **options)).final
+
+
+def test_mu_combines_with_an_objective():
+    found = run(build(fedprox, mu=0.25, objective=ProximalTerm(0.5), seed=1)).final
+    assert_equal(found, run(build(fedprox, mu=0.75, seed=1)).final)
+
+
+@pytest.mark.parametrize("model", [LogisticRegression(), MLP(8, batched=True)], ids=["linear", "batched"])
+def test_packaged_models_take_an_objective(model):
+    def final(builder, **options):
+        return run(builder.app(model, "digits", clients=4, rounds=1, batch_size=128, seed=1, **options)).final
+
+    assert final(fedavg, objective=ProximalTerm(1.0)).distance(final(fedprox, mu=1.0)) < 1e-5
+
+
+def test_state_is_not_sent():
+    plain, own = (run(build(fedbuff, buffer_size=2, objective=each, seed=1)) for each in (None, moon.Contrastive(0.0)))
+    assert own.final == plain.final
+    assert own.traffic.sent_bytes == plain.traffic.sent_bytes
+
+
+def test_train_function_keeps_state_where_gradients_are_exchanged():
+    seen = []
+
+    def count(net, loader, context):
+        context.state["calls"] = context.state.get("calls", 0) + 1
+        seen.append(context.state["calls"] == context.round)
+        return own_loop(net, loader, context)
+
+    model = TorchModel(small_net(), train=count)
+    run(build(fedavg, model, fraction=1.0))
+    run(build(fedsgd, model, fraction=1.0, objective=Objective()))
+    assert seen == [True] * 24
+    with pytest.raises(ApplicationFailed, match=r"objective=rolecall\.learn\.Objective\(\)"):
+        run(build(fedsgd, model))
+
+
+class OwnTask(Trainer):
+    @rc.task
+    async def train(self, params: rc.Tensors, round: int) -> Update:
+        return self.model.fit(params, self.data)
+
+
+class OwnFit(Trainer):
+    async def fitted(self, params, step, seed):
+        return self.model.fit(params, self.data)
+
+
+class OwnSteps(dpsgd.app.architecture.roles["trainer"]):
+    async def gradient(self, params, step, data=None):
+        return self.model.gradient(params, self.data, step=step)
+
+    async def run_local_steps(self, params, round):
+        return self.model.fit(params, self.data).params
+
+
+@pytest.mark.parametrize(
+    ("builder", "options"),
+    [
+        (fedavg, {"trainer": OwnTask}),
+        (fedavg, {"trainer": OwnTask, "upload": "half"}),
+        (fedavg, {"trainer": OwnFit}),
+        (dpsgd, {"trainer": OwnSteps}),
+    ],
+)
+def test_override_that_bypasses_the_objective_fails(builder, options):
+    with pytest.raises(ApplicationFailed, match=f"an override in {options['trainer'].__name__} trains without it"):
+        run(build(builder, objective=Decay(), **options))
+
+
+class Misspelt(Objective):
+    def penality(self, net, inputs, outputs, context):
+        return outputs.sum()
+
+
+class Short(Objective):
+    def penalty(self, net, context):
+        return None
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"objective": Decay}, "found the class Decay"),
+        ({"objective": Misspelt()}, "Misspelt has no effect"),
+        ({"objective": Short()}, r"Define it as penalty\(self, net, inputs, outputs, context\)"),
+        ({"objective": Decay(), "model": TorchModel(small_net(), train=own_loop)}, "needs the built-in loop"),
+    ],
+)
+def test_unusable_objective_is_refused_by_the_builder(options, message):
+    with pytest.raises(ConfigError, match=message):
+        build(fedavg, **options)
+
+
+def test_transforms_can_be_given_as_text():
+    by_text, by_object = (run(build(fedavg, transforms=each, seed=1)) for each in ("clip_norm(0.01)", ClipNorm(0.01)))
+    assert by_text.final == by_object.final != run(build(fedavg, seed=1)).final
+
+
+SCRIPT = """
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.learn import LogisticRegression, Objective
+
+class Pull(Objective):
+    weight: float = 1.0
+
+    def penalty(self, net, inputs, outputs, context):
+        previous = context.load_model("previous")
+        return None if previous is None else self.weight * (outputs - previous(inputs)).square().mean()
+
+    def on_end(self, net, context):
+        context.keep_model("previous", net)
+
+if __name__ == "__main__":
+    def final(engine, objective):
+        app = fedavg.app(LogisticRegression, "digits", clients=2, fraction=1.0, rounds=2, objective=objective, seed=1)
+        return rc.run_sync(app, engine=engine).final
+
+    assert final("processes", Pull(2.0)) == final("local", Pull(2.0)) != final("local", Pull(1.0))
+"""
+
+
+@pytest.mark.integration
+def test_objective_of_a_script_runs_on_processes(tmp_path):
+    (tmp_path / "script.py").write_text(SCRIPT)
+    subprocess.run([sys.executable, "script.py"], cwd=tmp_path, check=True, timeout=240)
