@@ -150,7 +150,7 @@ def test_packaged_models_take_an_objective(model):
 def test_state_is_not_sent():
     plain, own = (run(build(fedbuff, buffer_size=2, objective=each, seed=1)) for each in (None, moon.Contrastive(0.0)))
     assert own.final == plain.final
-    assert own.traffic.sent_bytes == plain.traffic.sent_bytes
+    assert count_bytes(own) == count_bytes(plain)
 
 
 def test_train_function_keeps_state_where_gradients_are_exchanged():

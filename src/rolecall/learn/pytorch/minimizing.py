@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -27,7 +26,7 @@ class Minimization:
     They draw from random number generators of their own, so they do not change the batches or the dropout of training.
 
     Args:
-        mu: the weight of a `ProximalTerm` that follows the objectives.
+        mu: the weight of a `ProximalTerm` that `add_proximal_term` applies.
         template: the module that `net` was copied from.
         received: the values that `net` has loaded.
     """
@@ -43,11 +42,13 @@ class Minimization:
         settings: TrainingContext,
         samples: int,
     ) -> None:
-        self._objectives = [*objectives, *([ProximalTerm(mu)] if mu else [])]
+        self._objectives = objectives
+        self._proximal = ProximalTerm(mu) if mu else None
         self._net = net
-        self._random = PrivateRandom.of_purpose(settings.seed, _OBJECTIVES) if objectives else None
+        self._random = PrivateRandom.of_purpose(settings.seed, _OBJECTIVES)
         self._penalizing = self._select("penalty")
-        self.adjusting = self._select("adjust_gradients")
+        self._adjusting = self._select("adjust_gradients")
+        self.changes_gradients = bool(self._adjusting or mu)
         shared = ((name, value) for name, value in net.named_parameters() if name in entries.shared)
         self.context = ObjectiveContext(
             round=settings.round,
@@ -64,20 +65,17 @@ class Minimization:
     def _select(self, method: str) -> list[Objective]:
         return [each for each in self._objectives if overrides(each, method)]
 
-    def _drawing(self) -> AbstractContextManager[None]:
-        return self._random.drawing() if self._random else nullcontext()
-
     def call_hooks(self, method: str) -> None:
         """Call `on_start` or `on_end` of each objective."""
         for objective in self._select(method):
-            with self._drawing():
+            with self._random.drawing():
                 getattr(objective, method)(self._net, self.context)
 
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""
         self.context.targets = targets
         for objective in self._penalizing:
-            with self._drawing():
+            with self._random.drawing():
                 found: object = objective.penalty(self._net, inputs, outputs, self.context)
             if found is None or (isinstance(found, int | float) and found == 0):
                 continue
@@ -93,16 +91,26 @@ class Minimization:
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:
         """Let each objective change the gradients of these parameters."""
-        for objective in self.adjusting:
-            current = {name: parameter for name, parameter in parameters.items() if parameter.grad is not None}
-            for name, parameter in current.items():  # nn.Embedding(sparse=True)
-                if parameter.grad is not None and (self._random or name in self.context.received_parameters):
-                    parameter.grad = parameter.grad.to_dense()
-            with self._drawing():
-                returned = objective.adjust_gradients(current, self.context)  # type: ignore[func-returns-value]
+        for objective in self._adjusting:
+            with self._random.drawing():
+                returned = objective.adjust_gradients(_densify(parameters), self.context)  # type: ignore[func-returns-value]
             if returned is not None:
                 where = f"{type(objective).__name__}.adjust_gradients"
                 raise CallerError(f"{where} returned a value, which has no effect. Change each `.grad` instead.")
+
+    def add_proximal_term(self, parameters: Mapping[str, nn.Parameter]) -> None:
+        """Apply the objective of `mu`, which comes after SCAFFOLD's correction."""
+        if self._proximal is not None:
+            held = {name: value for name, value in parameters.items() if name in self.context.received_parameters}
+            self._proximal.adjust_gradients(_densify(held), self.context)
+
+
+def _densify(parameters: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:
+    """Return the parameters that have a gradient, and make that dense, as it is not in `nn.Embedding(sparse=True)`."""
+    for parameter in parameters.values():
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            parameter.grad = parameter.grad.to_dense()
+    return {name: parameter for name, parameter in parameters.items() if parameter.grad is not None}
 
 
 def _freeze(

@@ -164,9 +164,9 @@ class Stepper:
 class Steering:
     """Add to the gradients of each step what an architecture asks for; count the steps, and know their mean gradient.
 
-    That is a control variate, which takes out of a client's gradients what sets them apart from those of all
-    (SCAFFOLD), and then whatever the objectives change, such as FedProx's term. It is added to the gradient that a step
-    is made with: once, however many parts that was computed in, and after it was clipped. The mean is without it.
+    First the objectives change the gradients. Then come a control variate, which takes out of a client's gradients what
+    sets them apart from those of all (SCAFFOLD), and FedProx's term; the mean is without these two. All this happens to
+    the gradient that a step is made with: once, however many parts that was computed in, and after it was clipped.
     """
 
     def __init__(self, module: nn.Module, minimization: Minimization | None, control: Tensors | None) -> None:
@@ -209,6 +209,8 @@ class Steering:
                 stepped[name] = parameter
         if all(parameter.grad is None for parameter in stepped.values()):
             return
+        if self.minimization is not None:
+            self.minimization.adjust_gradients(stepped)
         for name, parameter in stepped.items():
             if name in self._added and parameter.grad is not None:
                 parameter.grad = parameter.grad.to_dense()  # nn.Embedding(sparse=True)
@@ -217,7 +219,7 @@ class Steering:
                 parameter.grad += self._added[name].to(parameter)
         self._made.update(stepped.keys())
         if self.minimization is not None:
-            self.minimization.adjust_gradients(stepped)
+            self.minimization.add_proximal_term(stepped)
             self.minimization.context.step = self.steps
 
     @property
@@ -247,7 +249,7 @@ class Steering:
 
     def require_steps(self) -> None:
         """Raise `CallerError` where something was to be added to gradients, and no optimizer has made a step."""
-        if not self.steps and (self._added or (self.minimization and self.minimization.adjusting)):
+        if not self.steps and (self._added or (self.minimization and self.minimization.changes_gradients)):
             problem = "train= made no step of a torch optimizer, so the algorithm could not correct its gradients"
             raise CallerError(f"TorchModel: {problem}. Make the steps with one of torch.optim.")
 
