@@ -206,6 +206,10 @@ def learned(architecture: str, name: str) -> float:
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("architecture", "name"), ALL if SOAK else USUAL)
 def test_what_people_bring_is_learned_as_well_as_in_one_place(architecture: str, name: str) -> None:
+    if (architecture, name) == ("moon", "own loop"):
+        with pytest.raises(rc.errors.ConfigError, match="needs the built-in loop"):
+            learned(architecture, name)
+        return
     assert learned(architecture, name) >= central(name) - POINTS
 
 

@@ -9,8 +9,8 @@ import pytest
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import CATALOGUE, fedavg, scaffold
-from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.architectures import CATALOGUE, fedavg, fedsgd, scaffold
+from rolecall.learn import ArrayDataset, Objective, TorchModel
 from tests import emulated_gpu
 from tests.architectures.families import MATRIX
 from tests.gpu.test_transfers import own_loop
@@ -53,3 +53,20 @@ def test_an_architecture_gives_the_same_bits(name):
 def test_options_of_the_model_give_the_same_bits_without_float64(builder, options, monkeypatch):
     monkeypatch.setattr(emulated_gpu, "has_float64", False)  # as on Apple's GPUs
     run_on_both(lambda model: builder.app(model, SITES[:2], test=TEST, rounds=2, batch_size=4), **options)
+
+
+class Remembering(Objective):
+    def penalty(self, net, inputs, outputs, context):
+        earlier = context.load_model("earlier") or context.received
+        context.state["mean"] = context.state.get("mean", 0) + outputs.detach().mean(0)
+        return (outputs - earlier(inputs) - context.state["mean"]).square().mean()
+
+    def on_end(self, net, context):
+        context.keep_model("earlier", net)
+
+
+@pytest.mark.parametrize("builder", [fedavg, fedsgd])
+def test_an_objective_with_state_gives_the_same_bits(builder, monkeypatch):
+    monkeypatch.setattr(emulated_gpu, "has_float64", False)
+    options = {"rounds": 3, "batch_size": 4, "fraction": 1.0, "lr": 0.01, "objective": Remembering()}
+    run_on_both(lambda model: builder.app(model, SITES[:2], test=TEST, **options))

@@ -28,7 +28,7 @@ class Common(TypedDict, total=False):
     test_every: int
     deadline_s: float | None
     objective: Objective | Sequence[Objective] | None
-    transforms: Sequence[Transform]
+    transforms: Sequence[Transform | str] | str
     clients: int | None
     partition: Partition
     test: AnyTest | None
@@ -228,6 +228,17 @@ class QFedAvg(Rounds, total=False):
 Scaffold = FedNova
 
 
+class FedDyn(Rounds, total=False):
+    epochs: int
+    batch_size: int
+    keep_optimizer: bool
+    local_steps: int | None
+    selector: AnyRole | None
+    secure: AnySecure
+    rule: Rule | None
+    alpha: float
+
+
 class FedAvg(FedNova, total=False):
     secure: AnySecure
     privacy: AnyPrivacy
@@ -284,6 +295,11 @@ class FedAsync(Servers, total=False):
     mu: float
     keep_optimizer: bool
     optimizer: ServerOptimizer | None
+
+
+class Moon(FedProx, total=False):
+    temperature: float
+    head: str | None
 
 
 class FedBuff(Servers, total=False):

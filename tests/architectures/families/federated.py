@@ -9,6 +9,8 @@ MATRIX = {
     "etree": {"rounds": 2},
     "fedsgd": {"rounds": 20},
     "hfl": {"rounds": 5},
+    "moon": {"rounds": 4},
+    "feddyn": {"rounds": 4},
 }
 CHANGED = {"qfedavg": {"q": 0.2}, "etree": {"steps": (3,)}}
 FIXED = set()

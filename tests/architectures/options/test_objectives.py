@@ -68,7 +68,7 @@ CALLS = {}
 
 
 @pytest.mark.sample(6)
-@pytest.mark.parametrize("name", [name for name in CATALOGUE if name in MATRIX])
+@pytest.mark.parametrize("name", CATALOGUE)
 def test_objective_and_its_state_work_in_every_architecture(name):
     demo = CATALOGUE[name]
     options = MATRIX[name] | {key: demo.fixed[key] for key in demo.fixed.keys() & {"kind"}} | {"rounds": 3, "lr": 0.1}
@@ -150,7 +150,7 @@ def test_packaged_models_take_an_objective(model):
 def test_state_is_not_sent():
     plain, own = (run(build(fedbuff, buffer_size=2, objective=each, seed=1)) for each in (None, moon.Contrastive(0.0)))
     assert own.final == plain.final
-    assert count_bytes(own) == count_bytes(plain)
+    assert own.sent_bytes[-1] == plain.sent_bytes[-1]
 
 
 def test_train_function_keeps_state_where_gradients_are_exchanged():
