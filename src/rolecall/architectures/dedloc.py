@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Unpack
 
 import anyio
@@ -22,7 +23,7 @@ from rolecall.app.spec import with_fields
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.ranges import warn_of_no_effect
-from rolecall.architectures.base.collectives.gradients import SharedStepPeer
+from rolecall.architectures.base.collectives.gradients import SharedStepPeer, run_with_background
 from rolecall.architectures.base.collectives.parts import PartReducer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import (
@@ -74,12 +75,8 @@ class DeDLOCWorker(SharedStepPeer, takes="rounds batch_size lr test_every deadli
 
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:
         mean, progress = RunningMean(), _Progress()
-        try:
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._report_progress, progress, round)
-                await self._accumulate(params, mean, progress)
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+        accumulate = partial(self._accumulate, params, mean, progress)
+        await run_with_background(accumulate, partial(self._report_progress, progress, round))
         return await merging(self, params, mean.result), progress.samples
 
     async def _accumulate(self, params: Tensors, mean: RunningMean, progress: _Progress) -> None:

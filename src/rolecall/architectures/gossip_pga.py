@@ -27,7 +27,7 @@ from rolecall.architectures.base.families.groups import NO_COMMON_MODEL, NO_RULE
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.cosgd import CooperativeWorker
-from rolecall.architectures.dpsgd import MIXING, AdaptThenCombine, DPSGDState, assemble_mixing
+from rolecall.architectures.dpsgd import MIXING, DPSGDNode, DPSGDState, assemble_mixing
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 
@@ -50,7 +50,7 @@ class PGAState(DPSGDState):
     schedule: GlobalAverageSchedule | None = None
 
 
-class PGAWorker(CatchUpPeer, CooperativeWorker, AdaptThenCombine):
+class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
     """Gossips in each round, and averages with all workers every `period` rounds; logs each adapted `period`."""
 
     state = rc.State(PGAState)

@@ -24,7 +24,7 @@ import anyio
 
 import rolecall as rc
 from rolecall.architectures import keywords
-from rolecall.architectures.base.collectives.gradients import SharedStepPeer, SharedStepState
+from rolecall.architectures.base.collectives.gradients import SharedStepPeer, SharedStepState, run_with_background
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import GROUPS, NO_LOCAL_STEPS, GroupCodec, OuterOptimizer
 from rolecall.architectures.base.host import merging
@@ -61,13 +61,7 @@ class RNAWorker(SharedStepPeer, takes="rounds batch_size lr test_every deadline_
     )
 
     async def main(self) -> None:
-        try:
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._compute_gradients)
-                await super().main()
-                tasks.cancel_scope.cancel()
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+        await run_with_background(super().main, self._compute_gradients)
 
     async def _compute_gradients(self) -> None:
         state = self.state

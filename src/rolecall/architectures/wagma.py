@@ -166,14 +166,13 @@ class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         trained = await self.run_local_steps(params, round)
         await self.group.offer(Contribution(trained, round))
-        is_global = (round + 1) % self.tau == 0
-        if not (self.members and tolerates_losses(self)):
-            if is_global:
-                return await self.aggregator.reduce(trained, round)
-            return await self.merge(trained, await self.group.average(round), round)
-        if not is_global:
-            mean = await self._tolerate_failure(partial(self.group.average, round), round)
+        may_change = bool(self.members) and tolerates_losses(self)
+        if (round + 1) % self.tau:
+            average = partial(self.group.average, round)
+            mean = await (self._tolerate_failure(average, round) if may_change else average())
             return trained if mean is None else await self.merge(trained, mean, round)
+        if not may_change:
+            return await self.aggregator.reduce(trained, round)
         roster = await self._find_roster(round)
         if roster is None:
             return await self.catch_up(trained, round)

@@ -9,7 +9,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import allreduce, dedloc, gossip_pga, moshpit, prsgd, rna, selsync, wagma
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ClipNorm, FedAvgM, Scale, SignFlip, TorchModel, Transform
+from rolecall.learn import ClipNorm, FedAvgM, ProximalTerm, Scale, SignFlip, TorchModel, Transform
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, assert_same, nodes, shares, start
 
@@ -206,3 +206,23 @@ def test_what_has_no_meaning_is_refused_with_its_reason(module):
     if "optimizer" not in module.app.architecture.keywords:
         with pytest.raises(ConfigError, match="on_result"):
             build(module, transforms=[ClipNorm(1.0, on="result")])
+
+
+@each(allreduce, rna, dedloc)
+def test_personal_layers_are_refused_where_only_gradients_are_exchanged(module):
+    with pytest.raises(ConfigError, match="personal layers would never be trained"):
+        build(module, TorchModel(linear, local="1.bias"))
+
+
+def test_an_objective_warns_where_it_sees_single_steps(caplog):
+    run(build(selsync, rounds=1, local_steps=2, objective=ProximalTerm(0.1)))
+    assert "`context.received` is the model before that step" in caplog.text
+
+
+@pytest.mark.sample(2)
+@each(prsgd, allreduce)
+def test_a_resumed_run_keeps_the_state_of_the_common_step(module, tmp_path):
+    options = {"transforms": [NoisyAverage()], "optimizer": FedAvgM(0.7, 0.5)}
+    rc.run_sync(build(module, rounds=2, **options), engine="sim", checkpoints=tmp_path)
+    resumed = rc.run_sync(build(module, rounds=4, **options), engine="sim", checkpoints=tmp_path, resume="last")
+    assert_same(models(resumed), models(run(build(module, rounds=4, **options))))

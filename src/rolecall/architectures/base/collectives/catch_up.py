@@ -12,8 +12,9 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica
 from rolecall.architectures.base.peers.matchmaking import Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
+from rolecall.architectures.base.training.local import Minimizing
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import LOCAL
+from rolecall.learn.model import LOCAL, STATE
 
 __all__ = ("CatchUpPeer",)
 
@@ -50,12 +51,15 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         """Run a round's training of many calls; reset the optimizer and transform the change only once."""
         settings, memory, first = self.local_training, self.state.memory, len(self.unreported)
         if memory and not settings.keep_optimizer:
-            self.state.memory = memory.select({name: name for name in memory if name.startswith((LOCAL, "state."))})
+            self.state.memory = memory.select({name: name for name in memory if name.startswith((LOCAL, STATE))})
         self.local_training, self.transforms_each_call = structs.replace(settings, keep_optimizer=True), False
         try:
             trained = await train(params, round)
         finally:
             self.local_training, self.transforms_each_call = settings, True
+        if round == 0 and isinstance(self, Minimizing) and len(self.unreported) > first + 1:
+            text = "its objective sees each step as a training, so `context.received` is the model before that step. %s"
+            self.logger.warning(text, "For the model before the round, use prsgd without budget_s")
         samples = sum(update.samples for update in self.unreported[first:])
         return await self.transform_trained(trained, params, round, samples)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar
 
+import anyio
 import msgspec
 from msgspec import structs
 
@@ -75,6 +76,17 @@ class SharedStepPeer(CatchUpPeer):
     def _batch_settings(self, data: Dataset, round: int) -> dict[str, Any]:
         # `gradient` takes the number of the batch for the round, but here a round has any number of batches.
         return super()._batch_settings(data, self.state.round)
+
+
+async def run_with_background(work: Callable[[], Awaitable[None]], background: Callable[[], Awaitable[None]]) -> None:
+    """Run `work`, and `background` until that has ended. An error of either is raised as it is, not in a group."""
+    try:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(background)
+            await work()
+            tasks.cancel_scope.cancel()
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from errors.exceptions[0].__cause__
 
 
 class CommonState(msgspec.Struct, frozen=True):
