@@ -6,22 +6,39 @@ to the averaged model. A worker that is averaging refuses other requests, which 
 
 from __future__ import annotations
 
-from typing import Literal, Unpack
+from collections.abc import Mapping
+from typing import Any, ClassVar, Literal, Unpack, cast
 
 import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import neighbours, peers_app
+from rolecall.architectures.base.families.peers import PEERS, TrainingSettings, assemble_peers, neighbours
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import PeerCaller
 from rolecall.architectures.base.peers.peer import carried
+from rolecall.architectures.base.peers.sharing import (
+    Merge,
+    SharingSettings,
+    check_method,
+    decode_each,
+    merge_transformed,
+    sharing_elements,
+    start_method,
+)
+from rolecall.architectures.base.tolerance import overrides
+from rolecall.architectures.base.training.transforming import has_transforms, require_transformed
+from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs import Encoded
+from rolecall.learn.sharing import Sharing, SharingState
 
 __all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")
 
@@ -29,11 +46,18 @@ Mode = Literal["both", "active", "passive"]
 
 
 class ExchangeState(msgspec.Struct):
-    """A node's model, and how many exchanges with neighbours it has started and completed."""
+    """A node's model, and how many exchanges with neighbours it has started and completed.
+
+    `added` counts the worker's rounds, and `merged` the exchanges of both sides.
+    """
 
     params: Tensors | None = None
     asked: int = 0
     averaged: int = 0
+    added: int = 0
+    merged: int = 0
+    sharing_state: SharingState | None = None
+    sharing_name: str = ""
 
 
 class ExchangeAggregator(PeerCaller):
@@ -48,18 +72,29 @@ class ExchangeAggregator(PeerCaller):
     on_failure = "continue"
     neighbours: rc.Group[ExchangeAggregator] = rc.many()
     state = rc.State(ExchangeState)
+    sharing_method: Sharing | None = rc.element(optional=True)
+    transform_stages: ClassVar = ("on_server", "on_result")
+    averaging = False
 
-    def __init__(self, mode: Mode = "both", tries: int = 4, deadline_s: float | None = 5.0) -> None:
-        check_ranges(self, tries=tries, deadline_s=deadline_s)
-        self.mode, self.tries, self.deadline_s, self.averaging = mode, tries, deadline_s, False
+    mode: Mode = rc.option("both", "the side that the node takes")
+    tries: int = rc.option(4, "how many neighbours are tried in turn when some refuse", minimum=0)
+    deadline_s: float | None = with_default(
+        options.DEADLINE_S, 5.0, "how long an exchange waits for a neighbour, which replies at once unless overloaded"
+    )
 
     async def setup(self) -> None:
         self.changing = anyio.Lock(fast_acquire=True)  # held while a new model is made of the present one
+        check_method(self.sharing_method, "sharing", has_transforms(self, "on_server"))
+        if self.sharing_method is not None and overrides(self, ExchangeAggregator, ("exchange", "merge")):
+            problem = f"{type(self).__name__} overrides `exchange` or `merge`, which a sharing method replaces"
+            raise ConfigError("sharing", problem, hint="Keep both, or send whole models")
 
     @rc.service
     async def start(self, params: Tensors) -> None:
         if self.state.params is None:
             self.state.params = params
+        if self.sharing_method is not None:
+            await start_method(self, self.sharing_method, self.state, self.params)
 
     @rc.service
     async def overwrite(self, params: Tensors) -> None:
@@ -76,17 +111,28 @@ class ExchangeAggregator(PeerCaller):
         """Add the change from training, which started from the node's model `before`."""
         async with self.changing:
             self.state.params = await merging(self, before, carried, self.params, before, after)
+            self.state.added += 1
             return self.state.params
 
     @rc.service(concurrent=True, allow="neighbours")
     async def exchange(self, theirs: Tensors) -> Tensors:
         async with self.changing:
-            if self.averaging or self.mode == "active" or self.state.params is None:
-                raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
+            self._require_free()
             if not await self.averageable({rc.caller(): theirs}, self.params, self.state.asked):
                 raise rc.Refused("the model cannot be averaged")
             mine = self.params
             await self.merge(rc.caller(), theirs)
+            require_transformed(self, "on_server", "on_result")
+            return mine
+
+    @rc.service(concurrent=True, allow="neighbours")
+    async def exchange_encoded(self, theirs: Encoded) -> Encoded:
+        """Like `exchange`, with the messages of a sharing method."""
+        async with self.changing:
+            self._require_free()
+            mine, state = await self._encode()
+            if not await self._merge_encoded(rc.caller(), theirs, state):
+                raise rc.Refused("the model cannot be averaged")
             return mine
 
     @rc.task
@@ -108,6 +154,8 @@ class ExchangeAggregator(PeerCaller):
         self.averaging = True
         try:
             asked = present_among(self.neighbours, [neighbour.id])
+            if self.sharing_method is not None:
+                return await self._average_encoded(asked)
             theirs = await self.call_peers(
                 asked, self.state.asked, ExchangeAggregator.exchange, self.params, wait_for_transfers=True
             )
@@ -117,13 +165,56 @@ class ExchangeAggregator(PeerCaller):
                 if not await self.averageable(theirs, self.params, self.state.asked):
                     return False
                 await self.merge(neighbour.id, theirs[neighbour.id])
+                require_transformed(self, "on_server", "on_result")
                 return True
         finally:
             self.averaging = False
 
     async def merge(self, other: rc.RoleId, theirs: Tensors) -> None:
         """Average the node's model with another node's, which does the same; both results are bitwise identical."""
-        self.state.params = await merging(self, theirs, Tensors.mean, [self.params, theirs])
+        own = self.params
+        await self._merge(other, theirs, lambda found: Tensors.mean([own, found[other]]))
+
+    async def _merge(self, other: rc.RoleId, theirs: Any, merge: Merge) -> None:
+        state = self.state
+        state.params = await merge_transformed(self, self.params, {other: theirs}, merge, state.added, state.merged)
+        state.merged += 1
+
+    def _require_free(self) -> None:
+        if self.averaging or self.mode == "active" or self.state.params is None:
+            raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
+
+    async def _average_encoded(self, asked: rc.Group[ExchangeAggregator]) -> bool:
+        async with self.changing:
+            mine, state = await self._encode()
+        channel = ExchangeAggregator.exchange_encoded
+        theirs = await self.call_peers(asked, self.state.asked, channel, mine, wait_for_transfers=True)
+        async with self.changing:
+            return any([await self._merge_encoded(who, encoded, state) for who, encoded in theirs.items()])
+
+    async def _encode(self) -> tuple[Encoded, SharingState]:
+        """Return the node's message, and the method's next state, which counts only if the exchange succeeds."""
+        method, state = cast(Sharing, self.sharing_method), self.state
+        kept = (
+            await start_method(self, method, state, self.params) if state.sharing_state is None else state.sharing_state
+        )
+        return await merging(
+            self, self.params, method.share, self.params, kept, state.merged, self.rng("sharing", state.merged)
+        )
+
+    async def _merge_encoded(self, other: rc.RoleId, encoded: Encoded, state: SharingState) -> bool:
+        method, own = cast(Sharing, self.sharing_method), self.params
+
+        def merge(found: Mapping[rc.RoleId, Any]) -> Tensors:
+            nonlocal state
+            merged, state = method.merge(own, {other: found[other]}, {other: 0.5}, state)
+            return merged
+
+        decoded = await decode_each(self, method, {other: encoded}, own, self.state.asked)
+        if decoded:
+            await self._merge(other, decoded[other], merge)
+            self.state.sharing_state = state
+        return bool(decoded)
 
     @property
     def params(self) -> Tensors:
@@ -173,6 +264,7 @@ class ADPSGDWorker(RejoiningReplica):
             trained = await self.run_local_steps(params, self.state.round)
             await averaging
             self.state.round += 1
+            self._require_transformed(self.state.round)
             self.latest = await self.aggregator.add(params, trained)
             await self.report_round(self.state.round, self.latest)
         await self.aggregator.average()
@@ -183,37 +275,35 @@ class ADPSGDWorker(RejoiningReplica):
             self.model.load(self.personal(self.latest))
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    topology: str = "regular(4)",
-    bipartite: bool = False,
-    tries: int = 4,
-    deadline_s: float | None = 5.0,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
-
-    Args:
-        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one dataset per node; or a single dataset, or its name.
-        topology: the graph of the nodes; see `rolecall.app.topologies`. A `complete` graph includes late joiners.
-        bipartite: nodes are alternately active and passive, as in the paper; edges should connect the two kinds.
-        tries: how many neighbours are tried in turn when some refuse.
-        deadline_s: how long an exchange waits for a neighbour, which replies immediately unless overloaded or lost.
-        common: see `base.peers.peer.Common`. A round is `local_steps` steps on each node.
-    """
-    mode = {"mode": {"$cycle": ["active", "passive"]}} if bipartite else {}
-    parameters = BuilderParameters("adpsgd", rounds=200, lr=0.3)
-    exchanging = parameters.refer(tries=tries, deadline_s=deadline_s) | mode
-    return peers_app(
-        "adpsgd",
-        ADPSGDWorker,
-        model,
-        data,
-        common,
-        beside={"aggregator": rc.RoleSpec(ExchangeAggregator, exchanging)},
-        related={"aggregator": {"neighbours": neighbours(topology, "node*/aggregator", parameters)}},
-        parameters=parameters,
+class _Graph(Configurable):
+    topology: str = rc.option(
+        "regular(4)", "the graph of the nodes; see `rolecall.app.topologies`. A `complete` graph includes late joiners"
     )
+    bipartite: bool = rc.option(
+        False, "nodes are alternately active and passive, as in the paper; edges should connect the two kinds"
+    )
+
+
+def _assemble(build: Build) -> rc.App:
+    mode: dict[str, Any] = {"mode": {"$cycle": ["active", "passive"]}} if build["bipartite"] else {}
+    aggregator = build.role("aggregator", sharing_elements(build), **mode)
+    related = {"aggregator": {"neighbours": neighbours(build["topology"], "node*/aggregator", build.parameters)}}
+    return assemble_peers(build, related, beside={"aggregator": aggregator}, without=["deadline_s"])
+
+
+ADPSGD = PEERS.variant(
+    "adpsgd",
+    _assemble,
+    trainer=ADPSGDWorker,
+    aggregator=ExchangeAggregator,
+    settings=[TrainingSettings, SharingSettings, _Graph],
+    defaults={"rounds": 200, "lr": 0.3, "deadline_s": 5.0},
+    fixed={"mode": "both"},
+    refuses={"rule": "an exchange has only two models, too few for anything but their mean. Use dpsgd"},
+)
+
+
+@ADPSGD.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.ADPSGD]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does."""
+    return ADPSGD.build(model, data, given)

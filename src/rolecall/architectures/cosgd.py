@@ -16,35 +16,32 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import Any, Unpack
+from typing import Unpack
 
 import numpy as np
 import numpy.typing as npt
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.building.architecture import role_class
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build, role_class
 from rolecall.architectures.base.building.ranges import warn_of_long_period
-from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import refer_to_training
-from rolecall.architectures.base.peers.changing_graphs import AnyTopology
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, Workload, has_personal_layers
+from rolecall.architectures.base.families.peers import connect_peers, fill_defaults, finish_peers, prepare_peers
+from rolecall.architectures.base.peers.changing_graphs import AnyTopology, name_members
 from rolecall.architectures.base.peers.peer import Peer
-from rolecall.architectures.base.peers.replicas import LocalTraining
-from rolecall.architectures.base.peers.sharing import AnySharing
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
 from rolecall.architectures.base.training.testers import Tester
-from rolecall.architectures.dpsgd import AdaptThenCombine, mixing_app
+from rolecall.architectures.dpsgd import MIXING, AdaptThenCombine, assemble_mixing, mixing_elements
 from rolecall.core.errors import ConfigError
-from rolecall.core.ids import expand_range
+from rolecall.core.options import Configurable, constructor_options
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate
+from rolecall.learn import Dataset
 
 __all__ = ("AuxiliaryVariable", "CooperativeWorker", "MixingWorker", "app")
 
 _TOLERANCE = 1e-6
+_SHARED_OPTIONS = ("rounds", "test_every", "deadline_s", "tau")
 _SHARED_ELEMENTS = ("model", "test_data", "early_stopping", "sharing_method")
 
 
@@ -63,27 +60,12 @@ class CooperativeWorker(Peer):
 
 
 class MixingWorker(CooperativeWorker, AdaptThenCombine):
-    """Mixes with its neighbours. The weight of a neighbour that is lost or late stays with the worker's own model.
+    """Mixes with its neighbours. The weight of a neighbour that is lost or late stays with the worker's own model."""
 
-    Args:
-        weights: the weight of each neighbour by its role, or one for all; None for Metropolis-Hastings weights.
-    """
-
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        deadline_s: float | None = None,
-        tau: int = 4,
-        weights: Mapping[str, float] | float | None = None,
-    ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every, deadline_s)
-        check_ranges(self, tau=tau)
-        self.tau = tau
-        self.weights = weights
+    tau: int = rc.option(4, "the number of rounds between two mixing steps", minimum=1)
+    weights: Mapping[str, float] | float | None = rc.option(
+        None, "the weight of each neighbour by its role, or one for all; None for Metropolis-Hastings weights"
+    )
 
     async def mix(self, params: Tensors, round: int) -> Tensors:
         return await self.mix_with_neighbours(params, round)
@@ -100,133 +82,81 @@ class AuxiliaryVariable(MixingWorker):
 
     on_failure = "fail"
     data: Dataset = rc.element(optional=True)
+    transform_stages = ("on_server", "on_result")
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         return params
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    tau: int = 4,
-    topology: AnyTopology | None = None,
-    weights: npt.ArrayLike | None = None,
-    auxiliary: int = 0,
-    sharing: AnySharing = None,
-    epochs: int | None = None,
-    keep_optimizer: bool = True,
-    deadline_s: float | None = None,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
-
-    Args:
-        model, data, sharing, epochs, keep_optimizer, deadline_s, common: as for `dpsgd.app`.
-        tau: the number of rounds between two mixing steps; a round has `local_steps` steps (1 by default).
-        topology: W as a graph of the workers, with Metropolis-Hastings weights; by default "regular(4)".
-        weights: W as a symmetric matrix without negative entries, whose rows sum to 1. It has a row for each worker,
-            and then one for each auxiliary variable.
-        auxiliary: v, the number of auxiliary variables, on the nodes `auxiliary1` and so on. They need `weights`.
-    """
-    if weights is not None and topology is not None:
-        raise ConfigError("cosgd", "weights= overrides topology=", hint="Give only one of them")
-    if auxiliary < 0 or (auxiliary and weights is None):
-        hint = "Give 0, or a larger number and weights= with a row for each worker and each auxiliary variable"
-        raise ConfigError("cosgd", f"auxiliary is {auxiliary}", hint=hint)
-    warn_of_long_period("cosgd", common.get("rounds", 200), "mixing of the models", tau=tau)
-    training = LocalTraining(epochs, keep_optimizer)
-    if weights is None:
-        graph = "regular(4)" if topology is None else topology
-        return build_workers("cosgd", model, data, common, tau, graph, sharing, training, deadline_s)
-    of_workers = omit_server_network(common) if auxiliary else common
-    built = build_workers("cosgd", model, data, of_workers, tau, None, sharing, training, deadline_s)
-    workers = list_workers(built)
-    ids = [*workers, *(f"auxiliary{number + 1}/worker" for number in range(auxiliary))]
-    matrix = _read_matrix(weights, len(workers), auxiliary)
-    rows = [{ids[j]: row[j] for j in range(len(ids)) if j != i and row[j]} for i, row in enumerate(matrix)]
-    built = rc.replace(built, "node*/worker", weights={"$cycle": rows[: len(workers)]})
-    if auxiliary:
-        nodes = f"auxiliary[1-{auxiliary}]"
-        built = add_auxiliary(
-            built, nodes, AuxiliaryVariable, {"weights": {"$cycle": rows[len(workers) :]}}, model, common
-        )
-    return connect(built, {who: list(row) for who, row in zip(ids, rows, strict=True)})
-
-
-def build_workers(
-    name: str,
-    model: AnyModel,
-    data: AnyData,
-    common: Common,
-    tau: int,
-    topology: AnyTopology | None,
-    sharing: AnySharing,
-    training: LocalTraining,
-    deadline_s: float | None,
-) -> rc.App:
-    """Build an application of `MixingWorker`s; without a topology, `connect` gives them their neighbours."""
-    parameters = BuilderParameters(name, rounds=200, lr=0.3)
-    options = parameters.refer(tau=tau)
-    return mixing_app(
-        MixingWorker,
-        model,
-        data,
-        common,
-        parameters,
-        topology=topology,
-        deadline_s=deadline_s,
-        sharing=sharing,
-        options=options,
-        elements=refer_to_training(training.epochs, training.keep_optimizer, common, parameters),
+class _Matrix(Configurable):
+    topology: AnyTopology | None = rc.option(
+        None, 'W as a graph of the workers, with Metropolis-Hastings weights; by default "regular(4)"'
+    )
+    weights: npt.ArrayLike | None = rc.option(
+        None,
+        "W as a symmetric matrix without negative entries, whose rows sum to 1. It has a row for each worker, and then "
+        "one for each auxiliary variable",
+    )
+    auxiliary: int = rc.option(
+        0, "v, the number of auxiliary variables, on the nodes `auxiliary1` and so on; they need `weights`", minimum=0
     )
 
 
-def list_workers(built: rc.App) -> list[str]:
-    """Return the roles of the workers, before auxiliary variables are added."""
-    return [f"{node}/worker" for nodes in built.nodes for node in expand_range(nodes)]
+def _assemble(build: Build) -> rc.App:
+    weights, auxiliary = build["weights"], build["auxiliary"]
+    if auxiliary and weights is None:
+        hint = "Give 0, or a larger number and weights= with a row for each worker and each auxiliary variable"
+        raise ConfigError("cosgd", f"auxiliary is {auxiliary}", hint=hint)
+    warn_of_long_period("cosgd", build["rounds"], "mixing of the models", tau=build["tau"])
+    if weights is None:
+        fill_defaults(build, topology="regular(4)")
+        return assemble_mixing(build, without=["weights"])
+    for name in "topology", "rule", "secure":  # each of them implies its own weights
+        if build[name] is not None:
+            raise ConfigError("cosgd", f"weights= overrides {name}=", hint="Give only one of them")
+    workload = prepare_peers(build)
+    count = workload.clients
+    ids = [*map(str, name_members("worker", count)), *(f"auxiliary{number + 1}/worker" for number in range(auxiliary))]
+    matrix = _read_matrix(weights, count, auxiliary)
+    rows = [{ids[j]: row[j] for j in range(len(ids)) if j != i and row[j]} for i, row in enumerate(matrix)]
+    app = connect_workers(build, workload, {"$cycle": rows[:count]})
+    if auxiliary:
+        app = add_auxiliary(build, app, f"auxiliary[1-{auxiliary}]", AuxiliaryVariable, {"$cycle": rows[count:]})
+    return finish_with_neighbours(build, app, {who: list(row) for who, row in zip(ids, rows, strict=True)})
 
 
-def omit_server_network(common: Common) -> Common:
-    """Return the options for the workers of an application whose other nodes are added later."""
-    return {**common, "server_network": None}
+def connect_workers(build: Build, workload: Workload, weights: object) -> rc.App:
+    """Return an application of workers with the option `weights`, which have no neighbours yet."""
+    return connect_peers(build, {}, mixing_elements(build, is_static=True), workload=workload, weights=weights)
 
 
-def add_auxiliary(
-    built: rc.App, nodes: str, class_: type[rc.Role], options: Mapping[str, Any], model: AnyModel, common: Common
-) -> rc.App:
+def add_auxiliary(build: Build, app: rc.App, nodes: str, class_: type[rc.Role], weights: object) -> rc.App:
     """Return the application with auxiliary variables on these nodes. They are tested, and stop early, like workers."""
-    worker = next(iter(built.roles.values()))["worker"]
-    shared = {
-        key: value for key, value in worker.options.items() if key in ("rounds", "test_every", "deadline_s", "tau")
-    }
-    extensions = [each for each in worker.extensions if role_class(each) in (Tester, PeerEarlyStopper)]
-    elements = {key: value for key, value in worker.elements.items() if key in _SHARED_ELEMENTS}
-    if getattr(model, "has_personal_layers", False) is True:
-        extensions = [each for each in extensions if each is not Tester]
+    worker = next(iter(app.roles.values()))["worker"]
+    own = build["trainer"] if isinstance(build["trainer"], rc.RoleSpec) else worker  # it overrides the builder's values
+    taken = constructor_options(build.role_class("trainer")).keys() & _SHARED_OPTIONS
+    shared = {key: value for key, value in {**worker.options, **own.options}.items() if key in taken}
+    elements = {key: value for key, value in {**worker.elements, **own.elements}.items() if key in _SHARED_ELEMENTS}
+    present = {role_class(each) for each in (*worker.extensions, *own.extensions)}
+    if has_personal_layers(build.model):
+        present.discard(Tester)
         elements.pop("test_data", None)
-    role = rc.RoleSpec(class_, {**shared, **options}, elements, extensions)
-    relationships = dict(built.relationships)
+    extensions = [each for each in (Tester, PeerEarlyStopper) if each in present]
+    relationships = dict(app.relationships)
     if PeerEarlyStopper in extensions:
         stopping = {"stopping_peers": "*/worker"}
         relationships["node*/worker"] = {**relationships["node*/worker"], **stopping}
         relationships[f"{nodes}/worker"] = stopping
-    hardware = with_hardware(
-        structs.replace(built, nodes={**built.nodes, nodes: rc.NodeSpec()}),
-        common.get("devices"),
-        common.get("network"),
-        server_network=common.get("server_network"),
-        clients="node*",
-    )
-    return structs.replace(hardware, roles={**built.roles, nodes: {"worker": role}}, relationships=relationships)
+    roles = {**app.roles, nodes: {"worker": rc.RoleSpec(class_, {**shared, "weights": weights}, elements, extensions)}}
+    return structs.replace(app, nodes={**app.nodes, nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)
 
 
-def connect(built: rc.App, neighbours: Mapping[str, list[str] | str]) -> rc.App:
-    """Return the application with the neighbours of each role, or pattern of roles."""
-    relationships = dict(built.relationships)
+def finish_with_neighbours(build: Build, app: rc.App, neighbours: Mapping[str, list[str] | str]) -> rc.App:
+    """Return the finished application, with the neighbours of each role or pattern of roles."""
+    relationships = dict(app.relationships)
     for role, others in neighbours.items():
         relationships[role] = {**relationships.get(role, {}), "neighbours": others}
-    return structs.replace(built, relationships=relationships)
+    return finish_peers(build, structs.replace(app, relationships=relationships))
 
 
 def _read_matrix(weights: npt.ArrayLike, workers: int, auxiliary: int) -> list[list[float]]:
@@ -248,3 +178,14 @@ def _read_matrix(weights: npt.ArrayLike, workers: int, auxiliary: int) -> list[l
         rows: list[list[float]] = matrix.clip(0).tolist()
         return rows
     raise ConfigError("cosgd", problem, hint=hint)
+
+
+COOPERATIVE = MIXING.variant("cooperative", trainer=MixingWorker, defaults={"rounds": 200})
+"""What the instances of cooperative SGD have in common."""
+COSGD = COOPERATIVE.variant("cosgd", _assemble, settings=[_Matrix], refuses={"secure": None})
+
+
+@COSGD.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.CoSGD]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does."""
+    return COSGD.build(model, data, given)

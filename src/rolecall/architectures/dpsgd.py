@@ -3,13 +3,15 @@
 In each round, every node averages with its neighbours in a graph, all in lockstep. It uses Metropolis-Hastings weights,
 `w_ij = 1 / (1 + max(m_i, m_j))`, where m is the number of neighbours, which each node sends with its model. The weights
 are symmetric, so mixing preserves the mean of all models.
+
+`Peer.main` calls `DPSGDNode.one_round`, whose steps follow it in order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Unpack, cast
+from typing import Any, Final, Unpack
 
 import msgspec
 
@@ -17,10 +19,17 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, instance
 from rolecall.architectures.base.families.peers import PEERS, Related, TrainingSettings, assemble_peers, peers_app
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, GraphSettings, refer_to_graph
+from rolecall.architectures.base.peers.catching_up import CommonModel
+from rolecall.architectures.base.peers.changing_graphs import (
+    AnyTopology,
+    ChangingGraph,
+    GraphSettings,
+    find_isolated,
+    refer_to_graph,
+)
 from rolecall.architectures.base.peers.exchange import take_now
 from rolecall.architectures.base.peers.graphs import GraphPeer
 from rolecall.architectures.base.peers.peer import carried
@@ -29,19 +38,27 @@ from rolecall.architectures.base.peers.sharing import (
     AnySharing,
     SharingPeer,
     SharingSettings,
+    check_method,
+    has_on_server,
+    make_optional_sharing,
     read_sharing,
-    refer_to_sharing,
+    require_whole_models,
     sharing_elements,
 )
 from rolecall.architectures.base.privacy.building import AnySecure
-from rolecall.architectures.base.privacy.secure_peers import NeighbourSummation, check_mixing, require_two_neighbours
+from rolecall.architectures.base.privacy.secure_peers import NeighbourSum, check_mixing, holds_plain_model
+from rolecall.architectures.base.training.transforming import has_transforms
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
+from rolecall.learn import Rule, Update, WeightedMean
 from rolecall.learn.codecs import Encoded
+from rolecall.learn.merging import count_needed_updates
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.privacy import make_secure
+from rolecall.learn.privacy import SecureSum, SecureSumFailed, make_secure
 from rolecall.learn.privacy.names import to_text
+from rolecall.learn.sharing import Sharing
 
 __all__ = (
     "AdaptThenCombine",
@@ -56,6 +73,9 @@ __all__ = (
     "mixing_app",
     "stepped",
 )
+
+
+_REPLACED_HOOKS: Final = ("share", "received", "collected", "mixing_weights")
 
 
 class SharedModel(msgspec.Struct, frozen=True):
@@ -91,7 +111,9 @@ class DPSGDNode(SharingPeer, GraphPeer):
     """
 
     neighbours: rc.Group[DPSGDNode] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
+    mixing_rule: Rule | None = rc.element(optional=True)
     models = rc.Inbox(SharedModel, key=lambda shared: shared.round)
+    transform_stages = ("on_client", "on_server", "on_result")
     state = rc.State(DPSGDState)
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
@@ -117,11 +139,10 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
         """Wait for the current neighbours' models of a round, and return those that can be averaged with `like`."""
         found = await self.collected(round)
+        valid = await self._read_models(found, like, round)
         if self.has_sharing_method:
-            decoded = await self.decode_models(found, like, round)
-            return {who: _DecodedModel(round, NO_TENSORS, found[who].degree, decoded[who]) for who in decoded}
-        good = await self.averageable({who: shared.params for who, shared in found.items()}, like, round + 1)
-        return {who: found[who] for who in good}
+            return {who: _DecodedModel(round, NO_TENSORS, found[who].degree, valid[who]) for who in valid}
+        return {who: found[who] for who in valid}
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
         """Return the models of a round; at the deadline, those that have arrived."""
@@ -129,24 +150,59 @@ class DPSGDNode(SharingPeer, GraphPeer):
         return await self.collect_messages(self.models, round, sources, poll=partial(self.there, round))
 
     async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
-        """Return the weighted mean of what `share` and `received` returned."""
+        """Return the weighted mean of what `share` and `received` returned, or what the rule makes of it."""
+        own, rule = mine.params, self.mixing_rule
+        models = {
+            who: each.decoded if isinstance(each, _DecodedModel) else each.params for who, each in received.items()
+        }
+        if rule is not None:
+            return await self._apply_rule(rule, own, models, mine.round)
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
-        if not self.has_sharing_method:
-            return await merging(self, mine.params, _weighted_mean, mine, received, weights)
-        decoded = {who: cast(_DecodedModel, other).decoded for who, other in received.items()}
-        return await self.merge_decoded(mine.params, decoded, weights[1:])
+        if self.has_sharing_method:
+            return await self.merge_decoded(own, models, weights[1:])
+        return await self._merge(own, models, lambda found: _weighted_mean(own, found.values(), weights))
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         """Return the node's own weight and that of each sender, given their numbers of neighbours."""
         return metropolis_hastings(degree, list(degrees.values()))
 
+    async def finish_round(self, params: Tensors) -> None:
+        if self._sent_round == self.state.round:
+            self._require_merged()
+            if self.mixing_rule is not None and self._merged_round < 0:
+                problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses `combine_models`"
+                raise ConfigError("rule", problem, hint="Call it, or remove rule=")
+        await super().finish_round(params)
+
     def check_sharing_method(self) -> None:
+        _check_rule(self.mixing_rule, self.sharing_method)
         is_static = not isinstance(self.changing_graph, ChangingGraph)
         self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 
     async def there(self, round: int, source: rc.RoleId) -> SharedModel | None:
         """Take a neighbour's model of a round from the inbox, or return None if it has not arrived."""
         return await take_now(self.models, round, source)
+
+    async def _apply_rule(self, rule: Rule, own: Tensors, models: Mapping[rc.RoleId, Tensors], round: int) -> Tensors:
+        if self._after_sharing is not None:  # the state of a codec advances, although the method does not merge
+            _, self.state.sharing_state = await merging(self, own, self._method.merge, own, {}, {}, self._after_sharing)
+            self._after_sharing = None
+        if (needed := count_needed_updates(rule) - 1) > len(models):
+            why = f"{type(rule).__name__} needs the models of {needed} neighbours, and it has {len(models)}"
+            self._report_unmixed(round, "rule", f"{why}; choose a denser topology")
+            return await self._merge(own, {}, lambda _: own)
+
+        def merge(found: Mapping[rc.RoleId, Tensors]) -> Tensors:
+            updates = [Update(own.replace(model), 1, None) for model in (own, *found.values())]
+            return rule(updates).of_spec(own.spec, f"{self.id}: the result of its rule")
+
+        return await self._merge(own, models, merge)
+
+    def _report_unmixed(self, round: int, kind: str, why: object) -> None:
+        self.log(round=round + 1, unmixed=True)
+        if (self.id, kind) not in self._warned:
+            self.logger.warning("does not mix in round %d: %s", round + 1, why)
+            self._warned |= {(self.id, kind)}
 
 
 class AdaptThenCombine(DPSGDNode):
@@ -156,29 +212,105 @@ class AdaptThenCombine(DPSGDNode):
         return await self.mix_with_neighbours(await self.run_local_steps(params, round), round)
 
 
-class SecureMixing(rc.Extension, NeighbourSummation, DPSGDNode):  # pyright: ignore[reportIncompatibleVariableOverride]
-    """Extends a node: it learns only the weighted mean of its neighbours' models, which stands in for each of them."""
+class _PlainInbox(rc.Inbox[SharedModel]):
+    """The inbox of models that are not masked, which a node must not read under secure aggregation."""
+
+    def __get__(self, obj: Any, owner: type) -> Any:
+        if obj is not None and obj.secure is not None:
+            raise _make_leak_error(obj.id, "reads the inbox `models`")
+        return super().__get__(obj, owner)
+
+
+class SecureMixing(rc.Extension, DPSGDNode):
+    """Extends a node: it learns only the weighted mean of its neighbours' models, which stands in for each of them.
+
+    A message of the exchange, or a reply to a peer that catches up, raises `ConfigError` if it holds a plain model.
+    """
+
+    secure: SecureSum | None = rc.element(optional=True)
+    models = _PlainInbox(SharedModel, key=lambda shared: shared.round)
+    _sum: NeighbourSum
+
+    async def setup(self) -> None:
+        if self.secure is not None:
+            check_mixing(self.secure, self.sharing_method, self.mixing_rule, has_transforms(self, "on_server"))
+            classes = type(self).__mro__
+            _require_kept(classes[: classes.index(SecureMixing)], "provide_model")
+            _require_kept(classes[classes.index(SecureMixing) :], *_REPLACED_HOOKS)
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
         if self.secure is None:
             return await super().share(params, round)
-        return SharedModel(round, params, await self.send_masked(self.secure, params, round))
+        self._sum = NeighbourSum(self, self.secure, round)
+        return SharedModel(round, params, await self._sum.send_masked(params))
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
         if self.secure is None:
             return await super().received(round, like)
-        mean, degrees = await self.receive_mean(self.secure, like, round)
-        return {who: SharedModel(round, mean, degree) for who, degree in degrees.items()}
+        try:
+            mean = await self._sum.receive_mean(like)
+        except SecureSumFailed as error:
+            self._report_unmixed(round, "isolated" if len(self._sum.degrees) < 2 else "unmixed", error)
+            return {}
+        return {who: SharedModel(round, mean, degree) for who, degree in self._sum.degrees.items()}
+
+    async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
+        if self.secure is not None:
+            degrees = {who: other.degree for who, other in received.items()}
+            if self.mixing_weights(mine.degree, degrees) != metropolis_hastings(mine.degree, list(degrees.values())):
+                problem = f"{self.id} has weights of its own, but its neighbours mask with Metropolis-Hastings weights"
+                raise ConfigError("secure", problem, hint="Keep `mixing_weights`, or remove secure=")
+        return await super().combine_models(mine, received)
+
+    async def finish_round(self, params: Tensors) -> None:
+        if self.secure is not None and len(super().models):
+            raise _make_leak_error(self.id, "has received a plain model")
+        await super().finish_round(params)
+
+    def describe_model(self) -> CommonModel:
+        # A neighbour that returns must not see this model either. It continues from its own.
+        described = super().describe_model()
+        return described if self.secure is None else msgspec.structs.replace(described, params=None)
+
+    @rc.service(concurrent=True, allow="peer_replicas")
+    async def provide_model(self) -> CommonModel:
+        """Return the round and the shared state; under secure aggregation, without the model."""
+        described = await super().provide_model()
+        self._check_sent(described)
+        return described
+
+    def _check_sent(self, message: object) -> None:
+        if self.secure is not None and holds_plain_model(message, self.params.size):
+            raise _make_leak_error(self.id, "would send tensors that are not masked")
+
+
+def _make_leak_error(who: rc.RoleId, problem: str) -> ConfigError:
+    return ConfigError("secure", f"{who} {problem}", hint="Send models only with `share`, or remove secure=")
+
+
+def _require_kept(classes: Sequence[type], *hooks: str) -> None:
+    for class_, name in ((each, name) for each in classes for name in hooks if name in vars(each)):
+        if not is_packaged(class_):
+            problem = f"{class_.__name__} overrides `{name}`, which secure aggregation replaces"
+            raise ConfigError("secure", problem, hint=f"Keep `{name}`, or remove secure=")
+
+
+def _check_rule(rule: Rule | None, method: Sharing | None) -> None:
+    if isinstance(rule, WeightedMean) and rule.weighting != "equal":
+        problem = f"peers send only their models, so a mean cannot have weights by {rule.weighting}"
+        raise ConfigError("rule", problem, hint='Give WeightedMean("equal"), or remove rule=')
+    if rule is not None:
+        require_whole_models(method, "rule", type(rule).__name__)
 
 
 def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
     """Return the mean of a node's model and those it received, with Metropolis-Hastings weights."""
     weights = metropolis_hastings(mine.degree, [other.degree for other in received.values()])
-    return _weighted_mean(mine, received, weights)
+    return _weighted_mean(mine.params, (other.params for other in received.values()), weights)
 
 
-def _weighted_mean(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel], weights: list[float]) -> Tensors:
-    return Tensors.mean([mine.params, *(other.params for other in received.values())], weights, dtype="float32")
+def _weighted_mean(own: Tensors, others: Iterable[Tensors], weights: list[float]) -> Tensors:
+    return Tensors.mean([own, *others], weights, dtype="float32")
 
 
 def stepped(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel], trained: Tensors) -> Tensors:
@@ -194,13 +326,17 @@ def metropolis_hastings(degree: int, degrees: Sequence[int]) -> list[float]:
     return [max(0.0, 1 - sum(weights)), *weights]
 
 
-class DPSGDSettings(Configurable):
-    """The keywords of D-PSGD that choose its worker and its extension."""
+class MixingSettings(Configurable):
+    """The keywords that change how a worker combines its model with its neighbours'."""
 
-    adapt_first: bool = rc.option(False, "mix the models after the local steps of a round instead of before them")
+    rule: Rule | None = rc.option(None, "replaces the weighted mean of a node's and its neighbours' models: `Median()`")
     secure: AnySecure = rc.option(
         None, '`SecureSum()` or `"secagg"`: a node learns only the weighted sum of its neighbours\' models'
     )
+
+
+class _Order(Configurable):
+    adapt_first: bool = rc.option(False, "mix the models after the local steps of a round instead of before them")
 
 
 def assemble_mixing(build: Build, related: Related | None = None, **worker_options: Any) -> rc.App:
@@ -209,25 +345,32 @@ def assemble_mixing(build: Build, related: Related | None = None, **worker_optio
     related = dict(related or {})
     related["worker"] = {**related.get("worker", {}), "neighbours": graph.relationship}
     elements = {**graph.elements, **mixing_elements(build, is_static=not graph.changes)}
-    if build.get("secure") is None:
-        return assemble_peers(build, related, elements, **worker_options)
-    secure, worker = make_secure(build["secure"]), build.role_class("trainer")
-    for name in ("share", "received", "collected", "mixing_weights"):
-        if getattr(worker, name, None) is not getattr(DPSGDNode, name):
-            problem = f"{worker.__name__} lacks or overrides `{name}`, which secure aggregation replaces"
-            raise ConfigError("secure", problem, hint=f"Derive the trainer from DPSGDNode, and keep `{name}`")
-    check_mixing(secure, read_sharing(build))
-    given = build.parameters.refer(secure=to_text(secure))["secure"]
-    elements["secure"] = rc.ElementSpec(factory=make_secure, options={"given": given})
-    app = assemble_peers(build, related, elements, extensions=[SecureMixing], **worker_options)
-    if secure is not None:
-        require_two_neighbours(app)
+    extensions = [SecureMixing] if "secure" in elements else []
+    app = assemble_peers(build, related, elements, extensions=extensions, **worker_options)
+    hint = "Choose a denser topology, such as regular(4)"
+    if make_secure(build.get("secure")) and (who := find_isolated(app, 2)):
+        raise ConfigError("secure", f"{who} has fewer than two neighbours, so their sum would hide nothing", hint=hint)
+    if (rule := build.get("rule")) and (who := find_isolated(app, needed := count_needed_updates(rule) - 1)):
+        raise ConfigError("rule", f"{type(rule).__name__} needs {needed} neighbours, and {who} has fewer", hint=hint)
     return app
 
 
 def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpec]:
-    """Return the elements of a worker that mixes in lockstep, on a fixed graph or a changing one."""
-    return sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
+    """Return the elements for `sharing`, `rule` and `secure` of a worker that mixes in lockstep."""
+    elements = sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
+    if (rule := instance("rule", build.get("rule"))) is not None:
+        _check_rule(rule, read_sharing(build))
+        elements["mixing_rule"] = rc.ElementSpec(value=rule)
+    if build.get("secure") is not None:
+        if (secure := make_secure(build["secure"])) is not None:
+            if not issubclass(worker := build.role_class("trainer"), DPSGDNode):
+                problem = f"{worker.__name__} lacks `share`, which secure aggregation replaces"
+                raise ConfigError("secure", problem, hint="Derive the trainer from DPSGDNode")
+            _require_kept(worker.__mro__, *_REPLACED_HOOKS)
+            check_mixing(secure, read_sharing(build), rule, has_on_server(build))
+        given = build.parameters.refer(secure=to_text(secure))["secure"]
+        elements["secure"] = rc.ElementSpec(factory=make_secure, options={"given": given})
+    return elements
 
 
 def _assemble(build: Build) -> rc.App:
@@ -243,11 +386,11 @@ MIXING = PEERS.variant(
     "mixing",
     assemble_mixing,
     trainer=DPSGDNode,
-    settings=[TrainingSettings, GraphSettings, SharingSettings],
+    settings=[TrainingSettings, GraphSettings, SharingSettings, MixingSettings],
     defaults={"rounds": 100, "lr": 0.3},
 )
 """What the architectures that mix with their neighbours in lockstep have in common."""
-DPSGD = MIXING.variant("dpsgd", _assemble, settings=[DPSGDSettings], refuses={"secure": None})
+DPSGD = MIXING.variant("dpsgd", _assemble, settings=[_Order], refuses={"secure": None})
 
 
 @DPSGD.builder
@@ -288,8 +431,11 @@ def mixing_app(
         related["worker"] = {**related.get("worker", {}), "neighbours": graph.relationship}
         elements |= graph.elements
         is_static = not graph.changes
-    is_reliable = deadline_s is None
-    elements |= refer_to_sharing(sharing, parameters, static_graph=is_static, lockstep=True, reliable=is_reliable)
+    if not (isinstance(sharing, str) and "$" in sharing):
+        guarantees = {"static_graph": is_static, "lockstep": True, "reliable": deadline_s is None}
+        check_method(make_optional_sharing(sharing), parameters.builder, False, **guarantees)
+    given = {"given": parameters.refer(sharing=sharing)["sharing"]}
+    elements["sharing_method"] = rc.ElementSpec(factory=make_optional_sharing, options=given)
     return peers_app(
         parameters.builder,
         worker,

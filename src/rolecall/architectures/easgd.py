@@ -9,17 +9,16 @@ from __future__ import annotations
 
 from typing import Unpack
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 import rolecall as rc
-from rolecall.architectures import cosgd
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.peers.replicas import LocalTraining
-from rolecall.architectures.base.peers.sharing import AnySharing
+from rolecall.architectures import cosgd, keywords
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers
+from rolecall.architectures.base.families.peers import prepare_peers
 from rolecall.architectures.base.training.testers import Tester
 from rolecall.core.errors import ConfigError
+from rolecall.core.options import Configurable
 from rolecall.core.records import Loggable
 from rolecall.core.scores import RUN_MODEL
 
@@ -57,35 +56,34 @@ def _check_alpha(alpha: float, workers: int) -> None:
         raise ConfigError("easgd", f"alpha is {alpha}", hint=hint)
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    tau: int = 4,
-    alpha: float | None = None,
-    sharing: AnySharing = None,
-    epochs: int | None = None,
-    keep_optimizer: bool = True,
-    deadline_s: float | None = None,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data. Its model is the center's, on the node `center`.
+class _Elasticity(Configurable):
+    alpha: float | None = rc.option(None, "the moving rate, at most 1/n for n workers; by default 0.9/n")
 
-    Args:
-        model, data, sharing, epochs, keep_optimizer, deadline_s, common: as for `dpsgd.app`.
-        tau: the number of rounds between two exchanges with the center.
-        alpha: the moving rate, at most 1/n for n workers; by default 0.9/n.
-    """
-    training = LocalTraining(epochs, keep_optimizer)
-    of_workers = cosgd.omit_server_network(common)
-    built = cosgd.build_workers("easgd", model, data, of_workers, tau, None, sharing, training, deadline_s)
-    workers = len(cosgd.list_workers(built))
-    alpha = BETA / workers if alpha is None else alpha
-    _check_alpha(alpha, workers)
-    parameters = BuilderParameters("easgd")
-    weights = parameters.refer(alpha=alpha)["alpha"]
-    built = structs.replace(built, parameters={**built.parameters, **parameters.values})
-    built = rc.replace(built, "node*/worker", weights=weights)
-    built = cosgd.add_auxiliary(built, "center", CenterVariable, {"weights": weights}, model, common)
-    built = cosgd.connect(built, {"node*/worker": CENTER, CENTER: "node*/worker"})
-    return built if getattr(model, "has_personal_layers", False) is True else structs.replace(built, model=CENTER)
+
+def _assemble(build: Build) -> rc.App:
+    workload = prepare_peers(build)
+    alpha = BETA / workload.clients if build["alpha"] is None else build["alpha"]
+    _check_alpha(alpha, workload.clients)
+    weights = build.parameters.refer(alpha=alpha)["alpha"]
+    app = cosgd.add_auxiliary(build, cosgd.connect_workers(build, workload, weights), "center", CenterVariable, weights)
+    app = cosgd.finish_with_neighbours(build, app, {"node*/worker": CENTER, CENTER: "node*/worker"})
+    return app if has_personal_layers(build.model) else structs.replace(app, model=CENTER)
+
+
+EASGD = cosgd.COOPERATIVE.variant(
+    "easgd",
+    _assemble,
+    settings=[_Elasticity],
+    fixed={"weights": UNSET},
+    refuses={
+        "topology": "its graph is a star around the center. Use cosgd",
+        "rule": "the models move toward each other by `alpha`, and are never replaced by a combination. Use cosgd",
+        "secure": "a worker's only neighbour is the center, so a sum would hide nothing. Use cosgd",
+    },
+)
+
+
+@EASGD.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.EASGD]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does. Its model is that of the node `center`."""
+    return EASGD.build(model, data, given)

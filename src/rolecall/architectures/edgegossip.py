@@ -24,17 +24,12 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import check_at_least, check_positive
+from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app
-from rolecall.architectures.base.peers.changing_graphs import AnyTopology, refer_to_graph
-from rolecall.architectures.base.peers.sharing import AnySharing, refer_to_sharing
-from rolecall.architectures.gossip import GossipNode, GossipState, PushAggregator
+from rolecall.architectures.gossip import GOSSIP, GossipNode, GossipState
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, ArrayDataset, Dataset, LearningRate, Scorable
+from rolecall.learn import ArrayDataset, Dataset, Scorable
 from rolecall.learn.data.dataset import class_labels
 from rolecall.learn.data.views import part_of
 from rolecall.learn.model import computation, resolve_batch_size
@@ -52,27 +47,26 @@ class EdgeGossipState(GossipState):
     ranking_s: float = 0.0
 
 
-class EdgeGossipNode(GossipNode):
+class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s groups period_s"):
     """Trains on as much of an epoch as fits into `budget_s`, and logs the fraction as the metric `data_fraction`."""
 
     state = rc.State(EdgeGossipState)
     _groups: list[Indices] | None = None
     _labels: Indices | None = None
 
-    def __init__(
-        self,
-        rounds: int = 100,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        budget_s: float = 1.0,
-        groups: int = 16,
-        period_s: float = 0.0,
-    ) -> None:
-        super().__init__(rounds, 1, batch_size, lr, test_every, period_s)
-        _check_options(type(self).__name__, budget_s, groups)
-        self.budget_s = budget_s
-        self.groups = groups
+    budget_s: float = rc.option(
+        1.0,
+        "the maximum training time per round, on the node's own clock; at least one batch is always trained. "
+        "Simulated nodes need `devices`, without which training takes no time",
+        above=0,
+    )
+    groups: int = rc.option(16, "the number of groups of similar samples that a node ranks", minimum=1)
+    period_s: float = rc.option(
+        0.0,
+        "the minimum round duration. Set it to about `budget_s` if some nodes finish an epoch much sooner: otherwise "
+        "they end early, and the others drift toward their own data",
+        minimum=0,
+    )
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         batch_size = resolve_batch_size(self.data, self.batch_size)
@@ -149,53 +143,17 @@ def _group_samples(data: Dataset, labels: Indices, count: int, rng: np.random.Ge
     return np.array_split(np.lexsort(keys), min(count, len(data)))
 
 
-def _check_options(who: str, budget_s: float, groups: int) -> None:
-    check_positive(who, budget_s=budget_s)
-    check_at_least(who, 1, groups=groups)
+EDGEGOSSIP = GOSSIP.variant(
+    "edgegossip",
+    trainer=EdgeGossipNode,
+    defaults={"rounds": 50},
+    refuses=dict.fromkeys(
+        ("epochs", "local_steps"), "the time budget decides the steps of a round. Set budget_s, or use gossip"
+    ),
+)
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    budget_s: float = 1.0,
-    groups: int = 16,
-    topology: AnyTopology = "regular(4)",
-    sharing: AnySharing = None,
-    fanout: int = 1,
-    period_s: float = 0.0,
-    deadline_s: float | None = 5.0,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
-
-    Args:
-        model, data: as for `gossip.app`.
-        budget_s: the maximum training time per round, on the node's own clock; at least one batch is always trained.
-            Simulated nodes need `devices`, without which training takes no time.
-        groups: the number of groups of similar samples into which a node divides its data for ranking.
-        period_s: the minimum round duration. Set it to about `budget_s` if some nodes finish an epoch much sooner:
-            otherwise they end early, and the others drift toward their own data.
-        topology, sharing, fanout, deadline_s: as for `gossip.app`.
-        common: see `rolecall.architectures.base.peers.peer.Common`. `local_steps` other than 1 is refused.
-    """
-    _check_options("edgegossip", budget_s, groups)
-    if (local_steps := common.get("local_steps", 1)) != 1:
-        problem = f"local_steps is {local_steps}, but the time budget decides the steps of a round"
-        raise ConfigError("edgegossip", problem, hint="Remove local_steps, or use gossip")
-    parameters = BuilderParameters("edgegossip", rounds=50, lr=0.3)
-    graph = refer_to_graph(topology, "aggregator", parameters, is_open=True, has_labels=False)
-    pushing = rc.RoleSpec(PushAggregator, parameters.refer(fanout=fanout, deadline_s=deadline_s), graph.elements)
-    return peers_app(
-        "edgegossip",
-        EdgeGossipNode,
-        model,
-        data,
-        common,
-        options=parameters.refer(budget_s=budget_s, groups=groups, period_s=period_s),
-        elements=refer_to_sharing(sharing, parameters),
-        beside={"aggregator": pushing},
-        related={"aggregator": {"neighbours": graph.relationship}},
-        parameters=parameters,
-        unused=["local_steps"],
-    )
+@EDGEGOSSIP.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.EdgeGossip]) -> rc.App:
+    """Build an application from a model and data, as `gossip.app` does."""
+    return EDGEGOSSIP.build(model, data, given)

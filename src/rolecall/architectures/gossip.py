@@ -14,18 +14,23 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.building.old_settings import Common
-from rolecall.architectures.base.building.parameters import BuilderParameters, check_ranges
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building import options
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.families.peers import peers_app, refer_to_training
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.families.peers import PEERS, TrainingSettings, assemble_peers
 from rolecall.architectures.base.peers.catching_up import CommonModel
-from rolecall.architectures.base.peers.changing_graphs import AnyTopology, ChangingGraph, present_among, refer_to_graph
+from rolecall.architectures.base.peers.changing_graphs import (
+    ChangingGraph,
+    GraphSettings,
+    present_among,
+    refer_to_graph,
+)
 from rolecall.architectures.base.peers.exchange import PeerCaller
 from rolecall.architectures.base.peers.replicas import PeerState
-from rolecall.architectures.base.peers.sharing import AnySharing, SharingPeer, refer_to_sharing
+from rolecall.architectures.base.peers.sharing import SharingPeer, SharingSettings, sharing_elements
+from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn import DEFAULT_BATCH_SIZE, LearningRate
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.model import NO_TENSORS
 
@@ -55,10 +60,13 @@ class PushAggregator(PeerCaller):
     on_failure = "continue"
     neighbours: rc.Group[PushAggregator] = rc.many()
     changing_graph: ChangingGraph | None = rc.element(optional=True)
+    fanout: int = rc.option(1, "the number of neighbours that each model is pushed to", minimum=1)
+    deadline_s: float | None = with_default(
+        options.DEADLINE_S, 5.0, "how long a push waits for a neighbour, not counting the transfer of the model"
+    )
 
-    def __init__(self, fanout: int = 1, deadline_s: float | None = 5.0) -> None:
-        check_ranges(self, fanout=fanout, deadline_s=deadline_s)
-        self.fanout, self.deadline_s = fanout, deadline_s
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.kept = dict[rc.RoleId, AgedModel]()
 
     def snapshot(self) -> dict[rc.RoleId, AgedModel]:
@@ -92,25 +100,14 @@ class GossipState(PeerState):
     age: int = 0
 
 
-class GossipNode(SharingPeer):
-    """Trains, pushes and merges; `period_s` is the minimum time between two pushes."""
+class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every period_s"):
+    """Trains, pushes and merges."""
 
     lockstep = False
     aggregator: PushAggregator = rc.one()
     state = rc.State(GossipState)
-
-    def __init__(
-        self,
-        rounds: int = 100,
-        local_steps: int = 1,
-        batch_size: int = DEFAULT_BATCH_SIZE,
-        lr: LearningRate = 0.1,
-        test_every: int = 10,
-        period_s: float = 0.0,
-    ) -> None:
-        super().__init__(rounds, local_steps, batch_size, lr, test_every)
-        check_ranges(self, period_s=period_s)
-        self.period_s = period_s
+    transform_stages = ("on_client", "on_server", "on_result")
+    period_s: float = rc.option(0.0, "the minimum time between two pushes of a node", minimum=0)
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         due_s = anyio.current_time() + self.period_s
@@ -119,6 +116,10 @@ class GossipNode(SharingPeer):
         await self.push_model(params, round)
         await anyio.sleep_until(due_s)
         return await self.merge(params, await self.aggregator.fetch())
+
+    async def finish_round(self, params: Tensors) -> None:
+        self._require_merged()
+        await super().finish_round(params)
 
     def describe_model(self) -> CommonModel:
         return msgspec.structs.replace(super().describe_model(), extra=self.state.age)
@@ -136,17 +137,16 @@ class GossipNode(SharingPeer):
 
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
         """Return the node's model merged with those it received, and adopt the highest of their ages."""
+        valid = await self._read_models(received, params, self.state.round)
+        models = {who: model for who, model in valid.items() if received[who].age > 0}
+        mine, ages = AgedModel(params, self.state.age), [received[who].age for who in models]
+        self.state.age = max([mine.age, *ages])
         if self.has_sharing_method:
-            aged = {who: model for who, model in received.items() if model.age > 0}
-            decoded = await self.decode_models(aged, params, self.state.round)
-            ages = [aged[who].age for who in decoded]
-            total = self.state.age + sum(ages)
-            self.state.age = max([self.state.age, *ages])
-            return await self.merge_decoded(params, decoded, [age / total for age in ages])
-        good = await self.averageable({who: m.params for who, m in received.items()}, params, self.state.round + 1)
-        result = await merging(self, params, merged, AgedModel(params, self.state.age), [received[who] for who in good])
-        self.state.age = result.age
-        return result.params
+            total = mine.age + sum(ages)
+            return await self.merge_decoded(params, models, [age / total for age in ages])
+        return await self._merge(
+            params, models, lambda found: merged(mine, [*map(AgedModel, found.values(), ages)]).params
+        )
 
 
 def merged(mine: AgedModel, received: Sequence[AgedModel]) -> AgedModel:
@@ -156,46 +156,26 @@ def merged(mine: AgedModel, received: Sequence[AgedModel]) -> AgedModel:
     return AgedModel(params, max(m.age for m in models))
 
 
-def app(
-    model: AnyModel,
-    data: AnyData,
-    *,
-    topology: AnyTopology = "regular(4)",
-    sharing: AnySharing = None,
-    epochs: int | None = None,
-    keep_optimizer: bool = True,
-    fanout: int = 1,
-    period_s: float = 0.0,
-    deadline_s: float | None = 5.0,
-    **common: Unpack[Common],
-) -> rc.App:
-    """Build an application for `rc.run` from a model and data.
-
-    Args:
-        model: as for `fedavg.app`; it must compute gradients (`rolecall.learn.Differentiable`).
-        data: one dataset per node; or a single dataset, or its name.
-        topology: the graph of the nodes; see `rolecall.app.topologies`. A `complete` graph includes late joiners.
-            It may change from round to round, as in `dpsgd.app`.
-        sharing: what nodes push instead of whole models, such as `"topk(0.1)"`; see `rolecall.learn.sharing`.
-        epochs: train for whole epochs in each round, instead of `local_steps` batches.
-        keep_optimizer: keep the optimizer's state, such as momentum, from round to round.
-        fanout: the number of neighbours that each model is pushed to.
-        period_s: the minimum time between two pushes of a node.
-        deadline_s: how long a push waits for a neighbour, not counting the transfer of the model.
-        common: see `rolecall.architectures.base.peers.peer.Common`.
-    """
-    parameters = BuilderParameters("gossip", rounds=150, lr=0.3)
-    graph = refer_to_graph(topology, "aggregator", parameters, is_open=True, has_labels=False)
-    pushing = rc.RoleSpec(PushAggregator, parameters.refer(fanout=fanout, deadline_s=deadline_s), graph.elements)
-    return peers_app(
-        "gossip",
-        GossipNode,
-        model,
-        data,
-        common,
-        options=parameters.refer(period_s=period_s),
-        elements=refer_to_sharing(sharing, parameters) | refer_to_training(epochs, keep_optimizer, common, parameters),
-        beside={"aggregator": pushing},
-        related={"aggregator": {"neighbours": graph.relationship}},
-        parameters=parameters,
+def _assemble(build: Build) -> rc.App:
+    graph = refer_to_graph(build["topology"], "aggregator", build.parameters, is_open=True, has_labels=False)
+    related = {"aggregator": {"neighbours": graph.relationship}}
+    return assemble_peers(
+        build, related, sharing_elements(build), {"aggregator": build.role("aggregator", graph.elements)}
     )
+
+
+GOSSIP = PEERS.variant(
+    "gossip",
+    _assemble,
+    trainer=GossipNode,
+    aggregator=PushAggregator,
+    settings=[TrainingSettings, GraphSettings, SharingSettings],
+    defaults={"rounds": 150, "lr": 0.3},
+    refuses={"rule": "a node merges whichever models have arrived, often one or none, by their ages. Use dpsgd"},
+)
+
+
+@GOSSIP.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.Gossip]) -> rc.App:
+    """Build an application from a model and data, as `dpsgd.app` does. A `complete` graph includes late joiners."""
+    return GOSSIP.build(model, data, given)

@@ -75,6 +75,14 @@ _OF_WORKERS = ("rounds", "lr", "local_steps", "batch_size", "test_every")
 Related: TypeAlias = Mapping[str, Mapping[str, rc.Topology | str]]
 
 
+def fill_defaults(build: Build, **defaults: Any) -> None:
+    """Give keywords that are None the defaults that they have with the other options of the call."""
+    for name, default in defaults.items():
+        if build[name] is None:
+            build.given.pop(name, None)
+            build.defaults[name] = default
+
+
 def prepare_peers(build: Build) -> Workload:
     """Return the workload of a call. The defaults of a user's worker count, unless the architecture has its own."""
     for name, own in constructor_options(build.role_class("trainer")).items():

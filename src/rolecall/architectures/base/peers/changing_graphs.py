@@ -11,6 +11,7 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.app.edge_lists import MemberNames
+from rolecall.app.structure import graph_of
 from rolecall.app.topologies import list_pairs, neighbours, parse_changing
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.peers.overlays import LabelOverlay
@@ -150,3 +151,11 @@ def refer_to_graph(
     is_known = isinstance(topology, str) and "$" not in topology
     changes = is_known and isinstance(make_graph(topology, role, 0, has_labels), ChangingGraph)
     return GraphOption(rc.Topology(given, of=members), elements, changes)
+
+
+def find_isolated(app: rc.App, needed: int) -> rc.RoleId | None:
+    """Return a worker that has fewer than `needed` neighbours in the fixed graph of an application, if there is one."""
+    whole = rc.expand(app, seed=app.seed or 0)
+    target = whole.relationships["node*/worker"]["neighbours"]
+    graph = graph_of(whole, target) if isinstance(target, rc.Topology) else {}
+    return next((role for role, others in graph.items() if len(others) < needed), None)

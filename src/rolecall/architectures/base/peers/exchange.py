@@ -141,6 +141,8 @@ class RoundExchange(PeerCaller):
 
         self._sent_round = round
         messages = list(messages)
+        for _, message in messages:
+            self._check_sent(message)
         with self._until_deadline():  # the inbox of a peer that hangs is full after a while
             if len(messages) == 1:
                 await send(*messages[0])
@@ -192,6 +194,9 @@ class RoundExchange(PeerCaller):
     def is_out_of_step(self, who: rc.RoleId, round: int) -> bool:
         """Return whether a live peer is skipped in a round because it is at a different round."""
         return False
+
+    def _check_sent(self, message: object) -> None:
+        """Raise an error for a message that must not leave this peer."""
 
     def _in_step(self, group: rc.Group[Any], round: int) -> rc.Group[Any]:
         if not self.has_met_again():

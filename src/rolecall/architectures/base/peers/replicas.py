@@ -234,12 +234,15 @@ class Replica(RoundHooks, Worker):
 
     async def finish_round(self, params: Tensors) -> None:
         """Store `params` as the node's model, and advance to the next round."""
-        is_due = "on_client" in self.transform_stages and self.is_test_round(self.state.round + 1)
-        if is_due and not self._has_trained:  # not in every round, since a subclass may train only in some
-            require_transformed(self, "on_client")
+        self._require_transformed(self.state.round + 1)
         self.state.params = params
         self.state.round += 1
         await self.report_round(self.state.round, params)
+
+    def _require_transformed(self, round: int) -> None:
+        # Not in every round, since a subclass may train only in some.
+        if not self._has_trained and "on_client" in self.transform_stages and self.is_test_round(round):
+            require_transformed(self, "on_client")
 
     def trains_with(self, who: rc.RoleId) -> bool:
         """Return whether a peer takes part in the current round, as far as this node knows."""

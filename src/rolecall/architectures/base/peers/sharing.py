@@ -1,23 +1,26 @@
-"""Peers that send what a method of `rolecall.learn.sharing` makes of their models, and the option `sharing`."""
+"""How peers encode, decode and merge models, and the option `sharing`; see `rolecall.learn.sharing`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias, cast
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.peer import Peer
+from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.architectures.base.training.transforming import has_transforms, require_transformed, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
+from rolecall.learn import Transform
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.sharing import Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
 
 AnySharing: TypeAlias = Sharing | Codec | str | None
+Merge: TypeAlias = Callable[[Mapping[rc.RoleId, Any]], Tensors]
 
 
 class SharingSettings(Configurable):
@@ -38,6 +41,7 @@ class SharingPeer(Peer):
     sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
     _after_sharing: SharingState | None = None  # becomes the role's state at the merge, so that a round counts whole
+    _merged_round = -1
 
     async def setup(self) -> None:
         await super().setup()
@@ -59,8 +63,8 @@ class SharingPeer(Peer):
 
     def require_sharing(self, *, static_graph: bool, lockstep: bool, reliable: bool) -> None:
         """Raise `ConfigError` if the method needs more guarantees; see `rolecall.learn.sharing.SharingNeeds`."""
-        if self.sharing_method is not None:
-            check_sharing(self._method, "sharing", static_graph=static_graph, lockstep=lockstep, reliable=reliable)
+        guarantees = {"static_graph": static_graph, "lockstep": lockstep, "reliable": reliable}
+        check_method(self.sharing_method, "sharing", has_transforms(self, "on_server"), **guarantees)
 
     async def encode_model(self, params: Tensors, round: int) -> Encoded | None:
         """Encode a model for a round (counted from 0); return None if the full model is sent."""
@@ -75,14 +79,15 @@ class SharingPeer(Peer):
         self, messages: Mapping[rc.RoleId, object], like: Tensors, round: int
     ) -> dict[rc.RoleId, Any]:
         """Decode the field `encoded` of each message of a round; exclude the senders of malformed messages."""
-        decoded: dict[rc.RoleId, Any] = {}
-        for who, message in messages.items():
-            encoded: Any = getattr(message, "encoded", None)
-            try:
-                decoded[who] = await merging(self, like, decode_shared, self._method, encoded, like)
-            except MalformedUpdate as error:
-                self.leave_out({who: InvalidUpdate(who, str(error))}, round + 1)
-        return decoded
+        encoded = {who: getattr(message, "encoded", None) for who, message in messages.items()}
+        return await decode_each(self, self._method, encoded, like, round + 1)
+
+    async def _read_models(self, messages: Mapping[rc.RoleId, Any], like: Tensors, round: int) -> dict[rc.RoleId, Any]:
+        """Return the valid models in the messages of a round, or what the sharing method decodes from them."""
+        if self.has_sharing_method:
+            return await self.decode_models(messages, like, round)
+        models = {who: message.params for who, message in messages.items()}
+        return {who: models[who] for who in await self.averageable(models, like, round + 1)}
 
     async def merge_decoded(
         self, params: Tensors, decoded: Mapping[rc.RoleId, Any], weights: Sequence[float]
@@ -91,12 +96,26 @@ class SharingPeer(Peer):
         state = self._after_sharing
         if state is None:
             raise rc.errors.LifecycleError(f"{self.id} merges before it has shared. Call `encode_model` first.")
-        self._after_sharing = None
-        received = {str(who): message for who, message in decoded.items()}
-        weight_of = dict(zip(received, weights, strict=True))
-        merged, state = await merging(self, params, self._method.merge, params, received, weight_of, state)
-        self.state.sharing_state = state
+        method, self._after_sharing = self._method, None
+
+        def merge(received: Mapping[rc.RoleId, Any]) -> Tensors:
+            weight_of = dict(zip(map(str, received), weights, strict=True))
+            named = {str(who): message for who, message in received.items()}
+            merged, self._after_sharing = method.merge(params, named, weight_of, state)
+            return merged
+
+        merged = await self._merge(params, decoded, merge)
+        self.state.sharing_state, self._after_sharing = self._after_sharing, None
         return merged
+
+    async def _merge(self, params: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge) -> Tensors:
+        self._merged_round = self.state.round
+        return await merge_transformed(self, params, received, merge, self.state.round)
+
+    def _require_merged(self) -> None:
+        """Raise `ConfigError` if an override has merged the models of this round without the transforms."""
+        if self._merged_round != self.state.round:
+            require_transformed(self, "on_server", "on_result")
 
     @property
     def _method(self) -> Sharing:
@@ -104,11 +123,61 @@ class SharingPeer(Peer):
 
     async def _start_sharing(self) -> SharingState:
         self.check_sharing_method()  # a subclass may have replaced `setup`
-        name = _describe(self._method)
-        if self.state.sharing_state is None or self.state.sharing_name != name:
-            self.state.sharing_state = await merging(self, self.params, self._method.start, self.params)
-            self.state.sharing_name = name
-        return self.state.sharing_state
+        return await start_method(self, self._method, self.state, self.params)
+
+
+async def start_method(role: rc.Role, method: Sharing, state: Any, params: Tensors) -> SharingState:
+    """Return the field `sharing_state` of a role's state; start it from `params` unless it is this method's."""
+    name = _describe(method)
+    if state.sharing_state is None or state.sharing_name != name:
+        state.sharing_state = await merging(role, params, method.start, params)
+        state.sharing_name = name
+    return cast(SharingState, state.sharing_state)
+
+
+async def decode_each(
+    role: Tolerant, method: Sharing, messages: Mapping[rc.RoleId, Any], like: Tensors, round: int
+) -> dict[rc.RoleId, Any]:
+    """Return the decoded messages of a round (counted from 1); report the senders of malformed ones."""
+    decoded: dict[rc.RoleId, Any] = {}
+    for who, encoded in messages.items():
+        try:
+            decoded[who] = await merging(role, like, decode_shared, method, encoded, like)
+        except MalformedUpdate as error:
+            role.leave_out({who: InvalidUpdate(who, str(error))}, round)
+    return decoded
+
+
+async def merge_transformed(
+    role: rc.Role, own: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge, round: int, step: int | None = None
+) -> Tensors:
+    """Return `merge(received)` for a round (counted from 0), with transforms of the differences from `own`.
+
+    `on_server` gets that of each received model, and `on_result` that of the merged one. Peers do not send their
+    numbers of samples, so each counts as one.
+    """
+    known: dict[str, Any] = {"round": round + 1, "samples": 1, "step": step}
+    if has_transforms(role, "on_server"):
+        received = dict(received)
+        for who, model in received.items():
+            start = own.select({name: name for name in model})  # a sharing method omits frozen tensors
+            received[who] = await transform_change(role, "on_server", model, start, client=who, **known)
+    return await transform_change(role, "on_result", await merging(role, own, merge, received), own, **known)
+
+
+def check_method(method: Sharing | None, where: str, has_on_server: bool, **guarantees: bool) -> None:
+    """Raise `ConfigError` if a method needs more than these guarantees, or does not suit the transforms."""
+    if method is not None:
+        check_sharing(method, where, **dict.fromkeys(("static_graph", "lockstep", "reliable"), False) | guarantees)
+    if has_on_server:
+        require_whole_models(method, "transforms", "`on_server`")
+
+
+def require_whole_models(method: Sharing | None, word: str, who: str) -> None:
+    """Raise `ConfigError` for the keyword `word` if the messages of a method do not decode to models."""
+    if method is not None and not isinstance(method, Full):
+        problem = f"{who} needs each neighbour's model, and {type(method).__name__} sends only parts or differences"
+        raise ConfigError(word, problem, hint=f'Share whole models, as "half" does, or remove {word}=')
 
 
 def make_optional_sharing(given: AnySharing, upload: AnySharing = None) -> Sharing | None:
@@ -128,34 +197,22 @@ def _describe(value: object, depth: int = 3) -> str:
     return f"{type(value).__name__}({', '.join(sorted(parts))})"
 
 
-def refer_to_sharing(
-    sharing: AnySharing,
-    parameters: BuilderParameters,
-    *,
-    static_graph: bool = False,
-    lockstep: bool = False,
-    reliable: bool = False,
-) -> dict[str, rc.ElementSpec]:
-    """Return the worker's elements for the option `sharing`; raise `ConfigError` if the method needs more than this."""
-    if not (isinstance(sharing, str) and "$" in sharing):
-        method = make_sharing(sharing)
-        check_sharing(method, parameters.builder, static_graph=static_graph, lockstep=lockstep, reliable=reliable)
-    given = parameters.refer(sharing=sharing)["sharing"]
-    return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options={"given": given})}
-
-
 def read_sharing(build: Build) -> Sharing | None:
     """Return the method of a call; None if full models are sent, or if the application has yet to expand its name."""
     given = build["sharing"], build.get("upload")
     return None if any(isinstance(each, str) and "$" in each for each in given) else make_optional_sharing(*given)
 
 
-def sharing_elements(
-    build: Build, *, static_graph: bool = False, lockstep: bool = False, reliable: bool = False
-) -> dict[str, rc.ElementSpec]:
+def has_on_server(build: Build) -> bool:
+    """Return whether a call has a transform of the models that a node receives."""
+    given: Any = build["transforms"]
+    transforms = cast("Sequence[object]", given if isinstance(given, list | tuple) else [given])
+    return any(isinstance(each, Transform) and "on_server" in each.list_stages() for each in transforms)
+
+
+def sharing_elements(build: Build, **guarantees: bool) -> dict[str, rc.ElementSpec]:
     """Return the element for `sharing` or `upload`; raise `ConfigError` if the method needs more guarantees."""
-    if (method := read_sharing(build)) is not None:
-        check_sharing(method, build.name, static_graph=static_graph, lockstep=lockstep, reliable=reliable)
+    check_method(read_sharing(build), build.name, has_on_server(build), **guarantees)
     given = build.refer(*(name for name in ("sharing", "upload") if name in build.defaults))
     options = {"given": given.pop("sharing"), **given}
     return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options=options)}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import numpy as np
@@ -15,13 +15,11 @@ import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rolecall as rc
-from rolecall.app.structure import graph_of
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.graphs import GraphPeer
-from rolecall.architectures.base.peers.sharing import SharingPeer
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs import Encoded
 from rolecall.learn.privacy import FixedPoint, FixedPointOverflow, SecureSum, SecureSumFailed
 from rolecall.learn.privacy.changes import AVERAGED
 from rolecall.learn.privacy.keystream import KEY_BYTES, apply_masks, is_public_key
@@ -49,99 +47,88 @@ class MaskedModel(msgspec.Struct, frozen=True):
     vectors: list[npt.NDArray[Any]] = []
 
 
-class NeighbourSummation(SharingPeer, GraphPeer):
-    """Base of peers that average their neighbours' models, with Metropolis-Hastings weights, without seeing any."""
+class NeighbourSum:
+    """One round in which a peer averages its neighbours' models, with Metropolis-Hastings weights, and sees none."""
 
-    secure: SecureSum | None = rc.element(optional=True)
-    _weights: Mapping[rc.RoleId, float] = {}
-    _degrees: Mapping[rc.RoleId, int] = {}
+    def __init__(self, peer: GraphPeer, secure: SecureSum, round: int) -> None:
+        self.peer, self.fixed_point, self.round = peer, secure.fixed_point, round
+        self.degrees: Mapping[rc.RoleId, int] = {}
+        self.weights: Mapping[rc.RoleId, float] = {}
 
-    def check_sharing_method(self) -> None:
-        super().check_sharing_method()
-        check_mixing(self.secure, self.sharing_method)
-
-    def describe_model(self) -> CommonModel:
-        # A neighbour that returns must not see this model either. It continues from its own.
-        described = super().describe_model()
-        return described if self.secure is None else msgspec.structs.replace(described, params=None)
-
-    async def send_masked(self, secure: SecureSum, params: Tensors, round: int) -> int:
+    async def send_masked(self, params: Tensors) -> int:
         """Agree on masks and send the masked model to each neighbour; return the number of neighbours."""
+        peer, round = self.peer, self.round
         private = X25519PrivateKey.from_private_bytes(os.urandom(KEY_BYTES))
-        neighbours = await self.neighbours_in(round)
+        neighbours = await peer.neighbours_in(round)
         mine = NeighbourKey(private.public_key().public_bytes_raw(), len(neighbours))
-        heard = await self.exchange(mine, round, to=neighbours, phase="key")
+        heard = await peer.exchange(mine, round, to=neighbours, phase="key")
         members = {who: theirs for who, theirs in heard.items() if is_public_key(theirs.key)}
-        self.leave_out({who: SecureSumFailed("its key is invalid") for who in heard if who not in members}, round + 1)
+        peer.leave_out({who: SecureSumFailed("its key is invalid") for who in heard if who not in members}, round + 1)
 
-        self._degrees = {who: theirs.degree for who, theirs in members.items()}
-        self._weights = {who: 1 / (1 + max(mine.degree, degree)) for who, degree in self._degrees.items()}
+        self.degrees = {who: theirs.degree for who, theirs in members.items()}
+        self.weights = {who: 1 / (1 + max(mine.degree, degree)) for who, degree in self.degrees.items()}
         keys = {str(who): theirs.key for who, theirs in members.items()}
-        own = MaskingGroup(keys, {str(who): weight for who, weight in self._weights.items()})
-        fixed_point = secure.fixed_point
-        groups = await self.exchange(own, round, to=await self.neighbours_in(round), sources=heard, phase="group")
+        own = MaskingGroup(keys, {str(who): weight for who, weight in self.weights.items()})
+        groups = await peer.exchange(own, round, to=await peer.neighbours_in(round), sources=heard, phase="group")
 
         def mask_all() -> dict[rc.RoleId, MaskedModel]:
             values = params.only(*AVERAGED).flat.astype(np.float64)
-            return {to: _mask(self.id, private, values, to, group, fixed_point) for to, group in groups.items()}
+            return {to: _mask(peer.id, private, values, to, group, self.fixed_point) for to, group in groups.items()}
 
         try:
-            masked = await self.compute(mask_all, cost=0)
+            masked = await peer.compute(mask_all, cost=0)
         except FixedPointOverflow as error:
-            self.leave_out({self.id: error}, round + 1)
+            peer.leave_out({peer.id: error}, round + 1)
             masked = {}
-        neighbours = await self.neighbours_in(round)
+        neighbours = await peer.neighbours_in(round)
         messages = {who: masked.get(who, MaskedModel()) for who in neighbours}
-        await self.send_values(messages, round, to=neighbours, phase="masked")
+        await peer.send_values(messages, round, to=neighbours, phase="masked")
         return mine.degree
 
-    async def receive_mean(
-        self, secure: SecureSum, like: Tensors, round: int
-    ) -> tuple[Tensors, Mapping[rc.RoleId, int]]:
-        """Return the weighted mean of the neighbours' models, and each neighbour's own number of neighbours.
+    async def receive_mean(self, like: Tensors) -> Tensors:
+        """Return the weighted mean of the neighbours' models.
 
-        If there are fewer than two, or one that has sent its key is missing, it returns no neighbours and logs
-        `unmixed`. No private key is ever disclosed, so the models that did arrive stay masked.
+        Raises:
+            SecureSumFailed: there are fewer than two, or one that has sent its key is missing. No private key is ever
+                disclosed, so the models that did arrive stay masked.
         """
-        members, weight = list(self._weights), sum(self._weights.values())
-        received = await self.receive_values(MaskedModel, round, sources=members, phase="masked")
-        try:
-            if len(members) < 2:
-                raise SecureSumFailed(
-                    f"a secure sum needs two neighbours, and it has {len(members)}. It trains alone until it has two; "
-                    "choose a denser topology, such as regular(4)"
-                )
-            messages = {who: received.get(who, MaskedModel()) for who in members}
-            return await merging(self, like, _unmask, messages, like, weight, secure.fixed_point), self._degrees
-        except SecureSumFailed as error:
-            self.log(round=round + 1, unmixed=True)
-            kind = "isolated" if len(members) < 2 else "unmixed"
-            if (self.id, kind) not in self._warned:
-                self.logger.warning("does not mix in round %d: %s", round + 1, error)
-                self._warned |= {(self.id, kind)}
-            return like, {}
+        members, weight = list(self.weights), sum(self.weights.values())
+        received = await self.peer.receive_values(MaskedModel, self.round, sources=members, phase="masked")
+        if len(members) < 2:
+            raise SecureSumFailed(
+                f"a secure sum needs two neighbours, and it has {len(members)}. It trains alone until it has two; "
+                "choose a denser topology, such as regular(4)"
+            )
+        messages = {who: received.get(who, MaskedModel()) for who in members}
+        return await merging(self.peer, like, _unmask, messages, like, weight, self.fixed_point)
 
 
-def check_mixing(secure: SecureSum | None, sharing: Sharing | None) -> None:
-    """Raise `ConfigError` for settings that only a server can use, and for a sharing method beside a secure sum."""
-    if secure is None:
-        return
+def holds_plain_model(value: Any, size: int) -> bool:
+    """Return whether a message has tensors, an array of floats or a list of a model's `size` that is not masked."""
+    if isinstance(value, NeighbourKey | MaskingGroup | MaskedModel):
+        return False
+    if isinstance(value, Tensors | Encoded):
+        return isinstance(value, Encoded) or len(value) > 0
+    if isinstance(value, msgspec.Struct):
+        return any(holds_plain_model(part, size) for part in msgspec.structs.astuple(value))
+    if isinstance(value, dict | list | tuple):
+        parts = cast("list[Any]", list(value.values() if isinstance(value, dict) else value))  # pyright: ignore
+        return len(parts) >= size or any(holds_plain_model(part, size) for part in parts)
+    return getattr(value, "ndim", 0) > 0 and "float" in str(value.dtype)
+
+
+def check_mixing(secure: SecureSum, sharing: Sharing | None, rule: object, has_on_server: bool) -> None:
+    """Raise `ConfigError` for settings that only a server can use, and for the parts that a secure sum excludes."""
+    if rule is not None or has_on_server:
+        word, who = ("transforms", "`on_server`") if rule is None else ("rule", type(rule).__name__)
+        problem = f"{who} needs each neighbour's model, and gets only their sum"
+        raise ConfigError("secure", problem, hint=f"Remove {word}= or secure=")
     if secure != type(secure)(bits=secure.bits, step=secure.step):
         problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
         raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
     if sharing is not None and not (type(sharing) is Full and sharing.codec is None):
         problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
         raise ConfigError("secure", problem, hint="Remove sharing=; SecureSum(bits=32) halves the messages")
-
-
-def require_two_neighbours(app: rc.App) -> None:
-    """Raise `ConfigError` if a worker in a fixed graph has too few neighbours for a secure sum."""
-    whole = rc.expand(app, seed=app.seed or 0)
-    target = whole.relationships["node*/worker"]["neighbours"]
-    for role, neighbours in graph_of(whole, target).items() if isinstance(target, rc.Topology) else ():
-        if len(neighbours) < 2:
-            problem = f"{role} has fewer than two neighbours, so their sum would hide nothing"
-            raise ConfigError("secure", problem, hint="Choose a topology such as ring or regular(4)")
 
 
 def _mask(
