@@ -195,12 +195,11 @@ class ExchangeAggregator(PeerCaller):
     async def _encode(self) -> tuple[Encoded, SharingState]:
         """Return the node's message, and the method's next state, which counts only if the exchange succeeds."""
         method, state = cast(Sharing, self.sharing_method), self.state
-        kept = (
-            await start_method(self, method, state, self.params) if state.sharing_state is None else state.sharing_state
-        )
-        return await merging(
-            self, self.params, method.share, self.params, kept, state.merged, self.rng("sharing", state.merged)
-        )
+        kept = state.sharing_state
+        if kept is None:
+            kept = await start_method(self, method, state, self.params)
+        rng = self.rng("sharing", state.merged)
+        return await merging(self, self.params, method.share, self.params, kept, state.merged, rng)
 
     async def _merge_encoded(self, other: rc.RoleId, encoded: Encoded, state: SharingState) -> bool:
         method, own = cast(Sharing, self.sharing_method), self.params
@@ -264,7 +263,7 @@ class ADPSGDWorker(RejoiningReplica):
             trained = await self.run_local_steps(params, self.state.round)
             await averaging
             self.state.round += 1
-            self._require_transformed(self.state.round)
+            self._require_parts_used(self.state.round)
             self.latest = await self.aggregator.add(params, trained)
             await self.report_round(self.state.round, self.latest)
         await self.aggregator.average()

@@ -152,9 +152,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
         """Return the weighted mean of what `share` and `received` returned, or what the rule makes of it."""
         own, rule = mine.params, self.mixing_rule
-        models = {
-            who: each.decoded if isinstance(each, _DecodedModel) else each.params for who, each in received.items()
-        }
+        models = {who: getattr(other, "decoded", other.params) for who, other in received.items()}
         if rule is not None:
             return await self._apply_rule(rule, own, models, mine.round)
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
@@ -169,7 +167,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def finish_round(self, params: Tensors) -> None:
         if self._sent_round == self.state.round:
             self._require_merged()
-            if self.mixing_rule is not None and self._merged_round < 0:
+            if self.mixing_rule is not None and not self._has_merged:
                 problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses `combine_models`"
                 raise ConfigError("rule", problem, hint="Call it, or remove rule=")
         await super().finish_round(params)

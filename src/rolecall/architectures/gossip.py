@@ -118,7 +118,8 @@ class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every
         return await self.merge(params, await self.aggregator.fetch())
 
     async def finish_round(self, params: Tensors) -> None:
-        self._require_merged()
+        if self.is_test_round(self.state.round + 1):  # a subclass may merge only in some rounds
+            self._require_merged()
         await super().finish_round(params)
 
     def describe_model(self) -> CommonModel:

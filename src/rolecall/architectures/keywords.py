@@ -8,12 +8,15 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Literal
 
+    import numpy.typing as npt
+
     from rolecall.app.hardware import Devices, Networks
     from rolecall.architectures.base.families.elements import AnyDataset, AnyRole, AnyTest
     from rolecall.architectures.base.peers.changing_graphs import AnyTopology
     from rolecall.architectures.base.peers.sharing import AnySharing
     from rolecall.architectures.base.privacy.building import AnyPrivacy, AnySecure
     from rolecall.architectures.base.rounds.compression import AnyCodec
+    from rolecall.architectures.epidemic import Mode
     from rolecall.architectures.hermes.allocation import Allocator
     from rolecall.architectures.hermes.gate import PushGate
     from rolecall.learn import EarlyStopping, LearningRate, Partition, Rule, ServerOptimizer
@@ -103,6 +106,16 @@ class ASP(Servers, total=False):
     shards: int
 
 
+class EASGD(Peers, total=False):
+    local_steps: int
+    tau: int
+    epochs: int | None
+    keep_optimizer: bool
+    sharing: AnySharing
+    upload: AnySharing
+    alpha: float | None
+
+
 class EBSP(Servers, total=False):
     lookahead: int
     shards: int
@@ -128,23 +141,24 @@ class PRSGD(Peers, total=False):
     optimizer: ServerOptimizer | None
 
 
-class DPSGD(Peers, total=False):
-    local_steps: int
-    epochs: int | None
-    keep_optimizer: bool
-    topology: AnyTopology
-    sharing: AnySharing
-    upload: AnySharing
-    adapt_first: bool
-    secure: AnySecure
-
-
 class PS(ASP, total=False):
     rule: Rule | None
 
 
 class SSP(ASP, total=False):
     staleness: int
+
+
+class ADPSGD(Peers, total=False):
+    local_steps: int
+    tries: int
+    aggregator: AnyRole | None
+    epochs: int | None
+    keep_optimizer: bool
+    sharing: AnySharing
+    upload: AnySharing
+    topology: str
+    bipartite: bool
 
 
 class APDP(Servers, total=False):
@@ -154,10 +168,46 @@ class APDP(Servers, total=False):
     shards: int
 
 
+class DPSGD(Peers, total=False):
+    local_steps: int
+    epochs: int | None
+    keep_optimizer: bool
+    topology: AnyTopology
+    sharing: AnySharing
+    upload: AnySharing
+    rule: Rule | None
+    secure: AnySecure
+    adapt_first: bool
+
+
+class EdgeGossip(Peers, total=False):
+    budget_s: float
+    groups: int
+    period_s: float
+    fanout: int
+    aggregator: AnyRole | None
+    keep_optimizer: bool
+    topology: AnyTopology
+    sharing: AnySharing
+    upload: AnySharing
+
+
 class FedSGD(Rounds, total=False):
     batch_size: int | None
     selector: AnyRole | None
     rule: Rule | None
+
+
+class Gossip(Peers, total=False):
+    local_steps: int
+    period_s: float
+    fanout: int
+    aggregator: AnyRole | None
+    epochs: int | None
+    keep_optimizer: bool
+    topology: AnyTopology
+    sharing: AnySharing
+    upload: AnySharing
 
 
 class GossipPGA(Peers, total=False):
@@ -184,8 +234,35 @@ class SelSync(Peers, total=False):
     codec: Codec | str | None
 
 
+class Epidemic(Peers, total=False):
+    local_steps: int
+    fanout: int
+    aggregator: AnyRole | None
+    epochs: int | None
+    keep_optimizer: bool
+    sharing: AnySharing
+    upload: AnySharing
+    rule: Rule | None
+    mode: Mode
+    listen_s: float | None
+
+
 class PDP(APDP, total=False):
     fraction: float
+
+
+class CoSGD(Peers, total=False):
+    local_steps: int
+    tau: int
+    weights: npt.ArrayLike | None
+    epochs: int | None
+    keep_optimizer: bool
+    topology: AnyTopology | None
+    sharing: AnySharing
+    upload: AnySharing
+    rule: Rule | None
+    secure: AnySecure
+    auxiliary: int
 
 
 class HFL(FedSGD, total=False):

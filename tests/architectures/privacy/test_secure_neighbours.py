@@ -5,6 +5,7 @@ from __future__ import annotations
 import anyio
 import numpy as np
 import pytest
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import dpsgd
@@ -132,3 +133,69 @@ def test_wrong_combinations_are_refused(options, problem):
 def test_an_override_cannot_bypass_the_masks():
     with pytest.raises((ApplicationFailed, ConfigError), match="dense vectors"):
         rc.run_sync(build(secure="secagg"), engine="sim", overrides=["sharing=half"])
+
+
+class SendsValue(dpsgd.DPSGDNode):
+    async def mix_with_neighbours(self, params, round):
+        return rc.Tensors.mean([params, *(await self.exchange(params, round, to=self.neighbours)).values()])
+
+    one_round = mix_with_neighbours
+
+
+class AttachesModel(dpsgd.DPSGDNode):
+    async def send_value(self, value, round, **options):
+        await super().send_value({"value": value, "model": self.params.flat}, round, **options)
+
+
+class SkipsExtension(dpsgd.DPSGDNode):
+    async def one_round(self, params, round):
+        return (await dpsgd.DPSGDNode.share(self, params, round)).params
+
+
+class UsesInbox(dpsgd.DPSGDNode):
+    async def one_round(self, params, round):
+        await self.neighbours.put(dpsgd.DPSGDNode.models, dpsgd.SharedModel(round, params, 2))
+        return dpsgd.mixed(dpsgd.SharedModel(round, params, 2), await self.models.collect(self.neighbours, key=round))
+
+
+class OwnShare(dpsgd.DPSGDNode):
+    async def share(self, params, round):
+        return await super().share(params * 2, round)
+
+
+class OwnWeights(rc.Extension, dpsgd.DPSGDNode):
+    def mixing_weights(self, degree, degrees):
+        return [0.5, 0.4, 0.1]
+
+
+@pytest.mark.parametrize(
+    ("role", "problem"),
+    [
+        (SendsValue, "not masked"),
+        (AttachesModel, "not masked"),
+        (SkipsExtension, "not masked"),
+        (UsesInbox, "reads the inbox"),
+        (OwnShare, "overrides `share`"),
+        (rc.RoleSpec(dpsgd.DPSGDNode, extensions=[OwnWeights]), "weights of its own"),
+    ],
+)
+def test_a_role_that_is_replaced_after_building_cannot_send_a_plain_model(role, problem):
+    with pytest.raises((ApplicationFailed, ConfigError), match=problem):
+        rc.run_sync(rc.replace(build(secure="secagg"), "node*/worker", role), engine="sim")
+
+
+def test_a_peer_that_catches_up_gets_no_model_from_an_override():
+    downloads = []
+
+    class Generous(dpsgd.DPSGDNode):
+        def describe_model(self):
+            return structs.replace(super().describe_model(), extra=self.params if self.id.home == "node2" else None)
+
+        async def one_round(self, params, round):
+            if self.id.home == "node1":
+                downloads.append(await self.peer_replicas.within(quorum=0).call(dpsgd.DPSGDNode.provide_model))
+            return await super().one_round(params, round)
+
+    rc.run_sync(build(rounds=1, secure="secagg", trainer=Generous), engine="sim")
+    assert {who: found.params for who, found in downloads[0].items()} == {"node5/worker": None}
+    assert "not masked" in str(downloads[0].failures["node2/worker"])

@@ -22,7 +22,7 @@ from rolecall.architectures.base.peers.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.core.errors import CallerError
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import LOCAL, NO_TENSORS
+from rolecall.learn.model import LOCAL, NO_TENSORS, STATE
 from rolecall.learn.stopping import StoppingState
 
 __all__ = ("CommonModel", "RejoiningReplica")
@@ -278,4 +278,4 @@ async def wait_for_majority(
 
 def _select_memory(memory: Tensors | None, *, is_personal: bool) -> Tensors:
     memory = memory or NO_TENSORS
-    return memory.select({name: name for name in memory if name.startswith(LOCAL) == is_personal})
+    return memory.select({name: name for name in memory if name.startswith((LOCAL, STATE)) == is_personal})

@@ -12,7 +12,7 @@ import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import RoundHooks
-from rolecall.architectures.base.training.local import compute_gradient, train_locally
+from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.architectures.base.training.transforming import require_transformed, transform_change
 from rolecall.core.errors import CallerError, ConfigError
@@ -234,15 +234,17 @@ class Replica(RoundHooks, Worker):
 
     async def finish_round(self, params: Tensors) -> None:
         """Store `params` as the node's model, and advance to the next round."""
-        self._require_transformed(self.state.round + 1)
+        self._require_parts_used(self.state.round + 1)
         self.state.params = params
         self.state.round += 1
         await self.report_round(self.state.round, params)
 
-    def _require_transformed(self, round: int) -> None:
-        # Not in every round, since a subclass may train only in some.
-        if not self._has_trained and "on_client" in self.transform_stages and self.is_test_round(round):
-            require_transformed(self, "on_client")
+    def _require_parts_used(self, round: int) -> None:
+        """Raise `ConfigError` if an override trains without the objective or the transforms."""
+        if "on_client" in self.transform_stages and self.is_test_round(round):  # a subclass may skip some rounds
+            require_objectives_used(self)
+            if not self._has_trained:
+                require_transformed(self, "on_client")
 
     def trains_with(self, who: rc.RoleId) -> bool:
         """Return whether a peer takes part in the current round, as far as this node knows."""

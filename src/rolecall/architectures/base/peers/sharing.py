@@ -41,7 +41,7 @@ class SharingPeer(Peer):
     sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
     _after_sharing: SharingState | None = None  # becomes the role's state at the merge, so that a round counts whole
-    _merged_round = -1
+    _has_merged = False
 
     async def setup(self) -> None:
         await super().setup()
@@ -109,12 +109,12 @@ class SharingPeer(Peer):
         return merged
 
     async def _merge(self, params: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge) -> Tensors:
-        self._merged_round = self.state.round
+        self._has_merged = True
         return await merge_transformed(self, params, received, merge, self.state.round)
 
     def _require_merged(self) -> None:
-        """Raise `ConfigError` if an override has merged the models of this round without the transforms."""
-        if self._merged_round != self.state.round:
+        """Raise `ConfigError` if an override has merged models without the transforms."""
+        if not self._has_merged:
             require_transformed(self, "on_server", "on_result")
 
     @property

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -112,7 +112,7 @@ def holds_plain_model(value: Any, size: int) -> bool:
     if isinstance(value, msgspec.Struct):
         return any(holds_plain_model(part, size) for part in msgspec.structs.astuple(value))
     if isinstance(value, dict | list | tuple):
-        parts = cast("list[Any]", list(value.values() if isinstance(value, dict) else value))  # pyright: ignore
+        parts = list(value.values() if isinstance(value, dict) else value)
         return len(parts) >= size or any(holds_plain_model(part, size) for part in parts)
     return getattr(value, "ndim", 0) > 0 and "float" in str(value.dtype)
 
