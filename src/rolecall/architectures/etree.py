@@ -38,12 +38,11 @@ from rolecall.architectures.base.families.rounds import (
 )
 from rolecall.architectures.base.rounds.compression import Codecs, CompressingClient, CompressingRelay, with_codecs
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
-from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, TreeKeeper, derive_deadline
+from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, TreeKeeper, wait_for_heads
 from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Transform
 
 __all__ = ("Adopted", "Cluster", "ETreeCoordinator", "LayerStages", "Relocated", "Reorganized", "app", "tree")
 
@@ -195,19 +194,12 @@ def _assemble(build: Build) -> rc.App:
         raise ConfigError("etree", f"steps={(*steps,)} for clusters={(*clusters,)}", hint="Give steps for each layer")
     if relocate and (not organized or top != 2):
         raise ConfigError("etree", "relocate=True", hint="It needs organize_every and a tree of two levels")
-    for word in "aggregator", "upload", "download", "rule":
-        _require_no_relocation(build, f"{word}=", build[word] is not None)
     workload = prepare_workload(build)
     count, limits = workload.clients, build.refer("quorum", "deadline_s")
     lowest = {"steps": (*steps, 1)[0], **limits, **(build.refer("fraction") if build.is_changed("fraction") else {})}
     extensions: list[type[rc.Role]] = [Relocated if relocate else Reorganized] if organized else []
     extensions.append(TreeKeeper)  # so that a user's class of coordinator takes its relationships too
-
-    def wait_for_layer(layer: int) -> dict[str, rc.ElementSpec]:
-        wait = {"deadline_s": limits["deadline_s"], "steps": [*steps, 1][:layer]}
-        return {"head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=wait)}
-
-    keeping = wait_for_layer(top) | {"head_count": rc.ElementSpec(value=int(sum(clusters)) + 1)}
+    keeping = wait_for_heads(limits["deadline_s"], [*steps, 1], sum(clusters) + 1)
     idle = [] if organized else ["organize_every"]
     first = make_coordinator(build, workload, keeping, extensions, in_tree=True, without=idle, cluster=lowest)
     leaf = msgspec.structs.replace(make_trainer(build, workload, first), extensions=[DataReporter])
@@ -215,16 +207,21 @@ def _assemble(build: Build) -> rc.App:
     below = {"root": f"node1/cluster{top}", "heads": "node*/cluster*", "leaves": "node*/leaf"}
     relationships: dict[str, dict[str, Any]] = {"node1/coordinator": below}
     for node, layer, children in tree(count, clusters):
-        higher = {"steps": (*steps, 1)[layer - 1], "layer": layer, "quorum": limits["quorum"]}
-        cluster = (
-            rc.RoleSpec(Cluster, lowest) if layer == 1 else rc.RoleSpec(Cluster, higher, wait_for_layer(layer - 1))
-        )
+        cluster = rc.RoleSpec(Cluster, lowest)
+        if layer > 1:
+            higher = {"steps": (*steps, 1)[layer - 1], "layer": layer, "quorum": limits["quorum"]}
+            cluster = rc.RoleSpec(Cluster, higher, wait_for_heads(limits["deadline_s"], steps[: layer - 1]))
         roles.setdefault(node, {})[f"cluster{layer}"] = _with_parts_of_layer(build, cluster, layer, top)
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
     if organized:
         roles["node1"]["organizer"] = rc.RoleSpec(Organizer)
-        _organize(relationships, relocate)
+        relationships["node1/organizer"] = {"trainers": "node*/leaf"}
+        below["clusters"] = "node*/cluster1"
+    if relocate:
+        below["nodes"] = "node*/node"
+        relationships["node*/node"] = {"manager": "node1/coordinator"}
+        relationships["node1/cluster2"]["children"] = "node*/cluster1"
     app = rc.App(
         name="etree",
         nodes={f"node[1-{count}]": rc.NodeSpec()},
@@ -234,11 +231,8 @@ def _assemble(build: Build) -> rc.App:
         model="node1/coordinator",
     )
     app = finish(build, app, coordinator="node1/coordinator", trainer="node*/leaf", aggregator="node*/cluster*")
-    held = app.roles["node1"]["cluster1"].elements.get("update_transforms")
-    given: Sequence[Transform] = () if held is None else held.value
-    _require_no_relocation(
-        build, "the transforms' `on_server`", any("on_server" in each.list_stages() for each in given)
-    )
+    if relocate:
+        _require_plain_clusters(build, app.roles["node1"]["cluster1"])
     extended = {"leaf": CompressingClient, "cluster": CompressingRelay}
     return with_codecs(app, build["upload"], build["download"], extensions=extended)
 
@@ -254,9 +248,14 @@ def _with_parts_of_layer(build: Build, cluster: rc.RoleSpec, layer: int, top: in
     return msgspec.structs.replace(cluster, elements=elements, extensions=[LayerStages])
 
 
-def _require_no_relocation(build: Build, what: str, is_given: bool) -> None:
-    if build["relocate"] and is_given:
-        problem = f"relocate=True creates new, plain clusters, so {what} would have no effect"
+def _require_plain_clusters(build: Build, cluster: rc.RoleSpec) -> None:
+    """Raise `ConfigError` for a part of the lowest layer that the clusters of `Relocated` would lack."""
+    lost = [f"{word}=" for word in ("aggregator", "upload", "download", "rule") if build[word] is not None]
+    held = cluster.elements.get("update_transforms")
+    if held is not None and any("on_server" in each.list_stages() for each in held.value):
+        lost.append("the transforms' `on_server`")
+    if lost:
+        problem = f"relocate=True creates new, plain clusters, so {lost[0]} would have no effect"
         raise ConfigError("etree", problem, hint="Remove one of these options")
 
 
@@ -280,17 +279,6 @@ def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.ETree]) -> rc.A
     leaves in each step of a cluster, and `optimizer` to the result of the root.
     """
     return ETREE.build(model, data, given)
-
-
-def _organize(relationships: dict[str, dict[str, Any]], relocate: bool) -> None:
-    """Connect the organizer with leaves and clusters, and, with `relocate`, the coordinator with the nodes."""
-    coordinator = relationships["node1/coordinator"]
-    relationships["node1/organizer"] = {"trainers": "node*/leaf"}
-    coordinator["clusters"] = "node*/cluster1"
-    if relocate:
-        coordinator["nodes"] = "node*/node"
-        relationships["node*/node"] = {"manager": "node1/coordinator"}
-        relationships["node1/cluster2"]["children"] = "node*/cluster1"
 
 
 def tree(nodes: int, clusters: Sequence[int]) -> list[tuple[str, int, list[str]]]:

@@ -29,21 +29,13 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import constructor_options
 
 __all__ = (
-    "Aggregator",
-    "ClientTester",
-    "CollectiveAggregator",
-    "Coordinator",
-    "CyclicSelector",
-    "RandomSelector",
-    "Tester",
-    "Trainer",
-    "app",
-)
+    "Aggregator", "ClientTester", "CollectiveAggregator", "Coordinator", "CyclicSelector", "RandomSelector", "Tester",
+    "Trainer", "app",
+)  # fmt: skip
 
 Aggregator = CollectiveAggregator
-WITHOUT_PRIVACY = dict.fromkeys(
-    ("secure", "privacy"), "its server reads more of each client than its update. Use fedavg"
-)
+_READS_MORE = "its server reads more of each client than its update. Use fedavg"
+WITHOUT_PRIVACY = {"secure": _READS_MORE, "privacy": _READS_MORE}
 """The refusals of a variant whose coordinator needs `client_reports`."""
 
 

@@ -35,9 +35,8 @@ class CountingTrainer(Trainer):
         all_batches = step.epochs * math.ceil(len(self.data) / step.batch_size)  # for models that do not say
         steps = self.steps_made or update.metrics.get("steps") or self.local_steps or all_batches
         fewer = Tensors({f"steps/{name}": np.array([count]) for name, count in self._layer_steps.items()})
-        return structs.replace(
-            update, metrics={**update.metrics, "steps": steps}, extra=update.extra | fewer if fewer else update.extra
-        )
+        extra = update.extra | fewer if fewer else update.extra
+        return structs.replace(update, metrics={**update.metrics, "steps": steps}, extra=extra)
 
 
 class NormalizingCoordinator(Coordinator):
@@ -47,9 +46,8 @@ class NormalizingCoordinator(Coordinator):
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         steps = sent.metrics.get("steps", 0)
-        if any(
-            name.startswith("steps/") and (count.shape != (1,) or count[0] < 1) for name, count in sent.extra.items()
-        ):
+        counts = (count for name, count in sent.extra.items() if name.startswith("steps/"))
+        if any(count.shape != (1,) or count[0] < 1 for count in counts):
             return "its `extra` has a number of steps that is not one number >= 1"
         return None if 1 <= steps < math.inf else f"its metric `steps` is {steps}, expected a finite number >= 1"
 
@@ -60,15 +58,9 @@ class NormalizingCoordinator(Coordinator):
 def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.RoleId, Update]:
     """Return the updates as if each client had taken the mean number of steps from `params`, in its own direction."""
     start, mean = params.only("trained"), mean_metrics(sent.values())["steps"]
-    means = {
-        name: float(
-            np.average(
-                [_count_steps(each, name) for each in sent.values()], weights=[each.samples for each in sent.values()]
-            )
-        )
-        for name in start
-        if any(f"steps/{name}" in each.extra for each in sent.values())
-    }
+    uneven = (name for name in start if any(f"steps/{name}" in each.extra for each in sent.values()))
+    total = sum(each.samples for each in sent.values())
+    means = {name: sum(_count_steps(each, name) * each.samples for each in sent.values()) / total for name in uneven}
     found = dict[rc.RoleId, Update]()
     for who, update in sent.items():
         change = update.params.only("trained") - start

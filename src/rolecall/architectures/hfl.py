@@ -29,7 +29,7 @@ from rolecall.architectures.base.rounds.compression import (
     CompressingServer,
     with_codecs,
 )
-from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, HeadReport, TreeHead, TreeKeeper, derive_deadline
+from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, HeadReport, TreeHead, TreeKeeper, wait_for_heads
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
@@ -122,11 +122,7 @@ def _assemble(build: Build) -> rc.App:
     of_macro = aggregation_elements(build)
     rule = {"rule": of_macro["rule"]} if "rule" in of_macro else {}
     cell = build.role("cell", {"model": workload.model, **rule}, **of_cells)
-    wait = {"deadline_s": cell.options["deadline_s"], "steps": [cell.options["steps"]]}
-    keeping = {
-        "head_deadline_s": rc.ElementSpec(factory=derive_deadline, options=wait),
-        "head_count": rc.ElementSpec(value=int(cells)),
-    }
+    keeping = wait_for_heads(cell.options["deadline_s"], [cell.options["steps"]], cells)
     first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True, without=["deadline_s"])
     equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
     aggregator = build.role("aggregator", {**of_macro, "rule": equal})
@@ -165,9 +161,7 @@ HFL = ROUNDS.variant(
     defaults={"rounds": 50},
     refuses={
         **WITHOUT_PRIVACY,
-        **dict.fromkeys(
-            ("epochs", "local_steps"), "a device sends one gradient and takes no step. Give steps=, or use etree"
-        ),
+        **dict.fromkeys(("epochs", "local_steps"), "a device takes no steps of its own. Give steps=, or use etree"),
         "keep_optimizer": "its devices have no optimizer, and each cell always keeps its own. Remove it",
     },
     on_request=["fraction"],

@@ -257,7 +257,7 @@ async def test_a_monitor_says_who_does_not_answer_and_who_has_stood_still_for_lo
 
 
 def test_settings_that_cannot_be() -> None:
-    with pytest.raises(ConfigError, match=r"Monitor: every_s=0"):
+    with pytest.raises(ConfigError, match=r"Monitor: every_s is 0"):
         Monitor(every_s=0)
     assert Stalled(rc.RoleId("a/b"), 1.0, 2).done == 2
 

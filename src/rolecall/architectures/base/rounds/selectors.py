@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
-from functools import partial
 from typing import Literal
 
 import anyio
@@ -15,6 +14,7 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.tolerance import Tolerant, answered
+from rolecall.architectures.base.training.local import train_locally
 from rolecall.architectures.base.training.testers import DataReport, DataReporter
 from rolecall.architectures.base.training.trainers import Trainer, TrainingReport, Worker
 from rolecall.core.errors import ConfigError
@@ -123,9 +123,8 @@ class TrainingTimeProber(rc.Extension):
         """Train for one epoch, discard the result, and return the duration in seconds on the role's clock."""
         began_s = anyio.current_time()
         size = resolve_batch_size(self.data, getattr(self, "batch_size", None) or DEFAULT_BATCH_SIZE)
-        fit = partial(self.model.fit, epochs=1, batch_size=size, seed=self.seed("probe"))
-        await self.compute(
-            fit, self.model.parameters(), self.data, cost=rc.Batches(len(self.data), min(size, len(self.data)))
+        await train_locally(
+            self, self.model, self.model.parameters(), self.data, batch_size=size, seed=self.seed("probe"), objective=[]
         )
         return anyio.current_time() - began_s
 

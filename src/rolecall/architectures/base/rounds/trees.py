@@ -19,7 +19,7 @@ Member = TypeVar("Member")
 
 GRACE_S: Final = 60.0
 """Added to a derived deadline, for transfers and aggregation, which the deadline of the clients says nothing about."""
-WITHOUT_PRIVACY: Final = dict.fromkeys(("secure", "privacy"), "a tree has no privacy analysis. Use fedavg")
+WITHOUT_PRIVACY: Mapping[str, str] = dict.fromkeys(("secure", "privacy"), "a tree has no privacy analysis. Use fedavg")
 
 
 def derive_deadline(deadline_s: float | None = None, steps: Sequence[int] = ()) -> float | None:
@@ -29,6 +29,12 @@ def derive_deadline(deadline_s: float | None = None, steps: Sequence[int] = ()) 
     for count in steps:
         deadline_s = 2 * count * deadline_s + GRACE_S
     return deadline_s
+
+
+def wait_for_heads(deadline_s: Any, steps: Sequence[Any], heads: int | None = None) -> dict[str, rc.ElementSpec]:
+    """Return the elements of a role whose children are heads; a `TreeKeeper` also gets the number of all `heads`."""
+    deadline = rc.ElementSpec(factory=derive_deadline, options={"deadline_s": deadline_s, "steps": list(steps)})
+    return {"head_deadline_s": deadline} | ({} if heads is None else {"head_count": rc.ElementSpec(value=int(heads))})
 
 
 class _TreeParent(Tolerant):
@@ -77,8 +83,8 @@ class TreeHead(_TreeParent):
         count = max(1, round_half_up(fraction * len(children)))
         if count >= len(children):
             return children
-        chosen = self.rng("select", step).choice(len(children), count, replace=False)
-        return children.only(children.ids[at] for at in sorted(chosen))
+        chosen = set[int](self.rng("select", step).choice(len(children), count, replace=False).tolist())
+        return children.only(who for at, who in enumerate(children) if at in chosen)
 
     def _list_assigned(self) -> list[rc.RoleId]:
         return [child for child in self._assigned or () if not is_lost(self, child)]
