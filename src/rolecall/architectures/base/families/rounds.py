@@ -14,6 +14,7 @@ from rolecall.architectures.base.building.parameters import require_kept_optimiz
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import (
     Workload,
+    has_personal_layers,
     instance,
     known_data,
     may_hold_out,
@@ -42,6 +43,7 @@ from rolecall.architectures.base.training.testers import (
     limit_tests,
 )
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, Trainer
+from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, option
 from rolecall.learn import Rule, ServerOptimizer
 
@@ -90,6 +92,9 @@ def make_trainer(build: Build, workload: Workload, coordinator: rc.RoleSpec, **o
     """Return the role of a client, which can test a model if its coordinator asks for that."""
     if build.get("keep_optimizer"):
         require_kept_optimizer(build.model)
+    if issubclass(build.role_class("trainer"), GradientTrainer) and has_personal_layers(build.model):
+        hint = "Use an architecture whose clients train locally, such as fedavg, or remove local="
+        raise ConfigError(build.name, "personal layers would never be trained, since clients send gradients", hint=hint)
     cannot_test = clients_test(coordinator) and issubclass(build.architecture.roles["trainer"], GradientTrainer)
     return build.role("trainer", workload.of_trainer, [LocalTester] if cannot_test else [], **options)
 
@@ -140,7 +145,7 @@ def assemble_rounds(build: Build, aggregation: Mapping[str, rc.ElementSpec] | No
     aggregator = build.role("aggregator", {**(aggregation or {}), **aggregation_elements(build)})
     server = {"coordinator": coordinator, "selector": build.role("selector"), "aggregator": aggregator}
     app = connect_clients(build, server, make_trainer(build, workload, coordinator), workload.clients)
-    app = with_codecs(app, build["upload"], build["download"])
+    app = with_codecs(app, build.get("upload"), build.get("download"))
     check_parts(app)
     return with_privacy(app, secure=build.get("secure"), privacy=build.get("privacy"))
 
