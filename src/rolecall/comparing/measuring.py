@@ -10,16 +10,20 @@ from typing import Any
 import msgspec
 
 from rolecall.app.resolution import deployment
+from rolecall.app.seeding import replace_elements
+from rolecall.app.spec import App, ElementSpec
+from rolecall.architectures.base.families.elements import has_personal_layers, validated_shard
 from rolecall.comparing.meter import Measured as Measured
 from rolecall.comparing.meter import Point as Point
 from rolecall.comparing.meter import measure as measure
 from rolecall.core.annotations import signature_of
+from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
-from rolecall.core.randomness import seed_for
+from rolecall.core.randomness import is_packaged, seed_for
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import declared_params
 from rolecall.engines.run import History
-from rolecall.learn import Dataset, Scorable, Trainable, lr_at
+from rolecall.learn import Dataset, Scorable, Trainable, hold_out, lr_at, shard
 from rolecall.runtime.hosting.elements import ElementSource, built
 from rolecall.runtime.hosting.role_host import ResolvedRole
 
@@ -48,7 +52,7 @@ def outcome(history: History) -> ModelQuality:
     """
     found = list(models(history))
     seed = history.app.seed or 0
-    hostings = {hosting.id: hosting for of in deployment(history.app).hostings.values() for hosting in of}
+    hostings = _list_hostings(history.app)
     model, test = build_element(hostings, "model", seed), build_element(hostings, "test_data", seed)
     consensus = max((one.distance(other) for one, other in combinations(found, 2)), default=0.0) if found else None
     if not isinstance(model, Scorable) or not isinstance(test, Dataset):
@@ -83,6 +87,45 @@ def build_element(hostings: dict[RoleId, ResolvedRole], slot: str, seed: int) ->
     """Return the element `slot` of the first role that has one, as the run builds it; None if no role has one."""
     source = next((hosting.elements[slot] for hosting in hostings.values() if slot in hosting.elements), None)
     return None if source is None else _element(source, slot, seed)
+
+
+def has_personal_clients(app: App) -> bool:
+    """Return whether the clients in an expanded application have models of their own, beside that of its server."""
+    hostings = _list_hostings(app)
+    if any(getattr(hosting.role_class, "has_personal_model", False) for hosting in hostings.values()):
+        return True
+    source = next((hosting.elements["model"] for hosting in hostings.values() if "model" in hosting.elements), None)
+    if app.model is None or source is None or (isinstance(source.make, type) and _is_ready_made(source)):
+        return False
+    return has_personal_layers(_element(source, "model", app.seed or 0))
+
+
+def _is_ready_made(source: ElementSource) -> bool:
+    return is_packaged(source.make) and source.initialize is None and "local" not in source.options
+
+
+def hold_out_everywhere(app: App) -> tuple[App, dict[RoleId, Dataset]]:
+    """Return an expanded application whose clients all hold data out, as personal architectures do, and those data."""
+
+    def change(slot: str, spec: ElementSpec) -> ElementSpec:
+        if slot != "data":
+            return spec
+        if spec.factory is shard and getattr(spec.options.get("dataset"), "held_out", None) is not None:
+            spec = msgspec.structs.replace(spec, factory=validated_shard)
+        return msgspec.structs.replace(spec, initialize=spec.initialize or hold_out)
+
+    app = replace_elements(app, change)
+    by_node = {role.home: each for role, each in _list_hostings(app).items() if "data" in each.elements}
+    found = {each.id: _element(each.elements["data"], "data", app.seed or 0) for each in by_node.values()}
+    held_out = {role: part for role, data in found.items() if len(part := getattr(data, "held_out", None) or ())}
+    if not held_out:
+        hint = "Give each client an element `data` with at least two samples"
+        raise ConfigError(app.name, "no client holds out data to compare the personal models on", hint=hint)
+    return app, held_out
+
+
+def _list_hostings(app: App) -> dict[RoleId, ResolvedRole]:
+    return {hosting.id: hosting for of in deployment(app).hostings.values() for hosting in of}
 
 
 def _element(source: ElementSource, slot: str, seed: int) -> Any:

@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from statistics import fmean
 from typing import Final, Literal, TypeAlias
@@ -19,12 +19,15 @@ from rolecall.app.spec import App
 from rolecall.app.structure import calls
 from rolecall.architectures.base import Worker
 from rolecall.architectures.base.server.parameter_server import ParameterServer
+from rolecall.architectures.base.training.personal import PersonalCoordinator
+from rolecall.architectures.ifca import ClusterCoordinator
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record
-from rolecall.engines.node.models import HeldModel, StateSummary, round_of
+from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, params_of, round_of
 from rolecall.learn import Dataset, Scorable, personal
 from rolecall.learn.data.views import part_of
+from rolecall.learn.metrics import mean_metrics
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.sim.loop.loop import simulate
 from rolecall.testing.harness import Simulation
@@ -47,7 +50,8 @@ class Point(msgspec.Struct, frozen=True):
         time_s: virtual seconds since the start.
         bytes: the size of the arguments, results and events that roles have sent to other nodes.
         messages: calls, results and events that roles have sent to other nodes.
-        accuracy: on the test data; without a server, the mean over the nodes' models.
+        accuracy: on the test data; without a server, the mean over the nodes' models. In a comparison of personal
+            models, that of each client's model on its held-out data, weighted by samples.
         loss: on the test data, averaged in the same way.
         round: the round counter of the roles that hold the models, if they have one; of several, the mean. A parameter
             server's model within a round has a fraction.
@@ -86,7 +90,7 @@ def measure(
     app: App,
     *,
     model: Scorable,
-    test: Dataset,
+    test: Dataset | Mapping[RoleId, Dataset],
     budget: float,
     every: float,
     test_samples: int,
@@ -100,6 +104,7 @@ def measure(
     the last model within it, and a budget of rounds with the application.
 
     Args:
+        test: the test data; or the held-out data of each client, on which the model of that client is tested.
         every: the part of the budget between two points, which are tested on `test_samples` of the test data.
         stop_at: an accuracy at which the run ends early.
         on_point: called with each point.
@@ -124,12 +129,18 @@ class _Tests:
     """Turns models and their cost into points."""
 
     def __init__(
-        self, model: Scorable, test: Dataset, samples: int, stop_at: float | None, on_point: Callable[[Point], None]
+        self,
+        model: Scorable,
+        test: Dataset | Mapping[RoleId, Dataset],
+        samples: int,
+        stop_at: float | None,
+        on_point: Callable[[Point], None],
     ) -> None:
         self.model = model
         self.points: list[Point] = []
         self._all = self._some = test
-        if samples < len(test):  # at random, since test data may be sorted by class
+        self.clients = list(test) if isinstance(test, Mapping) else []
+        if not isinstance(test, Mapping) and samples < len(test):  # at random, since test data may be sorted by class
             self._some = part_of(test, np.sort(np.random.default_rng(0).permutation(len(test))[:samples]))
         self._stop_at = stop_at
         self._on_point = on_point
@@ -152,7 +163,12 @@ class _Tests:
     def _has_reached(self, point: Point) -> bool:
         return self._stop_at is not None and point.accuracy is not None and point.accuracy >= self._stop_at
 
-    def _test(self, models: list[HeldModel], cost: Point, data: Dataset) -> Point:
+    def _test(self, models: list[HeldModel], cost: Point, data: Dataset | Mapping[RoleId, Dataset]) -> Point:
+        if isinstance(data, Mapping):
+            pairs = zip(models, data.values(), strict=True)
+            means = mean_metrics([self.model.evaluate(personal(held.params, held.memory), own) for held, own in pairs])
+            accuracy, loss = (_finite(means.get(name, math.nan)) for name in ("accuracy", "loss"))
+            return msgspec.structs.replace(cost, accuracy=accuracy, loss=loss)
         scores = [self.model.evaluate(personal(held.params, held.memory), data) for held in models]
         accuracy = _finite(fmean(score.accuracy for score in scores))
         return msgspec.structs.replace(cost, accuracy=accuracy, loss=_finite(fmean(score.loss for score in scores)))
@@ -175,6 +191,7 @@ class _Meter:
 
     def __init__(self, app: App, tests: _Tests, unit: BudgetUnit, budget: float, every: float) -> None:
         self.models: dict[RoleId, HeldModel] = {}
+        self._client_models: dict[RoleId, HeldModel] = {}  # as they were when `models` were read
         self._app = app
         self._tests = tests
         self._unit = unit
@@ -232,6 +249,7 @@ class _Meter:
 
     def _follow(self, holders: list[RoleInstance]) -> None:
         initial = HeldModel(self._tests.model.parameters())  # type: ignore[attr-defined]
+        self._client_models = dict.fromkeys(self._tests.clients, initial)
         for holder in holders:
             node = self._sim.world.node(holder.id.home).runtime
             is_peer = len(holders) > 1 and any(isinstance(instance.role, Worker) for instance in node.instances)
@@ -281,7 +299,9 @@ class _Meter:
         server = instance.role if isinstance(instance.role, ParameterServer) else None
         if server is not None and server.state.round > self._served_rounds:
             self._end_served_round(server.state.round)
-        if held is None or (held.params is self.models[instance.id].params and not has_reported):
+        # Personal models change in a round even if the server's does not.
+        is_new_round = isinstance(instance.role, PersonalCoordinator) and round_of(state) != self._rounds.get(instance.id)
+        if held is None or (held.params is self.models[instance.id].params and not has_reported and not is_new_round):
             return
         self._test_before_limit()
         if self._over.is_set():
@@ -290,6 +310,11 @@ class _Meter:
             is_free = self._samples == self._cost.samples
             self._awaits_report = is_free and held.params != self.models[instance.id].params
         self.models[instance.id] = held
+        for client in self._client_models:
+            if len(self.models) == 1:
+                self._client_models[client] = self._read_client(client, instance, held)
+            elif client.home == instance.id.home:
+                self._client_models[client] = held
         if (round := round_of(state)) is not None:
             self._rounds[instance.id] = round + (0 if server is None else server.round_progress)
         mean_round = sum(self._rounds.values()) / len(self.models) if self._rounds else None
@@ -306,6 +331,15 @@ class _Meter:
             self._test(spent, is_last=spent >= self._budget)
         elif self._unit == "round" and server is None and self._due <= spent < self._budget:
             self._test(spent, is_last=False)
+
+    def _read_client(self, client: RoleId, server: RoleInstance, served: HeldModel) -> HeldModel:
+        """Return the model that a client of a server would use: its own, or the server's with its personal layers."""
+        found = next((each for each in self._sim.world.node(client.home).runtime.instances if each.id == client), None)
+        state = None if found is None else found.state_value()
+        own = server.role.get_client_model(client) if isinstance(server.role, ClusterCoordinator) else None
+        if own is None and state is not None and getattr(found and found.role, "has_personal_model", False):
+            own = params_of(state)
+        return HeldModel(own or served.params, memory_of(state))
 
     def _end_served_round(self, round: int) -> None:
         """Note that the latest model is that of a round: a parameter server changes it before it counts the round."""
@@ -337,7 +371,7 @@ class _Meter:
 
     def _test(self, spent: float, *, is_last: bool) -> None:
         self._due = min((spent // self._every + 1) * self._every, self._budget)
-        if self._tests.add(list(self.models.values()), self._cost, is_last=is_last):
+        if self._tests.add(list((self._client_models or self.models).values()), self._cost, is_last=is_last):
             self._over.set()
 
     async def _await_end(self) -> None:

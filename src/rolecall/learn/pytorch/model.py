@@ -283,6 +283,22 @@ class TorchModel:
         model._seed = seed
         return model
 
+    def with_personal_head(self) -> Self:
+        """Return a copy whose last trained layer is personal; a model with personal layers returns itself."""
+        if self.has_personal_layers:
+            return self
+        shared = self._entries.shared
+        layers = [name.rpartition(".")[0] for name, part in shared.items() if part == "trained"]
+        if len(set(layers)) < 2:
+            problem = "it trains only one layer, so a personal head would leave nothing to share"
+            raise ConfigError(repr(self), problem, hint="Add a layer, or name the head: TorchModel(Net, local='bias')")
+        head = {name: part for name, part in shared.items() if name.rpartition(".")[0] == layers[-1]}
+        model = copy.deepcopy(self)
+        body = {name: part for name, part in shared.items() if name not in head}
+        model._entries = self._entries._replace(shared=body, local=head)
+        model._reset()
+        return model
+
     def snapshot(self) -> Tensors:
         """Return a copy of the module's whole state, including the entries that are not sent."""
         if self._loaded is not None:

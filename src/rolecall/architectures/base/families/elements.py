@@ -127,7 +127,7 @@ def may_hold_out(share: rc.ElementSpec) -> bool:
     """Return whether a client may bring held-out data of its own."""
     known = known_data(share)
     is_held_out = known is None or any(getattr(part, "held_out", None) is not None for part in known)
-    return is_held_out and share.factory is not shard
+    return share.initialize is hold_out or (is_held_out and share.factory is not shard)
 
 
 def test_element(data: AnyData, test: AnyTest | None) -> rc.ElementSpec | None:
@@ -149,11 +149,12 @@ class Workload(NamedTuple):
     data: rc.ElementSpec
     test: rc.ElementSpec | None
     clients: int
+    client_test: rc.ElementSpec | None = None
 
     @property
     def of_trainer(self) -> dict[str, rc.ElementSpec]:
         """The elements of a role that trains."""
-        return {"model": self.model, "data": self.data}
+        return {"model": self.model, "data": self.data} | ({"test_data": self.client_test} if self.client_test else {})
 
     @property
     def of_tester(self) -> dict[str, rc.ElementSpec]:
@@ -169,22 +170,25 @@ def has_personal_layers(model: AnyModel) -> bool:
 def prepare_workload(build: Build, *, has_server: bool = True) -> Workload:
     """Return the workload of a call, and adapt its default batch size to the data.
 
-    If a server has no test data, or lacks the model's personal layers, every client holds out a part of its own.
+    If a server has no test data, or lacks the model's personal layers, every client holds out a part of its own. So
+    do trainers with `has_personal_model`, for which there is no default test data.
     """
+    trainer = build.architecture.roles["trainer"]
+    has_own, tests_own = (getattr(trainer, name, False) for name in ("has_personal_model", "tests_on_client"))
     clients, nodes, is_personal = build["clients"], build.get("nodes"), has_personal_layers(build.model)
     if None not in (clients, nodes) and clients != nodes:
         raise ConfigError("clients", f"clients={clients} contradicts nodes={nodes}", hint="Give only `clients`")
     data, given = align_data(build.data, build["test"], is_personal=is_personal)
     share, count = client_data(data, build["partition"], clients or nodes)
-    if has_server and is_personal and given is not None:
+    if has_server and is_personal and given is not None and not tests_own:
         hint = "Remove test=; each client then holds out part of its own data"
         raise ConfigError("test", "the model has personal layers, which the server lacks", hint=hint)
-    test = None if has_server and is_personal else test_element(data, given)
+    test = None if given is None and (has_own or (has_server and is_personal)) else test_element(data, given)
     share = _refer_to_partition(build, share, test)
-    if has_server and test is None:
+    if has_own or (has_server and test is None):
         share = structs.replace(share, initialize=hold_out)
     _adapt_batch_size(build, share)
-    return Workload(model_element(build.model), share, test, count)
+    return Workload(model_element(build.model), share, None if tests_own else test, count, test if tests_own else None)
 
 
 def _refer_to_partition(build: Build, share: rc.ElementSpec, test: rc.ElementSpec | None) -> rc.ElementSpec:

@@ -41,6 +41,7 @@ class PersonalTrainer(Trainer):
     ) -> Trained:
         """Train what stays on the client, without the user's objective; the samples count as work of this round."""
         self._samples_read = (self._samples_read or step.epochs * len(self.data)) + epochs * len(self.data)
+        settings.setdefault("objective", None)
         settings |= {"lr": step.lr, "round": self.round, "keep_optimizer": self.keep_optimizer, "memory": memory}
         size, seed = step.batch_size, self.seed("personal", self.round)
         return await train_locally(

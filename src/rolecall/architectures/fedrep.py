@@ -1,0 +1,74 @@
+"""FedRep (Collins et al. 2021, algorithm 1): clients share the body of a network, and each keeps its own head.
+
+A selected client first trains only its head on the body that it has received, and then only the body, which the server
+averages. The head is the model's personal layers (`local=`), or else the last of its layers that has trained weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, ClassVar, Unpack
+
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers, model_element
+from rolecall.architectures.base.families.rounds import assemble_rounds
+from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.training.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.fedavg import FEDAVG
+from rolecall.core.errors import ConfigError
+from rolecall.core.tensors import Tensors
+from rolecall.learn import Objective, ObjectiveContext, PlanStep, TorchModel, Update, personal
+
+__all__ = ("FedRepTrainer", "app")
+
+
+class Freeze(Objective):
+    """Drops the gradients of some parameters, so that the optimizer skips them."""
+
+    names: Collection[str]
+
+    def adjust_gradients(self, parameters: Mapping[str, Any], context: ObjectiveContext) -> None:
+        for name in parameters.keys() & self.names:
+            parameters[name].grad = None
+
+
+class FedRepTrainer(PersonalTrainer):
+    """Trains the head for `head_epochs`, and then the body for `epochs` or `local_steps`."""
+
+    tests_on_client: ClassVar[bool] = True
+
+    head_epochs: int = rc.option(5, "the epochs of the head in each round, before the body is trained", minimum=1)
+
+    async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
+        before = self.training.memory
+        found = await self.train_extra(params, step, self.head_epochs, before, objective=[Freeze(set(params))])
+        if not (head := personal(params, found.memory).keys() - params.keys()):
+            raise ConfigError("fedrep", "the model has no head", hint="Name it, as in TorchModel(Net, local='fc.*')")
+        if await merging(self, found.memory, found.memory.isfinite):
+            self.training.memory = before | found.memory if before else found.memory
+        self.extra_objective = Freeze(head)
+        return await super().fitted(params, step, seed)
+
+
+def keep_head_personal(model: Any) -> Any:
+    """Return a model whose last layer is personal, unless it has personal layers already."""
+    return model.with_personal_head() if isinstance(model, TorchModel) else model
+
+
+def _assemble(build: Build) -> rc.App:
+    if not has_personal_layers(build.model) and (element := model_element(build.model)).initialize is None:
+        build.model = structs.replace(element, initialize=keep_head_personal)
+    return assemble_rounds(build)
+
+
+FEDREP = FEDAVG.variant("fedrep", _assemble, coordinator=PersonalCoordinator, trainer=FedRepTrainer)
+
+
+@FEDREP.builder
+def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.FedRep]) -> rc.App:
+    """Build an application as `fedavg.app` does. With `test`, `accuracy` is the mean over the clients' models."""
+    return FEDREP.build(model, data, given)

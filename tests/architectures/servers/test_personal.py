@@ -1,0 +1,218 @@
+"""Ditto, FedRep, IFCA and the local-only baseline: their results, their histories and their comparison."""
+
+from __future__ import annotations
+
+import copy
+from statistics import fmean
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import ditto, dpsgd, fedavg, fedrep, ifca, local_only
+from rolecall.core.errors import ConfigError
+from rolecall.learn import MLP, ArrayDataset, EarlyStopping, Objective, TorchModel, Transform, load
+
+from ..references import serial_personal as serial
+from ..small import own_loop
+
+SEED = 5
+TRAINING = {"rounds": 4, "epochs": 2, "batch_size": 4, "lr": 0.2}
+METHODS = {
+    "ditto": (ditto, {"lam": 0.7, "personal_epochs": 3}),
+    "fedrep": (fedrep, {"head_epochs": 3}),
+    "ifca": (ifca, {"clusters": 2}),
+    "local_only": (local_only, {}),
+}
+
+
+def make_net():
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3)).double()
+
+
+def make_samples(client, count, seed):
+    """Return samples whose labels are shifted for every other client."""
+    x = np.random.default_rng([client, seed]).normal(size=(count, 4))
+    return x, (x[:, :3].argmax(1) + client % 2) % 3
+
+
+NET = make_net()
+SHARDS = [make_samples(client, 7 + 2 * client, 0) for client in range(4)]
+DATA = [
+    ArrayDataset(*shard, 3, held_out=ArrayDataset(*make_samples(client, 9 + client, 1), 3))
+    for client, shard in enumerate(SHARDS)
+]
+TEST = ArrayDataset(*make_samples(0, 20, 2), 3)
+
+
+def build(name, model=NET, **options):
+    module, own = METHODS[name]
+    return module.app(model, DATA, **{**TRAINING, **own, **options})
+
+
+def run(app, **options):
+    return rc.run_sync(app, engine="sim", seed=SEED, **options)
+
+
+def accuracy(net, data):
+    return float((net(torch.tensor(data.x)).argmax(1).numpy() == data.y).mean())
+
+
+def assert_equals_reference(history, name, selected=4, rounds=4, head="2.", decay=0.0):
+    work = serial.Federation(SHARDS, SEED, **{**TRAINING, "rounds": rounds}, selected=selected, decay=decay)
+    options = {**METHODS[name][1], **({"head": head} if name == "fedrep" else {})}
+    final, own = getattr(serial, name)(work, NET, **options)
+    expected = {"server/coordinator": final, **{f"client{index + 1}/trainer": net for index, net in own.items()}}
+    assert history.models.keys() == expected.keys()
+    for role, net in expected.items():
+        torch.testing.assert_close(dict(history.models[role].torch()), dict(net.state_dict()), rtol=0, atol=1e-11)
+    assert history.final == history.models["server/coordinator"]
+    scores = [accuracy(own.get(index, final), data.held_out) for index, data in enumerate(DATA)]
+    assert history.last("client_accuracy") == pytest.approx(fmean(scores, [len(data.held_out) for data in DATA]))
+    return final, own
+
+
+class Decay(Objective):
+    def adjust_gradients(self, parameters, context):
+        for parameter in parameters.values():
+            parameter.grad += 0.1 * parameter
+
+
+class Double(Transform):
+    def on_client(self, change, context):
+        return change * 4
+
+    def on_server(self, change, context):
+        return change * 0.5
+
+    def on_result(self, change, context):
+        return change * 0.5
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_a_resumed_run_with_half_of_the_clients_equals_the_reference(name, tmp_path):
+    first = run(build(name, fraction=0.5, rounds=2), checkpoints=tmp_path)
+    assert_equals_reference(first, name, selected=2, rounds=2)
+    resumed = run(build(name, fraction=0.5), checkpoints=tmp_path, resume="last")
+    assert resumed.resumed_round == 2
+    assert_equals_reference(resumed, name, selected=2)
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_an_objective_transforms_and_test_data_give_the_reference(name):
+    transforms = {} if name == "local_only" else {"transforms": [Double()]}
+    history = run(build(name, objective=Decay(), test=TEST, **transforms))
+    final, own = assert_equals_reference(history, name, decay=0.1)
+    tested = [final] if name in ("ditto", "ifca") else own.values()
+    assert history.last("accuracy") == pytest.approx(fmean(accuracy(net, TEST) for net in tested))
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("name", METHODS)
+def test_a_custom_training_loop_gives_the_reference(name):
+    assert_equals_reference(run(build(name, TorchModel(NET, train=own_loop))), name)
+
+
+def test_fedrep_takes_the_personal_layers_as_its_head():
+    assert_equals_reference(run(build("fedrep", TorchModel(NET, local="0.*"))), "fedrep", head="0.")
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"upload": "ef(topk(0.3))", "download": "half", "local_steps": 3},
+        {"keep_optimizer": True},
+        {"secure": "secagg", "privacy": "central(0.5, noise_seed=1)"},
+        {"privacy": "local(0.5, noise_seed=1)"},
+    ],
+    ids=lambda options: "+".join(options),
+)
+def test_the_global_model_of_ditto_is_that_of_fedavg(options):
+    model = TorchModel(NET, momentum=0.5)
+    plain, personal = (run(each.app(model, DATA, rounds=2, test=TEST, **options)) for each in (fedavg, ditto))
+    assert personal.final == plain.final
+    assert personal.curve("accuracy") == plain.curve("accuracy")
+    assert personal.last("client_loss") != plain.last("client_loss")
+
+
+def test_ifca_finds_the_two_kinds_of_clients():
+    data = [ArrayDataset(*make_samples(client // 2, 40, client), 3) for client in range(5)]
+    models = run(ifca.app(NET, data, rounds=5, batch_size=8, lr=0.5, upload="half")).models
+    final = models["server/coordinator"]
+    assert [models[f"client{number}/trainer"] == final for number in range(1, 6)] == [True, True, False, False, True]
+
+
+def test_the_baseline_sends_no_model():
+    wide = nn.Sequential(nn.Linear(4, 2000), nn.Linear(2000, 3)).double()
+    history = run(local_only.app(wide, DATA, rounds=2, lr=0.001))
+    assert history.sent_bytes[-1] < history.final.nbytes / 10
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "reason"),
+    [
+        ("ifca", {"secure": "secagg"}, "learns each client's cluster"),
+        ("ifca", {"download": "half"}, "all clusters"),
+        ("local_only", {"upload": "half"}, "no model or update is sent"),
+        ("ditto", {"model": TorchModel(NET, local="2.*")}, "whole personal model"),
+    ],
+)
+def test_options_without_a_meaning_are_refused(name, options, reason):
+    with pytest.raises(ConfigError, match=reason):
+        build(name, **options)
+
+
+def test_fedrep_refuses_a_model_of_one_layer():
+    with pytest.raises(rc.errors.RolecallError, match="only one layer"):
+        run(build("fedrep", copy.deepcopy(NET[0])))
+
+
+@pytest.mark.parametrize("stopping", [None, EarlyStopping(3)])
+def test_the_best_round_is_that_of_the_personal_models(stopping, tmp_path):
+    app = build("ditto", test=TEST, rounds=7, lr=1.0, early_stopping=stopping)
+    history = run(app, checkpoints=tmp_path, checkpoint_every=1)
+    best = {name: max(history.curve(name), key=lambda point: point[1]) for name in ("accuracy", "client_accuracy")}
+    assert history.best_round == best["client_accuracy"][0] != best["accuracy"][0]
+    then = run(app, resume=tmp_path / "best.ckpt", overrides=[f"rounds={history.best_round}"])
+    assert then.final == history.best
+    assert then.models == run(app, overrides=[f"rounds={history.best_round}"]).models
+
+
+def test_a_comparison_measures_each_client_on_the_same_held_out_data():
+    pooled = ArrayDataset(*make_samples(0, 60, 3), 3)
+    options = {"clients": 3, "partition": "dirichlet(1)", "rounds": 3, "batch_size": 8}
+    contenders = [fedavg, ditto, fedrep, local_only]
+    compared = rc.compare([*contenders, dpsgd], NET, pooled, seeds=[SEED], points=3, **options)
+    for module, found in zip(contenders, compared.runs, strict=False):
+        history = run(module.app(NET, pooled, **options))
+        assert [(point.round, point.loss) for point in found.points] == history.curve("client_loss")
+        assert found.points[-1].accuracy == history.last("client_accuracy")
+    samples = [found.points[-1].samples for found in compared.runs]
+    assert samples[:4] == [samples[0] * factor for factor in (1, 2, 6, 1)]
+    assert compared.runs[-1].points[-1].accuracy is not None
+
+
+def test_a_comparison_measures_clusters_and_personal_layers():
+    for module, model in ((ifca, NET), (fedavg, TorchModel(NET, local="2.*"))):
+        [found] = rc.compare([module], model, DATA, seeds=[SEED], **TRAINING).runs
+        assert found.points[-1].loss == pytest.approx(run(module.app(model, DATA, **TRAINING)).last("client_loss"))
+
+
+def test_a_comparison_of_personal_models_refuses_test_data():
+    with pytest.raises(ConfigError, match="held-out data"):
+        rc.compare([fedavg, ditto], NET, DATA, test=TEST, rounds=1)
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("seed", range(3))
+def test_personal_models_beat_fedavg_on_two_classes_per_client(seed):
+    def score(module, **own):
+        app = module.app(MLP, load("digits"), partition="shards(2)", rounds=10, test_every=10, lr=0.2, **own)
+        return rc.run_sync(app, engine="sim", seed=seed).last("client_accuracy")
+
+    assert min(score(ditto), score(fedrep, head_epochs=2)) > score(fedavg) + 0.05
