@@ -15,10 +15,9 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers, model_element
-from rolecall.architectures.base.families.rounds import assemble_rounds
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.training.personal import PersonalCoordinator, PersonalTrainer
-from rolecall.architectures.fedavg import FEDAVG
+from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, PlanStep, TorchModel, Update, personal
@@ -62,7 +61,7 @@ def keep_head_personal(model: Any) -> Any:
 def _assemble(build: Build) -> rc.App:
     if not has_personal_layers(build.model) and (element := model_element(build.model)).initialize is None:
         build.model = structs.replace(element, initialize=keep_head_personal)
-    return assemble_rounds(build)
+    return assemble_variant(build)
 
 
 FEDREP = FEDAVG.variant("fedrep", _assemble, coordinator=PersonalCoordinator, trainer=FedRepTrainer)

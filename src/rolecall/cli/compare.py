@@ -236,10 +236,13 @@ def run_specs(
     amount: Amount,
 ) -> list[RunSpec]:
     """Return all runs, those of the first seed first; raise `ConfigError` for an application that is not valid."""
+    from msgspec import structs
+
     from rolecall.app.validation import validate
-    from rolecall.comparing.api import check_plan
+    from rolecall.comparing.api import check_plan, choose_client_tests
     from rolecall.comparing.comparison import RunSpec
     from rolecall.comparing.contenders import OptionText
+    from rolecall.comparing.measuring import has_personal_clients
     from rolecall.comparing.planning import plan_variants
     from rolecall.comparing.workload import contender_for, read_overrides, shared_work
 
@@ -267,9 +270,12 @@ def run_specs(
         for seed in seeds
         for variant in variants
     ]
+    personal = []
     for spec in specs[: len(variants)]:
-        validate(spec.app())
-    return specs
+        validate(app := spec.app())
+        personal += [spec.label] if has_personal_clients(app) else []
+    amount = structs.replace(amount, on_clients=choose_client_tests(personal))
+    return [structs.replace(spec, amount=amount) for spec in specs]
 
 
 def _name_builders(names: Sequence[str]) -> dict[str, str]:

@@ -13,9 +13,9 @@ from rolecall.app.resolution import deployment
 from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App
 from rolecall.app.validation import validate
-from rolecall.architectures.base.families.elements import made_model, model_element
+from rolecall.architectures.base.families.elements import has_personal_layers, made_model, model_element
 from rolecall.comparing.contenders import find_contender
-from rolecall.comparing.measuring import build_element
+from rolecall.comparing.measuring import build_element, has_personal_clients, hold_out_everywhere
 from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
 from rolecall.comparing.planning import (
     RUNS_MAX,
@@ -70,7 +70,8 @@ def compare(
 ) -> Comparison:
     """Run several architectures on the same work, in virtual time, and return their results.
 
-    For each seed, all get the same partitions, initial weights, devices, links and budget.
+    For each seed, all get the same partitions, initial weights, devices, links and budget. If the clients of any
+    contender have personal models or layers, all are measured by each client's model on its held-out data.
 
     Args:
         contenders: builders by name, or a list of them. A builder is a function of (model, data, **options) that
@@ -97,7 +98,8 @@ def compare(
     """
     unit, budget = choose_budget({"samples": samples, "time_s": seconds, "bytes": bytes, "round": rounds}, data)
     check_measuring(points, test_samples, target, stop_at_target)
-    if test is None and isinstance(data, str):
+    has_test = test is not None
+    if test is None and isinstance(data, str) and not has_personal_layers(model):
         test = data  # for builders that get it partitioned
     shared: dict[str, Any] = {"partition": partition, "test": test, "devices": devices, "network": network}
     if server_network is not None:
@@ -110,12 +112,15 @@ def compare(
     variants = plan_variants(found, work, {**common, **own}, {key: _listed(of) for key, of in (vary or {}).items()})
     seeds = _list_seeds(seeds)
     check_plan(variants, seeds)
+    personal = []
     for variant in variants:
         try:
-            validate(remove_testers(build_application(variant, work, seeds[0])))
+            validate(app := remove_testers(build_application(variant, work, seeds[0])))
+            personal += [variant.contender.name] if has_personal_clients(app) else []
         except ConfigError as error:
             error.add_note(f"In the run {variant.label!r}. options= gives an option to one contender alone.")
             raise
+    on_clients = choose_client_tests(personal, has_test=has_test)
     runs = []
     for seed in seeds:
         for variant, name in zip(variants, _unique_labels(variants), strict=True):
@@ -132,6 +137,7 @@ def compare(
                     every=amount / points,
                     test_samples=test_samples,
                     stop_at=target if stop_at_target else None,
+                    on_clients=on_clients,
                 )
                 runs.append(ComparedRun(**facts, points=measured.points, wall_s=measured.wall_s))
             except ApplicationFailed as failure:
@@ -145,8 +151,24 @@ def compare(
     return Comparison(runs, target)
 
 
+def choose_client_tests(personal: Sequence[str], *, has_test: bool = False) -> bool:
+    """Return whether a comparison tests on held-out data, given its contenders with personal models, and say so."""
+    if personal and has_test:
+        problem = f"{personal[0]} has personal models, which are compared on each client's held-out data"
+        raise ConfigError("test", problem, hint="Remove test=; clients without held-out data hold out a fifth")
+    if personal:
+        text = "compare: %s has personal models, so accuracy and loss are of each client's model on its held-out data"
+        logger.warning(text, personal[0])
+    return bool(personal)
+
+
 def measure_application(
-    app: App, work: SharedWork, on_point: Callable[[Point], None] = lambda point: None, **measuring: Any
+    app: App,
+    work: SharedWork,
+    on_point: Callable[[Point], None] = lambda point: None,
+    *,
+    on_clients: bool = False,
+    **measuring: Any,
 ) -> Measured:
     """Measure an expanded application in the place of its own testers, with the model and test data that they have."""
     app, seed = seed_models(app), app.seed or 0
@@ -156,6 +178,9 @@ def measure_application(
         element = model_element(work.model)
         make: Any = element.class_ or element.factory
         model = made_model(element.value) if make is None else make(**element.options)
+    if on_clients:
+        app, held_out = hold_out_everywhere(remove_testers(app))
+        return measure(app, model=model, test=held_out, on_point=on_point, **measuring)
     given = work.options.get("test")
     test = build_element(hostings, "test_data", seed)
     if test is None and given is None:

@@ -36,6 +36,7 @@ class Amount(msgspec.Struct, frozen=True, kw_only=True):
     test_samples: int
     unit: BudgetUnit = "samples"
     stop_at: float | None = None
+    on_clients: bool = False
 
 
 class RunSpec(msgspec.Struct, frozen=True, kw_only=True):

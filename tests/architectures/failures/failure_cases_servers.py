@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import rolecall as rc
+from rolecall.learn import MLP
+
 from .failure_cells import Case, decay
 
 _EPOCHS = {"rounds": 14, "epochs": 1, "batch_size": 64, "lr": 1.5, "deadline_s": 1.0}
 _ALL_CLIENTS = _EPOCHS | {"fraction": 1.0}
+_PERSONAL = _ALL_CLIENTS | {"test": "digits", "batch_size": 32, "lr": 0.8, "deadline_s": 2.0}
 _GRADIENTS = {"rounds": 26, "batch_size": 128, "lr": 2.0, "deadline_s": 0.6}
 
 CASES: dict[str, Case] = {
@@ -14,6 +18,10 @@ CASES: dict[str, Case] = {
     "scaffold": Case(_ALL_CLIENTS),
     "fednova": Case(_ALL_CLIENTS),
     "qfedavg": Case(_ALL_CLIENTS),
+    "ditto": Case(_PERSONAL),
+    "fedrep": Case(_PERSONAL | {"head_epochs": 1}, least_accuracy=0.85, model=rc.ElementSpec(MLP)),
+    "ifca": Case(_PERSONAL | {"clusters": 2}),
+    "local-only": Case(_PERSONAL, least_accuracy=0.85),
     "fedsgd": Case(_GRADIENTS),
     "diloco": Case({"rounds": 14, "local_steps": 3, "batch_size": 64, "lr": decay(0.05, 14), "deadline_s": 1.0}),
     "hfl": Case(_GRADIENTS | {"rounds": 14, "steps": 2}, "device2", "macro"),

@@ -41,6 +41,7 @@ class Case:
         coordinator: the node of the coordinator; without one, the node that comes closest.
         demo: its name in the catalogue, if the case has another.
         least_accuracy: that of the undisturbed run.
+        model: the element of its model.
     """
 
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -48,6 +49,7 @@ class Case:
     coordinator: str = "server"
     demo: str | None = None
     least_accuracy: float = 0.88
+    model: rc.ElementSpec = field(default_factory=lambda: MODEL)
 
     def __hash__(self):
         return id(self)
@@ -78,7 +80,7 @@ def build(name, case, seed):
     """Return the expanded application of a case."""
     contender = find_contender(name, case.demo or name)
     options = {**contender.defaults, "clients": WORKERS, "devices": "edge", "partition": "iid", "test_every": 1000}
-    return prepare(contender.builder(MODEL, "digits", **{**options, **case.options}), (), seed).app
+    return prepare(contender.builder(case.model, "digits", **{**options, **case.options}), (), seed).app
 
 
 def with_policies(app, case, fault, away_s):
@@ -102,7 +104,10 @@ def simulate(app, seed, disturb=None, limit_s=3600.0):
 
     history, end_s = rc.simulate(main, seed=seed, threads="inline")
     assert history.status == "ok"
-    accuracy = LogisticRegression().evaluate(history.final, load_test_set("digits")).accuracy
+    if any(spec.elements.get("test_data") for name, spec in app.roles.get("client1", {}).items() if name == "trainer"):
+        accuracy = history.last("accuracy")  # only the clients have complete models
+    else:
+        accuracy = LogisticRegression().evaluate(history.final, load_test_set("digits")).accuracy
     return Outcome(history, records, accuracy, end_s)
 
 

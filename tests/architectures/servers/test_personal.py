@@ -178,7 +178,7 @@ def test_the_best_round_is_that_of_the_personal_models(stopping, tmp_path):
     history = run(app, checkpoints=tmp_path, checkpoint_every=1)
     best = {name: max(history.curve(name), key=lambda point: point[1]) for name in ("accuracy", "client_accuracy")}
     assert history.best_round == best["client_accuracy"][0] != best["accuracy"][0]
-    then = run(app, resume=tmp_path / "best.ckpt", overrides=[f"rounds={history.best_round}"])
+    then = run(app, checkpoints=tmp_path, resume="best", overrides=[f"rounds={history.best_round}"])
     assert then.final == history.best
     assert then.models == run(app, overrides=[f"rounds={history.best_round}"]).models
 
