@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from rolecall.architectures.catalogue import adaptive, asynchronous, federated, groups, peers, periodic, personal, servers
+from rolecall.architectures.catalogue import (
+    adaptive,
+    asynchronous,
+    federated,
+    groups,
+    peers,
+    periodic,
+    personal,
+    servers,
+)
 from rolecall.architectures.catalogue.demo import Demo
 
 __all__ = ("CATALOGUE", "Demo")

@@ -300,7 +300,9 @@ class _Meter:
         if server is not None and server.state.round > self._served_rounds:
             self._end_served_round(server.state.round)
         # Personal models change in a round even if the server's does not.
-        is_new_round = isinstance(instance.role, PersonalCoordinator) and round_of(state) != self._rounds.get(instance.id)
+        is_new_round = isinstance(instance.role, PersonalCoordinator) and round_of(state) != self._rounds.get(
+            instance.id
+        )
         if held is None or (held.params is self.models[instance.id].params and not has_reported and not is_new_round):
             return
         self._test_before_limit()

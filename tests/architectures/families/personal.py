@@ -6,11 +6,7 @@ MATRIX = {
     "ifca": {"rounds": 6},
     "local-only": {"rounds": 12},
 }
-CHANGED = {
-    "ditto": {"lam": 0.5, "personal_epochs": 2},
-    "fedrep": {"head_epochs": 2},
-    "ifca": {"clusters": 3},
-}
+CHANGED = {"ditto": {"lam": 0.5, "personal_epochs": 2}, "fedrep": {"head_epochs": 2}, "ifca": {"clusters": 3}}
 FIXED = set()
 NEEDS = {}
 REFUSED = {

@@ -21,7 +21,7 @@ def seed_for(*key):
 
 @dataclass
 class Federation:
-    """The data of the clients, and how they are selected and trained. `decay` weights `||w||^2 / 2` in shared training."""
+    """The clients' data, selection and training. `decay` is the weight decay, except in extra epochs."""
 
     shards: list
     seed: int
@@ -58,7 +58,8 @@ class Federation:
         """Return the mean of the clients' modules, weighted by samples."""
         total = sum(len(self.shards[client][1]) for client in nets)
         states = [(net.state_dict(), len(self.shards[client][1]) / total) for client, net in nets.items()]
-        return replace([*nets.values()][0], {key: sum(s[key] * weight for s, weight in states) for key in states[0][0]})
+        values = {key: sum(state[key] * weight for state, weight in states) for key in states[0][0]}
+        return replace(nets[min(nets)], values)
 
 
 def replace(net, values):
