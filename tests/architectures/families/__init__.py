@@ -12,7 +12,7 @@ from rolecall.architectures import CATALOGUE
 
 from . import adaptive, asynchronous, federated, groups, peers, periodic, personal, servers
 
-FAMILIES = (federated, personal, servers, asynchronous, adaptive, peers, periodic, groups)
+FAMILIES = (federated, servers, asynchronous, adaptive, peers, periodic, groups, personal)
 MATRIX = {name: options for family in FAMILIES for name, options in family.MATRIX.items()}
 CHANGED = {name: options for family in FAMILIES for name, options in family.CHANGED.items()}
 FIXED = {CATALOGUE[name].module: family.FIXED for family in FAMILIES for name in family.MATRIX}
