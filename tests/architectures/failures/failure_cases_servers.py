@@ -22,6 +22,8 @@ CASES: dict[str, Case] = {
     "fedrep": Case(_PERSONAL | {"head_epochs": 1}, least_accuracy=0.85, model=rc.ElementSpec(MLP)),
     "ifca": Case(_PERSONAL | {"clusters": 2}),
     "local-only": Case(_PERSONAL, least_accuracy=0.85),
+    "moon": Case(_ALL_CLIENTS),
+    "feddyn": Case(_ALL_CLIENTS),
     "fedsgd": Case(_GRADIENTS),
     "diloco": Case({"rounds": 14, "local_steps": 3, "batch_size": 64, "lr": decay(0.05, 14), "deadline_s": 1.0}),
     "hfl": Case(_GRADIENTS | {"rounds": 14, "steps": 2}, "device2", "macro"),
