@@ -31,7 +31,6 @@ class Common(TypedDict, total=False):
     test_every: int
     deadline_s: float | None
     objective: Objective | Sequence[Objective] | None
-    transforms: Sequence[Transform | str] | str
     clients: int | None
     partition: Partition
     test: AnyTest | None
@@ -45,6 +44,7 @@ class Common(TypedDict, total=False):
 
 class Peers(Common, total=False):
     batch_size: int
+    transforms: Sequence[Transform | str] | str
     nodes: int | None
 
 
@@ -52,16 +52,14 @@ class Rounds(Common, total=False):
     quorum: int | float
     fraction: float
     coordinator: AnyRole | None
-    aggregator: AnyRole | None
     min_clients: int | float | None
     min_clients_wait_s: float
-    upload: AnyCodec | None
-    download: AnyCodec | None
 
 
 class Servers(Common, total=False):
     quorum: int | float
     batch_size: int
+    transforms: Sequence[Transform | str] | str
     coordinator: AnyRole | None
     min_clients: int | float | None
     min_clients_wait_s: float
@@ -119,6 +117,14 @@ class EASGD(Peers, total=False):
 class EBSP(Servers, total=False):
     lookahead: int
     shards: int
+
+
+class LocalOnly(Rounds, total=False):
+    epochs: int
+    batch_size: int
+    keep_optimizer: bool
+    local_steps: int | None
+    selector: AnyRole | None
 
 
 class Moshpit(Peers, total=False):
@@ -194,7 +200,11 @@ class EdgeGossip(Peers, total=False):
 
 class FedSGD(Rounds, total=False):
     batch_size: int | None
+    transforms: Sequence[Transform | str] | str
+    aggregator: AnyRole | None
     selector: AnyRole | None
+    upload: AnyCodec | None
+    download: AnyCodec | None
     rule: Rule | None
 
 
@@ -271,6 +281,14 @@ class HFL(FedSGD, total=False):
     cells: int
 
 
+class Ifca(LocalOnly, total=False):
+    clusters: int
+    transforms: Sequence[Transform | str] | str
+    aggregator: AnyRole | None
+    upload: AnyCodec | None
+    rule: Rule | None
+
+
 class FedAT(Servers, total=False):
     tiers: int
     fraction: float
@@ -282,36 +300,33 @@ class FedAT(Servers, total=False):
     optimizer: ServerOptimizer | None
 
 
-class FedNova(Rounds, total=False):
-    epochs: int
-    batch_size: int
-    keep_optimizer: bool
-    local_steps: int | None
-    selector: AnyRole | None
+class FedNova(LocalOnly, total=False):
+    transforms: Sequence[Transform | str] | str
+    aggregator: AnyRole | None
+    upload: AnyCodec | None
+    download: AnyCodec | None
     rule: Rule | None
     optimizer: ServerOptimizer | None
 
 
-class QFedAvg(Rounds, total=False):
+class QFedAvg(LocalOnly, total=False):
     q: float
-    epochs: int
-    batch_size: int
-    keep_optimizer: bool
-    local_steps: int | None
-    selector: AnyRole | None
+    transforms: Sequence[Transform | str] | str
+    aggregator: AnyRole | None
+    upload: AnyCodec | None
+    download: AnyCodec | None
     optimizer: ServerOptimizer | None
 
 
 Scaffold = FedNova
 
 
-class FedDyn(Rounds, total=False):
-    epochs: int
-    batch_size: int
-    keep_optimizer: bool
-    local_steps: int | None
-    selector: AnyRole | None
+class FedDyn(LocalOnly, total=False):
+    transforms: Sequence[Transform | str] | str
+    aggregator: AnyRole | None
     secure: AnySecure
+    upload: AnyCodec | None
+    download: AnyCodec | None
     rule: Rule | None
     alpha: float
 
@@ -323,6 +338,10 @@ class FedAvg(FedNova, total=False):
 
 class FedProx(FedAvg, total=False):
     mu: float
+
+
+class FedRep(FedAvg, total=False):
+    head_epochs: int
 
 
 class Hermes(Servers, total=False):
@@ -344,13 +363,19 @@ class DiLoCo(FedAvg, total=False):
     outer_momentum: float
 
 
-class ETree(Rounds, total=False):
+class Ditto(FedAvg, total=False):
+    lam: float
+    personal_epochs: int
+
+
+class ETree(Servers, total=False):
     organize_every: int | None
     epochs: int
-    batch_size: int
     keep_optimizer: bool
     local_steps: int | None
     steps: Sequence[int]
+    fraction: float
+    aggregator: AnyRole | None
     rule: Rule | None
     optimizer: ServerOptimizer | None
     clusters: Sequence[int]

@@ -19,7 +19,7 @@ CASES: dict[str, Case] = {
     "fednova": Case(_ALL_CLIENTS),
     "qfedavg": Case(_ALL_CLIENTS),
     "ditto": Case(_PERSONAL),
-    "fedrep": Case(_PERSONAL | {"head_epochs": 1}, least_accuracy=0.85, model=rc.ElementSpec(MLP)),
+    "fedrep": Case(_PERSONAL | {"head_epochs": 1, "lr": decay(0.8, 14)}, model=rc.ElementSpec(MLP)),
     "ifca": Case(_PERSONAL | {"clusters": 2}),
     "local-only": Case(_PERSONAL, least_accuracy=0.85),
     "moon": Case(_ALL_CLIENTS),
