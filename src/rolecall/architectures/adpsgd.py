@@ -7,6 +7,7 @@ to the averaged model. A worker that is averaging refuses other requests, which 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cached_property, partial
 from typing import Any, ClassVar, Literal, Unpack, cast
 
 import anyio
@@ -25,12 +26,11 @@ from rolecall.architectures.base.peers.exchange import PeerCaller
 from rolecall.architectures.base.peers.peer import carried
 from rolecall.architectures.base.peers.sharing import (
     Merge,
+    Sharer,
     SharingSettings,
     check_method,
-    decode_each,
     merge_transformed,
     sharing_elements,
-    start_method,
 )
 from rolecall.architectures.base.tolerance import overrides
 from rolecall.architectures.base.training.transforming import has_transforms, require_transformed
@@ -91,10 +91,10 @@ class ExchangeAggregator(PeerCaller):
 
     @rc.service
     async def start(self, params: Tensors) -> None:
+        if self.sharing_method is not None:  # first, since a node with a model answers requests
+            await self._sharer.start(params if self.state.params is None else self.state.params)
         if self.state.params is None:
             self.state.params = params
-        if self.sharing_method is not None:
-            await start_method(self, self.sharing_method, self.state, self.params)
 
     @rc.service
     async def overwrite(self, params: Tensors) -> None:
@@ -130,8 +130,8 @@ class ExchangeAggregator(PeerCaller):
         """Like `exchange`, with the messages of a sharing method."""
         async with self.changing:
             self._require_free()
-            mine, state = await self._encode()
-            if not await self._merge_encoded(rc.caller(), theirs, state):
+            mine = await self._sharer.encode(self.params, self.state.merged)
+            if not await self._merge_encoded({rc.caller(): theirs}):
                 raise rc.Refused("the model cannot be averaged")
             return mine
 
@@ -173,11 +173,11 @@ class ExchangeAggregator(PeerCaller):
     async def merge(self, other: rc.RoleId, theirs: Tensors) -> None:
         """Average the node's model with another node's, which does the same; both results are bitwise identical."""
         own = self.params
-        await self._merge(other, theirs, lambda found: Tensors.mean([own, found[other]]))
+        await self._merge({other: theirs}, lambda found: Tensors.mean([own, found[other]]))
 
-    async def _merge(self, other: rc.RoleId, theirs: Any, merge: Merge) -> None:
+    async def _merge(self, theirs: Mapping[rc.RoleId, Any], merge: Merge) -> None:
         state = self.state
-        state.params = await merge_transformed(self, self.params, {other: theirs}, merge, state.added, state.merged)
+        state.params = await merge_transformed(self, self.params, theirs, merge, state.added, state.merged)
         state.merged += 1
 
     def _require_free(self) -> None:
@@ -186,34 +186,22 @@ class ExchangeAggregator(PeerCaller):
 
     async def _average_encoded(self, asked: rc.Group[ExchangeAggregator]) -> bool:
         async with self.changing:
-            mine, state = await self._encode()
+            mine = await self._sharer.encode(self.params, self.state.merged)
         channel = ExchangeAggregator.exchange_encoded
         theirs = await self.call_peers(asked, self.state.asked, channel, mine, wait_for_transfers=True)
         async with self.changing:
-            return any([await self._merge_encoded(who, encoded, state) for who, encoded in theirs.items()])
+            return await self._merge_encoded(theirs)
 
-    async def _encode(self) -> tuple[Encoded, SharingState]:
-        """Return the node's message, and the method's next state, which counts only if the exchange succeeds."""
-        method, state = cast(Sharing, self.sharing_method), self.state
-        kept = state.sharing_state
-        if kept is None:
-            kept = await start_method(self, method, state, self.params)
-        rng = self.rng("sharing", state.merged)
-        return await merging(self, self.params, method.share, self.params, kept, state.merged, rng)
-
-    async def _merge_encoded(self, other: rc.RoleId, encoded: Encoded, state: SharingState) -> bool:
-        method, own = cast(Sharing, self.sharing_method), self.params
-
-        def merge(found: Mapping[rc.RoleId, Any]) -> Tensors:
-            nonlocal state
-            merged, state = method.merge(own, {other: found[other]}, {other: 0.5}, state)
-            return merged
-
-        decoded = await decode_each(self, method, {other: encoded}, own, self.state.asked)
+    async def _merge_encoded(self, theirs: Mapping[rc.RoleId, Encoded]) -> bool:
+        decoded = await self._sharer.decode(theirs, self.params, self.state.asked)
         if decoded:
-            await self._merge(other, decoded[other], merge)
-            self.state.sharing_state = state
+            await self._merge(decoded, partial(self._sharer.merge, self.params, [0.5]))
+            self._sharer.commit()
         return bool(decoded)
+
+    @cached_property
+    def _sharer(self) -> Sharer:
+        return Sharer(self, cast(Sharing, self.sharing_method))
 
     @property
     def params(self) -> Tensors:

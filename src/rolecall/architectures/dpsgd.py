@@ -182,9 +182,9 @@ class DPSGDNode(SharingPeer, GraphPeer):
         return await take_now(self.models, round, source)
 
     async def _apply_rule(self, rule: Rule, own: Tensors, models: Mapping[rc.RoleId, Tensors], round: int) -> Tensors:
-        if self._after_sharing is not None:  # the state of a codec advances, although the method does not merge
-            _, self.state.sharing_state = await merging(self, own, self._method.merge, own, {}, {}, self._after_sharing)
-            self._after_sharing = None
+        if self.has_sharing_method:  # the state of a codec advances, although the rule merges
+            await merging(self, own, self._sharer.merge, own, (), dict[rc.RoleId, Any]())
+            self._sharer.commit()
         if (needed := count_needed_updates(rule) - 1) > len(models):
             why = f"{type(rule).__name__} needs the models of {needed} neighbours, and it has {len(models)}"
             self._report_unmixed(round, "rule", f"{why}; choose a denser topology")
@@ -213,7 +213,7 @@ class AdaptThenCombine(DPSGDNode):
 class _PlainInbox(rc.Inbox[SharedModel]):
     """The inbox of models that are not masked, which a node must not read under secure aggregation."""
 
-    def __get__(self, obj: Any, owner: type) -> Any:
+    def __get__(self, obj: Any, owner: type[Any]) -> Any:
         if obj is not None and obj.secure is not None:
             raise _make_leak_error(obj.id, "reads the inbox `models`")
         return super().__get__(obj, owner)

@@ -8,7 +8,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, edgegossip, epidemic, gossip
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ClipNorm, Krum, Median, Scale, SignFlip, Transform, WeightedMean
+from rolecall.learn import ClipNorm, Krum, LogisticRegression, Median, Scale, SignFlip, Transform, WeightedMean
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, nodes, shares, start
 
@@ -101,6 +101,16 @@ def test_adpsgd_with_an_upload_keeps_the_mean_of_the_models_that_only_average():
 
     found = run(build(adpsgd, topology="ring", rounds=6, lr=0, upload="half", aggregator=Apart), "aggregator")
     assert found.mean() == pytest.approx(2.5) and np.ptp(found) < 1
+
+
+def test_adpsgd_resumes_with_a_sparse_upload_and_sends_less(tmp_path):
+    options = {"topology": "ring", "rounds": 4, "lr": 0.3, "clients": 4, "local_steps": 5, "seed": SEED}
+    full = rc.run_sync(adpsgd.app(LogisticRegression, "digits", **options), engine="sim")
+    app = adpsgd.app(LogisticRegression, "digits", upload="topk(0.1)", **options)
+    sparse = rc.run_sync(app, engine="sim", checkpoints=tmp_path)
+    resumed = rc.run_sync(app, engine="sim", resume=tmp_path, overrides=["rounds=8"])
+    assert sparse.sent_bytes[-1] < full.sent_bytes[-1] / 2
+    assert resumed.resumed_round == 4 and resumed.last("accuracy") > sparse.last("accuracy")
 
 
 @pytest.mark.parametrize("module", [dpsgd, gossip])

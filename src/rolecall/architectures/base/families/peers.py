@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
@@ -13,7 +12,7 @@ from msgspec import UNSET
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Architecture, Build, role_class
-from rolecall.architectures.base.building.old_settings import Common
+from rolecall.architectures.base.building.old_settings import Common as Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, Workload, may_hold_out, prepare_workload
@@ -46,15 +45,6 @@ class TrainingSettings(Configurable):
 
     epochs: int | None = with_default(options.EPOCHS, None, "passes over the data in a round, instead of `local_steps`")
     keep_optimizer: bool = with_default(options.KEEP_OPTIMIZER, True)
-
-
-def refer_to_training(
-    epochs: int | None, keep_optimizer: bool, common: Common, parameters: BuilderParameters
-) -> dict[str, rc.ElementSpec]:
-    """Return the worker's element for the options `epochs` and `keep_optimizer`."""
-    check_local_training(parameters.builder, LocalTraining(epochs, keep_optimizer), common.get("local_steps", 1))
-    options = parameters.refer(epochs=epochs, keep_optimizer=keep_optimizer)
-    return {"local_training": rc.ElementSpec(LocalTraining, options=options)}
 
 
 def _find_peer_replicas(
@@ -186,16 +176,20 @@ def peers_app(
         unused: options of `Replica` that this kind of worker does not use.
     """
     collected = parameters or BuilderParameters(name)
+    given = {key: value for key, value in common.items() if key not in unused}
+    # An option that the worker does not name may still suit `trainer=`, and `options` overrides `common`.
+    passed = [
+        key
+        for key in _OF_WORKERS
+        if key in given and (key not in constructor_options(worker) or key in (options or ()))
+    ]
+    options = {**collected.refer(**{key: given.pop(key) for key in passed}), **(options or {})}
 
     def assemble(build: Build) -> rc.App:
         build.parameters.values |= collected.values
-        return assemble_peers(build, related, elements, beside, without=unused, **options or {})
+        return assemble_peers(build, related, elements, beside, without=unused, **options)
 
-    roles = {kind: role_class(role) for kind, role in (beside or {}).items() if kind in ROLE_KINDS} | {
-        "trainer": worker
-    }
+    roles = {kind: role_class(role) for kind, role in (beside or {}).items() if kind in ROLE_KINDS}
+    roles["trainer"] = worker
     fixed = {key: UNSET for role in roles.values() for key in constructor_options(role) if key not in _OF_WORKERS}
-    architecture = dataclasses.replace(
-        PEERS.variant(name, assemble, defaults=collected.defaults, fixed=fixed), roles=roles
-    )
-    return architecture.build(model, data, {key: value for key, value in common.items() if key not in unused})
+    return PEERS.variant(name, assemble, defaults=collected.defaults, fixed=fixed, **roles).build(model, data, given)

@@ -153,7 +153,7 @@ def refer_to_graph(
     return GraphOption(rc.Topology(given, of=members), elements, changes)
 
 
-def find_isolated(app: rc.App, needed: int) -> rc.RoleId | None:
+def find_isolated(app: rc.App, needed: int) -> str | None:
     """Return a worker that has fewer than `needed` neighbours in the fixed graph of an application, if there is one."""
     whole = rc.expand(app, seed=app.seed or 0)
     target = whole.relationships["node*/worker"]["neighbours"]

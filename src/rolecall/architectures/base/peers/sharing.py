@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, partial
 from typing import Any, TypeAlias, cast
 
 import rolecall as rc
@@ -32,6 +33,52 @@ class SharingSettings(Configurable):
     upload: AnySharing = rc.option(None, "another name for `sharing`")
 
 
+class Sharer:
+    """Runs a sharing method for a role, whose state has the fields `sharing_state` and `sharing_name`."""
+
+    def __init__(self, role: Tolerant, method: Sharing) -> None:
+        self.role: Any = role
+        self.method = method
+        self.pending: SharingState | None = None  # becomes the role's state at the merge, so that a round counts whole
+
+    async def start(self, params: Tensors) -> None:
+        """Start the method's state from a model, unless the role has been resumed with the state of this method."""
+        state, name = self.role.state, _describe(self.method)
+        if state.sharing_state is None or state.sharing_name != name:
+            state.sharing_state = await merging(self.role, params, self.method.start, params)
+            state.sharing_name = name
+
+    async def encode(self, params: Tensors, step: int) -> Encoded:
+        """Return the message for a model, in the exchange number `step` (counted from 0)."""
+        state, rng = self.role.state.sharing_state, self.role.rng("sharing", step)
+        encoded, self.pending = await merging(self.role, params, self.method.share, params, state, step, rng)
+        return encoded
+
+    async def decode(self, messages: Mapping[rc.RoleId, Any], like: Tensors, round: int) -> dict[rc.RoleId, Any]:
+        """Return the decoded messages of a round (counted from 1); report the senders of malformed ones."""
+        decoded: dict[rc.RoleId, Any] = {}
+        for who, encoded in messages.items():
+            try:
+                decoded[who] = await merging(self.role, like, decode_shared, self.method, encoded, like)
+            except MalformedUpdate as error:
+                self.role.leave_out({who: InvalidUpdate(who, str(error))}, round)
+        return decoded
+
+    def merge(self, params: Tensors, weights: Sequence[float], decoded: Mapping[rc.RoleId, Any]) -> Tensors:
+        """Return the encoded model merged with decoded messages. It may run in a thread; `commit` follows it."""
+        if self.pending is None:
+            raise rc.errors.LifecycleError(f"{self.role.id} merges before it has shared. Call `encode_model` first.")
+        received = {str(who): message for who, message in decoded.items()}
+        merged, self.pending = self.method.merge(
+            params, received, dict(zip(received, weights, strict=True)), self.pending
+        )
+        return merged
+
+    def commit(self) -> None:
+        """Store the method's state after a merge in the role's."""
+        self.role.state.sharing_state, self.pending = self.pending, None
+
+
 class SharingPeer(Peer):
     """A peer that encodes, decodes and merges models by the element `sharing_method`, if it has one.
 
@@ -40,7 +87,6 @@ class SharingPeer(Peer):
 
     sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
-    _after_sharing: SharingState | None = None  # becomes the role's state at the merge, so that a round counts whole
     _has_merged = False
 
     async def setup(self) -> None:
@@ -70,17 +116,16 @@ class SharingPeer(Peer):
         """Encode a model for a round (counted from 0); return None if the full model is sent."""
         if not self.has_sharing_method:
             return None
-        state = await self._start_sharing() if self.state.sharing_state is None else self.state.sharing_state
-        rng = self.rng("sharing", round)
-        encoded, self._after_sharing = await merging(self, params, self._method.share, params, state, round, rng)
-        return encoded
+        if self.state.sharing_state is None:
+            await self._start_sharing()
+        return await self._sharer.encode(params, round)
 
     async def decode_models(
         self, messages: Mapping[rc.RoleId, object], like: Tensors, round: int
     ) -> dict[rc.RoleId, Any]:
         """Decode the field `encoded` of each message of a round; exclude the senders of malformed messages."""
         encoded = {who: getattr(message, "encoded", None) for who, message in messages.items()}
-        return await decode_each(self, self._method, encoded, like, round + 1)
+        return await self._sharer.decode(encoded, like, round + 1)
 
     async def _read_models(self, messages: Mapping[rc.RoleId, Any], like: Tensors, round: int) -> dict[rc.RoleId, Any]:
         """Return the valid models in the messages of a round, or what the sharing method decodes from them."""
@@ -93,19 +138,8 @@ class SharingPeer(Peer):
         self, params: Tensors, decoded: Mapping[rc.RoleId, Any], weights: Sequence[float]
     ) -> Tensors:
         """Merge the model given to `encode_model` with decoded messages; its own weight is 1 minus their `weights`."""
-        state = self._after_sharing
-        if state is None:
-            raise rc.errors.LifecycleError(f"{self.id} merges before it has shared. Call `encode_model` first.")
-        method, self._after_sharing = self._method, None
-
-        def merge(received: Mapping[rc.RoleId, Any]) -> Tensors:
-            weight_of = dict(zip(map(str, received), weights, strict=True))
-            named = {str(who): message for who, message in received.items()}
-            merged, self._after_sharing = method.merge(params, named, weight_of, state)
-            return merged
-
-        merged = await self._merge(params, decoded, merge)
-        self.state.sharing_state, self._after_sharing = self._after_sharing, None
+        merged = await self._merge(params, decoded, partial(self._sharer.merge, params, weights))
+        self._sharer.commit()
         return merged
 
     async def _merge(self, params: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge) -> Tensors:
@@ -117,35 +151,13 @@ class SharingPeer(Peer):
         if not self._has_merged:
             require_transformed(self, "on_server", "on_result")
 
-    @property
-    def _method(self) -> Sharing:
-        return cast(Sharing, self.sharing_method)
+    @cached_property
+    def _sharer(self) -> Sharer:
+        return Sharer(self, cast(Sharing, self.sharing_method))
 
-    async def _start_sharing(self) -> SharingState:
+    async def _start_sharing(self) -> None:
         self.check_sharing_method()  # a subclass may have replaced `setup`
-        return await start_method(self, self._method, self.state, self.params)
-
-
-async def start_method(role: rc.Role, method: Sharing, state: Any, params: Tensors) -> SharingState:
-    """Return the field `sharing_state` of a role's state; start it from `params` unless it is this method's."""
-    name = _describe(method)
-    if state.sharing_state is None or state.sharing_name != name:
-        state.sharing_state = await merging(role, params, method.start, params)
-        state.sharing_name = name
-    return cast(SharingState, state.sharing_state)
-
-
-async def decode_each(
-    role: Tolerant, method: Sharing, messages: Mapping[rc.RoleId, Any], like: Tensors, round: int
-) -> dict[rc.RoleId, Any]:
-    """Return the decoded messages of a round (counted from 1); report the senders of malformed ones."""
-    decoded: dict[rc.RoleId, Any] = {}
-    for who, encoded in messages.items():
-        try:
-            decoded[who] = await merging(role, like, decode_shared, method, encoded, like)
-        except MalformedUpdate as error:
-            role.leave_out({who: InvalidUpdate(who, str(error))}, round)
-    return decoded
+        await self._sharer.start(self.params)
 
 
 async def merge_transformed(

@@ -6,8 +6,8 @@ The neighbours of a node mask their models pairwise, with keys that are new in e
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
 
 import msgspec
 import numpy as np
@@ -111,8 +111,10 @@ def holds_plain_model(value: Any, size: int) -> bool:
         return isinstance(value, Encoded) or len(value) > 0
     if isinstance(value, msgspec.Struct):
         return any(holds_plain_model(part, size) for part in msgspec.structs.astuple(value))
-    if isinstance(value, dict | list | tuple):
-        parts = list(value.values() if isinstance(value, dict) else value)
+    if isinstance(value, dict):
+        return holds_plain_model(list(cast("dict[Any, Any]", value).values()), size)
+    if isinstance(value, list | tuple):
+        parts = cast("Sequence[Any]", value)
         return len(parts) >= size or any(holds_plain_model(part, size) for part in parts)
     return getattr(value, "ndim", 0) > 0 and "float" in str(value.dtype)
 
