@@ -8,7 +8,7 @@ number of versions by which the server's model has advanced since the client rec
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar, Unpack, get_args
+from typing import Unpack, get_args
 
 import rolecall as rc
 from rolecall import learn
@@ -18,7 +18,7 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import SERVERS
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.combining import MergingServer
-from rolecall.architectures.base.server.worker import Push, Pushed
+from rolecall.architectures.base.server.worker import Push
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import DISCOUNT_A, DISCOUNT_B, Discount
@@ -71,7 +71,7 @@ class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
 class FedAsyncServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} mixing halve_at fraction"):
     """Merges each model as it arrives, with the weight `mixing`, which is halved at each version in `halve_at`."""
 
-    receives: ClassVar[Pushed | None] = "model"
+    receives = "model"
 
     mixing: float = rc.option(0.6, "the weight of a model that is not stale, the paper's alpha", above=0, maximum=1)
     halve_at: Sequence[int] = rc.option((), "the model versions at which that weight is halved", minimum=1)

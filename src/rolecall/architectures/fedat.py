@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import ClassVar, Unpack
+from typing import Unpack
 
 import anyio
 import msgspec
@@ -23,7 +23,7 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import SERVERS
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.combining import MergingServer
-from rolecall.architectures.base.server.worker import Job, Push, Pushed
+from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.core.ids import natural_key
 from rolecall.core.options import with_default
 from rolecall.core.running_mean import RunningMean
@@ -66,7 +66,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
 
     rule: Rule | None = rc.element(optional=True)
     tiering = rc.State(TierState)
-    receives: ClassVar[Pushed | None] = "model"
+    receives = "model"
 
     tiers: int = rc.option(5, "M, the number of tiers; with fewer clients, each is a tier", minimum=1)
     fraction: float = with_default(options.FRACTION, 1.0, "the fraction of a tier's clients that train in its rounds")

@@ -7,7 +7,7 @@ buffer. It never divides by the sum of the discounts, which would undo them.
 
 from __future__ import annotations
 
-from typing import ClassVar, Unpack
+from typing import Unpack
 
 import msgspec
 import numpy as np
@@ -17,7 +17,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.clocks import Clocks
-from rolecall.architectures.base.server.worker import Push, Pushed
+from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.fedasync import DISCOUNTING_OPTIONS, FEDASYNC, DiscountingServer
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, Update
@@ -50,7 +50,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
 
     rule: Rule | None = rc.element(optional=True)
     buffer = rc.State(UpdateBuffer)
-    receives: ClassVar[Pushed | None] = "change"
+    receives = "change"
 
     buffer_size: int = rc.option(10, "K, the number of updates in one step of the server", minimum=1)
     server_lr: float = rc.option(1.0, "the learning rate of that step", above=0)
@@ -58,6 +58,9 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
 
     async def _prepare(self) -> None:
         await super()._prepare()
+        if self.buffer.senders and (self.rule is None) != bool(self.buffer.total):
+            self.logger.warning("rule= has been added or removed since the checkpoint, so its buffer is discarded.")
+            self.buffer = UpdateBuffer(optimizer=self.buffer.optimizer)
         if not self.distinct and 0 < (updates := self.rounds * len(self.trainers)) < self.buffer_size:
             text = "buffer_size=%d exceeds the run's %d updates, so its only step is a short one at the end. %s."
             self.logger.warning(text, self.buffer_size, updates, "Raise rounds, or lower buffer_size")

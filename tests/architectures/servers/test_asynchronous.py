@@ -130,8 +130,8 @@ def test_a_job_can_be_a_number_of_batches(name):
 
 
 def test_an_option_of_another_architecture_is_refused_by_name():
-    with pytest.raises(ConfigError, match=r"fedbuff.*fraction.*concurrency="):
-        BUILDERS["fedbuff"](fraction=0.5)
+    with pytest.raises(ConfigError, match=r"fedasync.*rule.*fedbuff"):
+        BUILDERS["fedasync"](rule=WeightedMean())
     with pytest.raises(TypeError, match=r"fedat.*'topology'"):
         BUILDERS["fedat"](topology="ring")
 

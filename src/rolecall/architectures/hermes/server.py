@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import ClassVar
 
 import msgspec
 
@@ -12,7 +11,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.host import derive_data_seed, merging
 from rolecall.architectures.base.server.combining import MergingServer
-from rolecall.architectures.base.server.worker import Job, Push, Pushed
+from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.architectures.hermes.allocation import AllocationState, Allocator, WorkerLoad
 from rolecall.architectures.hermes.worker import HermesJob, HermesPush
 from rolecall.core.errors import ConfigError
@@ -59,7 +58,7 @@ class HermesServer(MergingServer, takes="rounds quorum deadline_s loss_weights a
     allocator: Allocator = rc.element(default=Allocator)
     hermes = rc.State(HermesState)
     _validation: Sequence[learn.Dataset] = ()
-    receives: ClassVar[Pushed | None] = "model"
+    receives = "model"
 
     loss_weights: bool = rc.option(True, "weight the global and the pushed model by their inverse losses, or equally")
     allocation: bool = rc.option(True, "balance the workers' round times")

@@ -73,7 +73,7 @@ def connect_workers(
             raise ConfigError("shards", f"{found.__name__} is not a GradientServer", hint="Remove shards=")
         require_shardable(build.model)
         app = with_shards(app, shards)
-    roles = dict.fromkeys(("coordinator", "trainer", "shard"))
+    roles = {"coordinator": None, "trainer": None, "shard": None}
     return with_codecs(app, build["upload"], build["download"], extensions=roles)
 
 
@@ -133,9 +133,12 @@ def parameter_server_app(
         shards: the number of nodes that a `GradientServer` divides the model's tensors among.
         defaults: the builder's defaults for `common`, where they differ from 100 rounds and a learning rate of 0.1.
     """
-    given = {**(common or {}), "batch_size": batch_size, "shards": shards}
+    given = dict(common or {})
+    if misplaced := sorted(given.keys() & {"batch_size", "shards"}):
+        raise TypeError(f"{name}: {misplaced[0]} is an argument of parameter_server_app, not an entry of `common`")
     if clients is not None and given.get("clients") not in (None, clients):
         raise ConfigError("clients", f"clients={clients} contradicts {given['clients']}", hint="Give it once")
+    given |= {"batch_size": batch_size, "shards": shards} | ({} if clients is None else {"clients": clients})
     if (worker_options or {}).get("keep_optimizer"):
         require_kept_optimizer(model)
 
@@ -158,4 +161,4 @@ def parameter_server_app(
     }
     fixed = {"pushes": pushes if pushes == "gradient" else UNSET}
     architecture = GRADIENT_SERVERS.variant(name, assemble, defaults=defaults, fixed=fixed, refuses=refuses)
-    return architecture.build(model, data, given | ({} if clients is None else {"clients": clients}))
+    return architecture.build(model, data, given)

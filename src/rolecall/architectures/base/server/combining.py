@@ -10,7 +10,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.selectors import round_half_up
 from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.training.transforming import require_transformed, transform_change
+from rolecall.architectures.base.training.transforming import transform_change
 from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
@@ -72,10 +72,6 @@ class MergingServer(SamplingServer):
 
     optimizer: ServerOptimizer | None = rc.element(optional=True)
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
-
-    def set_model(self, params: Tensors) -> None:
-        require_transformed(self, "on_result")
-        super().set_model(params)
 
     async def _move_to(self, combined: Tensors, samples: int, state: OptimizerState) -> OptimizerState:
         """Make the next model from a combined one, by the transforms and the optimizer; return the latter's state."""

@@ -13,7 +13,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.combining import SamplingServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
-from rolecall.architectures.base.server.worker import Job, Push, Pushed
+from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.architectures.base.training.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.running_mean import RunningMean
@@ -66,7 +66,7 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     """
 
     stepping = rc.State(OptimizerMemory)
-    receives: ClassVar[Pushed | None] = "gradient"
+    receives = "gradient"
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
 
     lr: learn.LearningRate = options.LR
