@@ -73,11 +73,6 @@ def test_local_steps_replace_the_epochs_of_a_demo():
         assert (options["local_steps"], options["epochs"]) == (4, 1)
 
 
-def test_a_refused_option_that_a_role_has_is_set_with_a_warning(caplog):
-    def refusing(model, data, **options):
-        architecture = fedavg.app.architecture.variant("mine", refuses={"epochs": "it has its own. Remove it"})
-        return architecture.build(model, data, options)
-
-    [variant] = plan({"mine": refusing}, epochs=3)
-    assert build_application(variant, WORK, 0).roles["client1"]["trainer"].options["epochs"] == 3
-    assert "its builder refuses it: it has its own" in caplog.text
+def test_a_refused_option_does_not_reach_a_role_that_would_ignore_it():
+    with pytest.raises(ConfigError, match="does not take local_steps="):
+        packaged("ring-allreduce", overrides=["local_steps=3"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 import re
 import sys
 import typing
@@ -24,8 +23,6 @@ from rolecall.architectures import CATALOGUE
 from rolecall.architectures.base.building.architecture import Architecture, RefusedKeyword, UnknownKeyword
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, RolecallError, nearest
-
-logger = logging.getLogger(__name__)
 
 _UNBOUND: Final = re.compile(r"(?:unexpected keyword argument|multiple values for keyword argument) '([^']+)'")
 _IMPORTED: Final = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_]")
@@ -125,6 +122,8 @@ class BuiltApp:
 
     def find_level(self, key: str) -> Literal["builder", "role"] | None:
         """Return what takes an option that was offered: the builder or its parameters, a role's class, or nothing."""
+        if self.refused.get(key):  # a role may inherit such an option, and ignore it
+            return None
         if key not in self.refused or key.partition(".")[0] in self.app.parameters:
             return "builder"
         return "role" if any(key in _role_options(spec) for spec in _role_specs(self.app)) else None
@@ -144,17 +143,14 @@ class BuiltApp:
         for key, value in options.items():
             if key not in self.refused:
                 continue
-            level = self.find_level(key)
-            if level is None and self.refused[key]:
+            if self.refused[key]:
                 raise RefusedKeyword(self.contender.name, key, self.refused[key])
+            level = self.find_level(key)
             if level is None:
                 known = self.known_options()
                 hint = f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
                 problem = f"{self.contender.name} has no parameter or option {key!r}"
                 raise ConfigError(f"{key}={value}", problem, hint=hint)
-            if self.refused[key]:
-                text = "%s: %s is set in its application, although its builder refuses it: %s."
-                logger.warning(text, self.contender.name, key, self.refused[key])
             app = _set_parameter(app, key, value) if level == "builder" else _set_role_option(app, key, value)
         return app
 
