@@ -192,7 +192,7 @@ class Trainer(Learner, LocalTester):
             update = await self.fitted(params, self._complete_step(step), seed=seed)
         if self.local_steps is not None and self._samples_read is None:
             self._require_own_local_steps()
-        samples = self._samples_read or samples
+        samples = samples if self._samples_read is None else self._samples_read
         await self.report(round, samples, update.loss, began_s, update.metrics)
         return update
 
