@@ -173,9 +173,9 @@ class ExchangeAggregator(PeerCaller):
     async def merge(self, other: rc.RoleId, theirs: Tensors) -> None:
         """Average the node's model with another node's, which does the same; both results are bitwise identical."""
         own = self.params
-        await self._merge({other: theirs}, lambda found: Tensors.mean([own, found[other]]))
+        await self._merge_received({other: theirs}, lambda found: Tensors.mean([own, found[other]]))
 
-    async def _merge(self, theirs: Mapping[rc.RoleId, Any], merge: Merge) -> None:
+    async def _merge_received(self, theirs: Mapping[rc.RoleId, Any], merge: Merge) -> None:
         state = self.state
         state.params = await merge_transformed(self, self.params, theirs, merge, state.added, state.merged)
         state.merged += 1
@@ -195,7 +195,7 @@ class ExchangeAggregator(PeerCaller):
     async def _merge_encoded(self, theirs: Mapping[rc.RoleId, Encoded]) -> bool:
         decoded = await self._sharer.decode(theirs, self.params, self.state.asked)
         if decoded:
-            await self._merge(decoded, partial(self._sharer.merge, self.params, [0.5]))
+            await self._merge_received(decoded, partial(self._sharer.merge, self.params, [0.5]))
             self._sharer.commit()
         return bool(decoded)
 

@@ -180,9 +180,9 @@ def _read_matrix(weights: npt.ArrayLike, workers: int, auxiliary: int) -> list[l
     raise ConfigError("cosgd", problem, hint=hint)
 
 
-COOPERATIVE = MIXING.variant("cooperative", trainer=MixingWorker, defaults={"rounds": 200})
-"""What the instances of cooperative SGD have in common."""
-COSGD = COOPERATIVE.variant("cosgd", _assemble, settings=[_Matrix], refuses={"secure": None})
+COSGD = MIXING.variant(
+    "cosgd", _assemble, trainer=MixingWorker, settings=[_Matrix], defaults={"rounds": 200}, refuses={"secure": None}
+)
 
 
 @COSGD.builder

@@ -9,7 +9,7 @@ are symmetric, so mixing preserves the mean of all models.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Unpack
 
@@ -31,8 +31,7 @@ from rolecall.architectures.base.peers.changing_graphs import (
     refer_to_graph,
 )
 from rolecall.architectures.base.peers.exchange import take_now
-from rolecall.architectures.base.peers.graphs import GraphPeer
-from rolecall.architectures.base.peers.peer import carried
+from rolecall.architectures.base.peers.peer import GraphPeer, carried
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.peers.sharing import (
     AnySharing,
@@ -158,7 +157,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
         if self.has_sharing_method:
             return await self.merge_decoded(own, models, weights[1:])
-        return await self._merge(own, models, lambda found: _weighted_mean(own, found.values(), weights))
+        return await self._merge_received(own, models, partial(_weighted_mean, own, weights))
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         """Return the node's own weight and that of each sender, given their numbers of neighbours."""
@@ -188,13 +187,13 @@ class DPSGDNode(SharingPeer, GraphPeer):
         if (needed := count_needed_updates(rule) - 1) > len(models):
             why = f"{type(rule).__name__} needs the models of {needed} neighbours, and it has {len(models)}"
             self._report_unmixed(round, "rule", f"{why}; choose a denser topology")
-            return await self._merge(own, {}, lambda _: own)
+            return await self._merge_received(own, {}, lambda _: own)
 
         def merge(found: Mapping[rc.RoleId, Tensors]) -> Tensors:
             updates = [Update(own.replace(model), 1, None) for model in (own, *found.values())]
             return rule(updates).of_spec(own.spec, f"{self.id}: the result of its rule")
 
-        return await self._merge(own, models, merge)
+        return await self._merge_received(own, models, merge)
 
     def _report_unmixed(self, round: int, kind: str, why: object) -> None:
         self.log(round=round + 1, unmixed=True)
@@ -304,11 +303,11 @@ def _check_rule(rule: Rule | None, method: Sharing | None) -> None:
 def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
     """Return the mean of a node's model and those it received, with Metropolis-Hastings weights."""
     weights = metropolis_hastings(mine.degree, [other.degree for other in received.values()])
-    return _weighted_mean(mine.params, (other.params for other in received.values()), weights)
+    return _weighted_mean(mine.params, weights, {who: other.params for who, other in received.items()})
 
 
-def _weighted_mean(own: Tensors, others: Iterable[Tensors], weights: list[float]) -> Tensors:
-    return Tensors.mean([own, *others], weights, dtype="float32")
+def _weighted_mean(own: Tensors, weights: list[float], others: Mapping[rc.RoleId, Tensors]) -> Tensors:
+    return Tensors.mean([own, *others.values()], weights, dtype="float32")
 
 
 def stepped(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel], trained: Tensors) -> Tensors:

@@ -70,11 +70,11 @@ def _assemble(build: Build) -> rc.App:
     return app if has_personal_layers(build.model) else structs.replace(app, model=CENTER)
 
 
-EASGD = cosgd.COOPERATIVE.variant(
+EASGD = cosgd.COSGD.variant(
     "easgd",
     _assemble,
     settings=[_Elasticity],
-    fixed={"weights": UNSET},
+    fixed={"weights": UNSET, "auxiliary": UNSET},
     refuses={
         "topology": "its graph is a star around the center. Use cosgd",
         "rule": "the models move toward each other by `alpha`, and are never replaced by a combination. Use cosgd",

@@ -96,7 +96,7 @@ class ListeningNode(GossipNode, takes="rounds local_steps batch_size lr test_eve
         models = await self._read_models(received, params, self.state.round)
         if self.has_sharing_method:
             return await self.merge_decoded(params, models, [1 / (1 + len(models))] * len(models))
-        return await self._merge(params, models, lambda found: Tensors.mean([params, *found.values()]))
+        return await self._merge_received(params, models, lambda found: Tensors.mean([params, *found.values()]))
 
 
 class _Sampling(Configurable):

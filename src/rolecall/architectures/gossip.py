@@ -145,7 +145,7 @@ class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every
         if self.has_sharing_method:
             total = mine.age + sum(ages)
             return await self.merge_decoded(params, models, [age / total for age in ages])
-        return await self._merge(
+        return await self._merge_received(
             params, models, lambda found: merged(mine, [*map(AgedModel, found.values(), ages)]).params
         )
 

@@ -230,7 +230,7 @@ _REGROUPED: Final = {
     "training": "trainers testers budget",
     "rounds": "coordinators aggregators selectors trees min_clients compression",
     "server": "parameter_server",
-    "peers": "replicas exchange graphs changing_graphs overlays catching_up sharing matchmaking",
+    "peers": "replicas exchange changing_graphs overlays catching_up sharing matchmaking",
     "privacy": "secure_peers",
 }
 _RENAMED: Final = {
@@ -238,6 +238,7 @@ _RENAMED: Final = {
     "parameter_server_app": "families.servers",
     "workloads": "families.elements families.common building.architecture families.rounds",
     "peers": "peers.peer families.peers peers.replicas collectives.all_reduce",
+    "graphs": "peers.peer",
     "collectives": "collectives.all_reduce",
     "private": "privacy.rounds",
     "private_apps": "privacy.building",

@@ -15,9 +15,8 @@ from rolecall.architectures.base.families.servers import parameter_server_app
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, make_graph
 from rolecall.architectures.base.peers.exchange import PeerCaller, RoundExchange
-from rolecall.architectures.base.peers.graphs import GraphPeer
 from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
-from rolecall.architectures.base.peers.peer import Peer
+from rolecall.architectures.base.peers.peer import GraphPeer, Peer
 from rolecall.architectures.base.peers.replicas import LocalTraining, PeerState, Replica
 from rolecall.architectures.base.peers.sharing import SharingPeer, make_optional_sharing
 from rolecall.architectures.base.privacy.building import with_privacy

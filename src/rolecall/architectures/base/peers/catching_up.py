@@ -25,8 +25,6 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, NO_TENSORS, STATE
 from rolecall.learn.stopping import StoppingState
 
-__all__ = ("CommonModel", "RejoiningReplica")
-
 MAJORITY_POLL_S: Final = 0.05
 
 

@@ -138,11 +138,11 @@ class SharingPeer(Peer):
         self, params: Tensors, decoded: Mapping[rc.RoleId, Any], weights: Sequence[float]
     ) -> Tensors:
         """Merge the model given to `encode_model` with decoded messages; its own weight is 1 minus their `weights`."""
-        merged = await self._merge(params, decoded, partial(self._sharer.merge, params, weights))
+        merged = await self._merge_received(params, decoded, partial(self._sharer.merge, params, weights))
         self._sharer.commit()
         return merged
 
-    async def _merge(self, params: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge) -> Tensors:
+    async def _merge_received(self, params: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge) -> Tensors:
         self._has_merged = True
         return await merge_transformed(self, params, received, merge, self.state.round)
 

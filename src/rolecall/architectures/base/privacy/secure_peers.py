@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import rolecall as rc
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.peers.graphs import GraphPeer
+from rolecall.architectures.base.peers.peer import GraphPeer
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
