@@ -14,6 +14,7 @@ import rolecall as rc
 from rolecall.architectures import ditto, dpsgd, fedavg, fedrep, ifca, local_only
 from rolecall.core.errors import ConfigError
 from rolecall.learn import MLP, ArrayDataset, EarlyStopping, Objective, TorchModel, Transform, load
+from tests.suites import SOAK
 
 from ..references import serial_personal as serial
 from ..small import own_loop
@@ -102,6 +103,7 @@ def test_a_resumed_run_with_half_of_the_clients_equals_the_reference(name, tmp_p
     assert_equals_reference(resumed, name, selected=2)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", METHODS)
 def test_an_objective_transforms_and_test_data_give_the_reference(name):
     transforms = {} if name == "local_only" else {"transforms": [Double()]}
@@ -111,17 +113,26 @@ def test_an_objective_transforms_and_test_data_give_the_reference(name):
     assert history.last("accuracy") == pytest.approx(fmean(accuracy(net, TEST) for net in tested))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.soak
 @pytest.mark.parametrize("name", METHODS)
-def test_a_custom_training_loop_gives_the_reference(name):
-    assert_equals_reference(run(build(name, TorchModel(NET, train=own_loop))), name)
+@pytest.mark.parametrize(
+    ("options", "engine"), [({"train": own_loop}, "sim"), ({"batched": True}, "local")], ids=["own loop", "batched"]
+)
+def test_other_training_loops_give_the_reference(name, options, engine):
+    assert_equals_reference(rc.run_sync(build(name, TorchModel(NET, **options)), engine=engine, seed=SEED), name)
+
+
+@pytest.mark.soak
+@pytest.mark.integration
+def test_fedrep_gives_the_reference_in_processes():
+    assert_equals_reference(rc.run_sync(build("fedrep"), engine="processes", workers=1, seed=SEED), "fedrep")
 
 
 def test_fedrep_takes_the_personal_layers_as_its_head():
     assert_equals_reference(run(build("fedrep", TorchModel(NET, local="0.*"))), "fedrep", head="0.")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "options",
     [
@@ -172,6 +183,7 @@ def test_fedrep_refuses_a_model_of_one_layer():
         run(build("fedrep", copy.deepcopy(NET[0])))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("stopping", [None, EarlyStopping(3)])
 def test_the_best_round_is_that_of_the_personal_models(stopping, tmp_path):
     app = build("ditto", test=TEST, rounds=7, lr=1.0, early_stopping=stopping)
@@ -197,10 +209,15 @@ def test_a_comparison_measures_each_client_on_the_same_held_out_data():
     assert compared.runs[-1].points[-1].accuracy is not None
 
 
-def test_a_comparison_measures_clusters_and_personal_layers():
-    for module, model in ((ifca, NET), (fedavg, TorchModel(NET, local="2.*"))):
-        [found] = rc.compare([module], model, DATA, seeds=[SEED], **TRAINING).runs
-        assert found.points[-1].loss == pytest.approx(run(module.app(model, DATA, **TRAINING)).last("client_loss"))
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("module", "model"),
+    [(ifca, NET), (fedavg, TorchModel(NET, local="2.*")), (fedavg, lambda: TorchModel(NET, local="2.*"))],
+    ids=["clusters", "layers", "layers of a factory"],
+)
+def test_a_comparison_measures_clusters_and_personal_layers(module, model):
+    [found] = rc.compare([module], model, DATA, seeds=[SEED], **TRAINING).runs
+    assert found.points[-1].loss == pytest.approx(run(module.app(model, DATA, **TRAINING)).last("client_loss"))
 
 
 def test_a_comparison_of_personal_models_refuses_test_data():
@@ -212,7 +229,8 @@ def test_a_comparison_of_personal_models_refuses_test_data():
 @pytest.mark.parametrize("seed", range(3))
 def test_personal_models_beat_fedavg_on_two_classes_per_client(seed):
     def score(module, **own):
-        app = module.app(MLP, load("digits"), partition="shards(2)", rounds=10, test_every=10, lr=0.2, **own)
+        rounds = 10 if SOAK else 2
+        app = module.app(MLP, load("digits"), partition="shards(2)", rounds=rounds, test_every=rounds, lr=0.2, **own)
         return rc.run_sync(app, engine="sim", seed=seed).last("client_accuracy")
 
     assert min(score(ditto), score(fedrep, head_epochs=2)) > score(fedavg) + 0.05
