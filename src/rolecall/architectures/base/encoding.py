@@ -22,8 +22,6 @@ from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed,
 from rolecall.learn.codecs.vectors import plan_of
 from rolecall.learn.model import NO_TENSORS
 
-__all__ = ("EncodedModel", "EncodedResult", "decode_model", "decode_result", "encode_model", "encode_result")
-
 EXACT: Final = ("statistics", "counter", "frozen")
 """The parts of a model that no codec sees."""
 

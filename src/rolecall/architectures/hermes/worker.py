@@ -116,7 +116,8 @@ class HermesWorker(
         else:
             should_push = self._ask_gate(loss)
         self.training.local = update.params
-        self._log_round(job, timing, began_s - asked_s, loss)
+        measured = {**msgspec.structs.asdict(timing.workload), **({"gate_loss": loss} if self.gate else {})}
+        self.log(round=job.round, clock=job.clock, compute_s=timing.seconds, shard_wait_s=began_s - asked_s, **measured)
         push = HermesPush(
             values=update.params if should_push else NO_TENSORS,
             samples=update.samples,
@@ -144,11 +145,6 @@ class HermesWorker(
             self._has_warned = True
         is_open, self.hermes.gate = self.push_gate.decide(self.hermes.gate, loss)
         return is_open
-
-    def _log_round(self, job: Job, timing: RoundTiming, wait_s: float, loss: float) -> None:
-        sizes = msgspec.structs.asdict(timing.workload)
-        of_gate = {"gate_loss": loss} if self.gate else {}
-        self.log(round=job.round, clock=job.clock, **sizes, compute_s=timing.seconds, shard_wait_s=wait_s, **of_gate)
 
     # ------------------------------------------------------------------------------------------ shards
 

@@ -37,8 +37,6 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, Option, constructor_options
 from rolecall.learn import DEFAULT_BATCH_SIZE
 
-__all__ = ("parameter_server_app",)
-
 
 class Sharding(Configurable):
     """The keyword of the architectures with a `GradientServer`."""

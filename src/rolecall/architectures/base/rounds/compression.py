@@ -35,8 +35,6 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, decode_update, make_codec
 from rolecall.learn.model import NO_TENSORS
 
-__all__ = ("AnyCodec", "CompressingClient", "CompressingRelay", "CompressingServer", "make_model_codec", "with_codecs")
-
 AnyCodec: TypeAlias = Codec | str
 T = TypeVar("T")
 _Work: TypeAlias = Literal["train", "gradient", "train_controlled"]

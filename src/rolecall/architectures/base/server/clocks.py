@@ -7,8 +7,6 @@ from collections.abc import Collection, Iterator, Mapping
 
 import rolecall as rc
 
-__all__ = ("Clocks",)
-
 
 class Clocks(Mapping[rc.RoleId, int]):
     """The number of jobs that each active worker has finished. Excluded workers are not in it.

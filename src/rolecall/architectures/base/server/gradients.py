@@ -20,8 +20,6 @@ from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
 from rolecall.learn.transforms import Stage
 
-__all__ = ("GradientServer",)
-
 
 class GradientMean:
     """The weighted mean of gradients that arrive one at a time, in the memory of two.

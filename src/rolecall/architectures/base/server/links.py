@@ -13,8 +13,6 @@ from rolecall.learn.codecs import Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate, update_fault
 from rolecall.learn.model import NO_TENSORS
 
-__all__ = ("Push",)
-
 
 class PulledModel(msgspec.Struct, frozen=True, omit_defaults=True):
     """A model as it is sent to a worker: exact, or encoded."""

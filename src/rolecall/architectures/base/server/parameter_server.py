@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import ClassVar, NamedTuple, TypeVar, TypeVarTuple
+from typing import Any, ClassVar, NamedTuple, TypeVar, TypeVarTuple
 
 import anyio
 import msgspec
@@ -28,8 +28,6 @@ from rolecall.learn import OptimizerState, Update
 from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.transforms import Stage
-
-__all__ = ("ParameterServer", "blend_statistics")
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -296,22 +294,13 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self.log(round=self.state.round + 1, pushed=worker, clock=clock, version=self.version, staleness=staleness)
         self._measured.append((worker, Update(NO_TENSORS, result.samples, result.loss, result.metrics)))
         if result.values and not is_probe:
-            result = await self._transform_push(worker, result, pulled, clock)
+            start = (pulled or self.params) if self.receives == "model" else None
+            known: dict[str, Any] = {"round": self.state.round + 1, "samples": result.samples, "client": worker}
+            values = await transform_change(
+                self, "on_server", result.values, start, is_gradient=self.receives == "gradient", step=clock, **known
+            )
+            result = structs.replace(result, values=values)
         await self.on_update(worker, result, staleness)
-
-    async def _transform_push(self, worker: rc.RoleId, push: Push, pulled: Tensors | None, clock: int) -> Push:
-        values = await transform_change(
-            self,
-            "on_server",
-            push.values,
-            (pulled or self.params) if self.receives == "model" else None,
-            round=self.state.round + 1,
-            samples=push.samples,
-            client=worker,
-            is_gradient=self.receives == "gradient",
-            step=clock,
-        )
-        return structs.replace(push, values=values)
 
     def _validate(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
         try:

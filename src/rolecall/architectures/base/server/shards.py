@@ -27,8 +27,6 @@ from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
 
-__all__ = ("ParameterShard", "ShardClient", "ShardCoordinator")
-
 
 class ShardState(msgspec.Struct):
     """The optimizer's state for a shard's tensors; `params` says that the model is in the coordinator's state.
@@ -163,6 +161,20 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     shards: rc.Group[ParameterShard] = rc.many()
 
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        self._released: list[rc.RoleId] = []
+        # A shard that is lost must fail the calls, not just leave the group.
+        self._all_shards = self.shards.within(quorum=1.0, deadline_s=derive_deadline(self.deadline_s, [1]))
+        if not self._all_shards:
+            raise RelationshipError(self.id, "shards", "has no member left", hint='Give them on_failure="rerun"')
+        self._names = names = assign_keys(self.params.spec, self._all_shards.ids)
+        if len(names) > len(self.params):
+            text = "only %d of the %d shards get a tensor, since tensors are not split. Lower shards."
+            self.logger.warning(text, len(self.params), len(names))
+        parts = await merging(self, self.params, split_tensors, self.params, names)
+        await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
+
     @rc.task(resumable=True)
     async def run(self) -> None:
         self._before_round = copy_states(self, "progress", "transform_state")
@@ -204,20 +216,6 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super().finish_round()
         parts = await self._all_shards.call(ParameterShard.read)
         self.state.params = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
-
-    async def _prepare(self) -> None:
-        await super()._prepare()
-        self._released: list[rc.RoleId] = []
-        # A shard that is lost must fail the calls, not just leave the group.
-        self._all_shards = self.shards.within(quorum=1.0, deadline_s=derive_deadline(self.deadline_s, [1]))
-        if not self._all_shards:
-            raise RelationshipError(self.id, "shards", "has no member left", hint='Give them on_failure="rerun"')
-        self._names = names = assign_keys(self.params.spec, self._all_shards.ids)
-        if len(names) > len(self.params):
-            text = "only %d of the %d shards get a tensor, since tensors are not split. Lower shards."
-            self.logger.warning(text, len(self.params), len(names))
-        parts = await merging(self, self.params, split_tensors, self.params, names)
-        await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         whole = self._needs_whole_gradients()

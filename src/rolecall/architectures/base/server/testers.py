@@ -14,8 +14,6 @@ from rolecall.architectures.base.training.testers import ClientTester
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import Measured
 
-__all__ = ("BackgroundClientTester",)
-
 MOST_TESTS: Final = 3
 """How many tests may wait for a slow worker; each keeps a version of the model in memory."""
 

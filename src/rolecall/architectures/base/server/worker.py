@@ -24,7 +24,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.transforms import Stage
 
-__all__ = ("Job", "Push", "PushWorker")
+__all__ = ("Job", "Push", "PushWorker", "Pushed")
 
 Pushed: TypeAlias = Literal["gradient", "model", "change"]
 
@@ -169,7 +169,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
         return None if pulled is None else await self._accept_model(pulled)
 
     async def _transform_push(self, push: Push, job: Job, start: Tensors) -> Push:
-        if not push.values or not has_transforms(self, "on_client"):
+        """Return a push after the transforms, and with the parts of the model, which they and a codec need."""
+        if not push.values or (self.upload_codec is None and not has_transforms(self, "on_client")):
             return push
         values = await transform_change(
             self,
@@ -185,13 +186,10 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     async def _send(self, push: Push, job: Job, start: Tensors) -> Push:
         """Return the push of a job that began at `start` as it is sent to the server."""
-        if self.upload_codec is None or not push.values:
-            return push
         reference = self._choose_reference(job, start) if self.pushes == "model" else None
-        if self.pushes == "model" and reference is None:
+        if push.values and self.pushes == "model" and reference is None:
             problem = "encodes changes, and this job did not start from the server's model"
             require_model_codec(self.upload_codec, "upload", problem)
-        push = structs.replace(push, values=push.values.of_spec(start.spec, "the pushed tensors"))
         return await self._encode_push(push, job, "server", reference)
 
     def _choose_reference(self, job: Job, start: Tensors) -> Tensors | None:
