@@ -21,8 +21,6 @@ from rolecall.learn import EarlyStopping
 from rolecall.learn.metrics import as_number
 from rolecall.learn.stopping import StoppingState
 
-__all__ = ("EarlyStopper", "PeerEarlyStopper")
-
 FIRST_PAUSE_S: Final = 0.001
 LONGEST_PAUSE_S: Final = 0.25
 ANSWER_DEADLINE_S: Final = 5.0

@@ -17,8 +17,6 @@ from rolecall.core.groups import Within
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 
-__all__ = ("ClientMinimum", "LeafMinimumGuard", "MinimumGuard", "make_client_minimum")
-
 _NAMED = 5
 _WAIT_S = rc.option(0.0, "how long such a round first waits for clients to return or join", minimum=0)
 

@@ -23,11 +23,6 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
 from rolecall.learn.model import resolve_batch_size
 
-__all__ = (
-    "ClientConfigurator", "ClientSelector", "CyclicSelector", "EpochsByData", "FastestSelector", "LossSelector",
-    "Organizer", "PerClientSettings", "RandomSelector", "TrainingTimeProber",
-)  # fmt: skip
-
 
 class ClientSelector(rc.Role):
     """Base class of roles that select the clients of a round."""

@@ -13,8 +13,6 @@ from rolecall.architectures.base.host import is_lost
 from rolecall.architectures.base.rounds.selectors import round_half_up
 from rolecall.architectures.base.tolerance import Tolerant, answered, regroup
 
-__all__ = ("HeadReport", "TreeHead", "TreeKeeper", "derive_deadline")
-
 Member = TypeVar("Member")
 
 GRACE_S: Final = 60.0

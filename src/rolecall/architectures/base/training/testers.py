@@ -27,23 +27,6 @@ from rolecall.learn.data.items import AnyDataset
 from rolecall.learn.metrics import metrics_fault, numbers
 from rolecall.learn.model import computation
 
-__all__ = (
-    "Attacker",
-    "ClientTester",
-    "ClientValidator",
-    "DataReport",
-    "DataReporter",
-    "HeldOutTester",
-    "LeafTester",
-    "LeafValidator",
-    "Monitor",
-    "OnDemandValidator",
-    "Stalled",
-    "Tester",
-    "invert",
-    "limit_tests",
-)
-
 
 class PeriodicTests(RoundHooks):
     """Base class of testers that run only every few rounds."""

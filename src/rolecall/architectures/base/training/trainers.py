@@ -24,11 +24,6 @@ from rolecall.learn.metrics import numbers
 from rolecall.learn.model import computation, resolve_batch_size
 from rolecall.learn.transforms import Stage
 
-__all__ = (
-    "ContinuousTrainer", "GradientTrainer", "LayeredPlannedTrainer", "Learner", "LocalTester", "PlannedTrainer",
-    "Trainer", "TrainingReport", "Worker", "WorkerStatus",
-)  # fmt: skip
-
 
 class TrainingReport(msgspec.Struct, frozen=True):
     """One training job: its round, the number of samples, their mean loss, and its duration on the role's clock.
