@@ -194,7 +194,9 @@ class AllReduceWorker(RejoiningReplica):
     @rc.service(concurrent=True)
     async def tell_progress(self) -> StepProgress:
         """Return the worker's progress."""
-        return self._describe_progress()
+        round = self.state.round
+        has_gradient = self._gradient_round == round
+        return StepProgress(round, has_gradient, self._formation, self.aggregator.id, tolerates_losses(self))
 
     @rc.service(concurrent=True)
     async def abort_step(self) -> StepProgress:
@@ -202,17 +204,12 @@ class AllReduceWorker(RejoiningReplica):
         self._partners = ()
         if self._attempt is not None:
             self._attempt.cancel()
-        return self._describe_progress()
+        return await self.tell_progress()
 
     @rc.service(concurrent=True)
     async def tell_unreachable(self, deadline_s: float | None) -> list[str]:
         """Return the nodes of the members that the worker's aggregator cannot reach."""
         return [who.home for who in await self.aggregator.find_unreachable(deadline_s)]
-
-    def _describe_progress(self) -> StepProgress:
-        round = self.state.round
-        has_gradient = self._gradient_round == round
-        return StepProgress(round, has_gradient, self._formation, self.aggregator.id, tolerates_losses(self))
 
     @rc.service(concurrent=True)
     async def join_formation(

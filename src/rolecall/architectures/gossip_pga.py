@@ -12,6 +12,7 @@ loss that is not positive leaves H unchanged.
 from __future__ import annotations
 
 import math
+import operator
 from typing import ClassVar, Unpack
 
 import msgspec
@@ -98,7 +99,8 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
             hint = "Return the loss from the train= function, or remove adaptive"
             raise ConfigError(f"{self.id}: adaptive", "the period follows the loss, which is not measured", hint=hint)
         # One all-reduce carries the model and the loss, so that all workers in it compute the same period.
-        mine = await merging(self, params, _append_loss, params, loss)
+        weighted = np.array([loss, 1.0] if math.isfinite(loss) else [0.0, 0.0])  # a discarded step has the weight 0
+        mine = await merging(self, params, operator.or_, params, Tensors({_LOSS: weighted}))
         average = await self.average_with_group(mine, round)
         if average is None:
             return await self.catch_up(params, round)
@@ -119,11 +121,6 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
             else:
                 period = math.ceil(initial / loss * self.period)
         return GlobalAverageSchedule(round + period, period, initial)
-
-
-def _append_loss(params: Tensors, loss: float) -> Tensors:
-    """Return the model with the loss and its weight, which is 0 for the loss of a step that was discarded."""
-    return params | Tensors({_LOSS: np.array([loss, 1.0] if math.isfinite(loss) else [0.0, 0.0])})
 
 
 def _assemble(build: Build) -> rc.App:

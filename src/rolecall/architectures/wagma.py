@@ -173,22 +173,15 @@ class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test
             return trained if mean is None else await self.merge(trained, mean, round)
         if not may_change:
             return await self.aggregator.reduce(trained, round)
-        roster = await self._find_roster(round)
-        if roster is None:
+        while (roster := await self.ask_to_join(JoinRequest(round, 0, None, 1.0, "", round + 1))) == "wait":
+            pass
+        if not isinstance(roster, Roster):  # too late for the global average
             return await self.catch_up(trained, round)
+        self.finished_step = round
         nodes = [who.home for who in roster.weights]
         await self.group.regroup(nodes, round)
         among = [rc.RoleId.of(node, self.aggregator.id.name) for node in nodes]
         return await self._tolerate_failure(partial(self.aggregator.reduce, trained, round, among), round) or trained
-
-    async def _find_roster(self, round: int) -> Roster | None:
-        """Return the workers of a global average, or None if this one is too late."""
-        while (verdict := await self.ask_to_join(JoinRequest(round, 0, None, 1.0, "", round + 1))) == "wait":
-            pass
-        if not isinstance(verdict, Roster):
-            return None
-        self.finished_step = round
-        return verdict
 
     async def _tolerate_failure(self, average: Callable[[], Awaitable[T]], round: int) -> T | None:
         deadline_s = None if self.deadline_s is None else 2 * self.deadline_s  # a group's first member waits for one

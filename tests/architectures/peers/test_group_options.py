@@ -60,6 +60,7 @@ def list_changes(params, round, steps):
     return np.array([node.descend(x, range(round * steps, (round + 1) * steps)) - x for node, x in pairs])
 
 
+@pytest.mark.sample(2)
 @each(*LOCAL_STEPS)
 def test_a_client_transform_gets_the_change_of_a_whole_round(module):
     expected = start()
@@ -93,6 +94,7 @@ class PunctualRNA(rna.RNAWorker):
         return await super().contribute(params, round)
 
 
+@pytest.mark.sample(2)
 @each(allreduce, rna, dedloc, prsgd)
 def test_attacks_a_result_transform_and_an_outer_optimizer_equal_a_serial_loop(module):
     recorder, steps = Recorder([]), 2 if module is prsgd else 1
@@ -158,7 +160,7 @@ def with_momentum(seed: int = 0):
     return TorchModel(linear, momentum=0.9, seed=seed)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("keep", [False, True])
 @pytest.mark.parametrize(("module", "options"), [(wagma, {}), (selsync, {}), (prsgd, {"budget_s": 9.0})])
 def test_keep_optimizer_decides_between_rounds_and_not_between_steps(module, options, keep):
@@ -219,7 +221,7 @@ def test_an_objective_warns_where_it_sees_single_steps(caplog):
     assert "`context.received` is the model before that step" in caplog.text
 
 
-@pytest.mark.sample(2)
+@pytest.mark.soak
 @each(prsgd, allreduce)
 def test_a_resumed_run_keeps_the_state_of_the_common_step(module, tmp_path):
     options = {"transforms": [NoisyAverage()], "optimizer": FedAvgM(0.7, 0.5)}

@@ -21,8 +21,6 @@ from rolecall.architectures.base.tolerance import without_waiting
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
 
-__all__ = ("AllReduceAggregator", "PartialSum")
-
 Vector = npt.NDArray[Any]
 
 
@@ -150,17 +148,15 @@ class AllReduceAggregator(rc.Role):
 
     async def _average(self, mine: Tensors, step: int, weight: float | None) -> Tensors:
         if weight is None:
-            chunks = await self._total_in_chunks(await self._flatten(mine), step)
+            if (vector := _view_averaged(mine)) is None:
+                vector = await merging(self, mine, vector_of, mine)
+            chunks = await self._total_in_chunks(vector, step)
             return await merging(self, mine, _mean_of_chunks, mine, chunks, len(self.ring))
         check_weight(self.id, step, weight)
         total = await self.total(await merging(self, mine, _append_weight, mine, weight), step)
         if not total[-1]:
             raise CallerError(f"{self.id}: all weights of step {step} are zero. At least one must be positive.")
         return await merging(self, mine, mean_of, mine, total[:-1], float(total[-1]))
-
-    async def _flatten(self, mine: Tensors) -> Vector:
-        vector = _view_averaged(mine)
-        return await merging(self, mine, vector_of, mine) if vector is None else vector
 
     async def _total_in_chunks(self, vector: Vector, step: int) -> list[Vector]:
         """Return `total` in consecutive chunks, so that a kind that ends with several need not join them."""

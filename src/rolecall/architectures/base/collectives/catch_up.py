@@ -16,8 +16,6 @@ from rolecall.architectures.base.training.local import Minimizing
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, STATE
 
-__all__ = ("CatchUpPeer",)
-
 
 class CatchUpPeer(ElasticAllReduce, Peer):
     """A peer that calls `catch_up` when it has missed an all-reduce.

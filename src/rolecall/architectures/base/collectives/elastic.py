@@ -40,8 +40,6 @@ from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors
 
-__all__ = ("ElasticAllReduce", "GroupAverage")
-
 ATTEMPTS: Final = 3
 """How often the same group may fail at one step."""
 

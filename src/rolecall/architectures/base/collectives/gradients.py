@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, ClassVar
 
@@ -26,7 +26,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
 
-__all__ = ("SharedStepPeer", "SharedStepState")
+_Routine = Callable[[], Coroutine[Any, Any, None]]
 
 
 class SharedStepState(PeerState):
@@ -78,7 +78,7 @@ class SharedStepPeer(CatchUpPeer):
         return super()._batch_settings(data, self.state.round)
 
 
-async def run_with_background(work: Callable[[], Awaitable[None]], background: Callable[[], Awaitable[None]]) -> None:
+async def run_with_background(work: _Routine, background: _Routine) -> None:
     """Run `work`, and `background` until that has ended. An error of either is raised as it is, not in a group."""
     try:
         async with anyio.create_task_group() as tasks:

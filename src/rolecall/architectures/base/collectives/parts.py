@@ -19,8 +19,6 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, MalformedUpdate, make_codec
 from rolecall.learn.model import NO_TENSORS
 
-__all__ = ("PackedValues", "PartReducer", "TensorPart")
-
 
 class PackedValues(msgspec.Struct, frozen=True, omit_defaults=True):
     """Values as they are sent: plain, or encoded by a codec."""

@@ -29,8 +29,6 @@ from rolecall.core.channels import Unbound
 from rolecall.core.errors import CallerError
 from rolecall.core.ids import natural_key
 
-__all__ = ("JoinRequest", "Matchmaker", "Roster")
-
 T = TypeVar("T")
 POLL_S: Final = 2.0
 """The longest time for which the leader holds one request."""
