@@ -8,7 +8,7 @@ all clients to the mean model. All clients have the same weight, as in the paper
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 import msgspec
 
@@ -64,7 +64,7 @@ class DynamicCoordinator(Coordinator):
     changes = rc.State(Changes)
     _replies = 0
 
-    def _close_round(self, good: Mapping[rc.RoleId, object], failures: dict[rc.RoleId, Exception], round: int) -> None:
+    def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         super()._close_round(good, failures, round)
         self._replies = len(good)  # `merged` may get only their mean
         self.changes.clients = max(self.changes.clients, len({*self.trainers, *good, *failures}))

@@ -60,9 +60,10 @@ class Contrastive(Objective):
 
     def _find_head(self, net: nn.Module) -> nn.Module:
         name = self.head or [*net.named_parameters(remove_duplicate=False)][-1][0].rpartition(".")[0]
-        if (head := dict(net.named_modules(remove_duplicate=False)).get(name)) is None:
-            raise ConfigError("head", f"there is no layer {name!r}", hint="Give a name from named_modules()")
-        return head
+        try:
+            return net.get_submodule(name)
+        except AttributeError:
+            raise ConfigError("head", f"there is no layer {name!r}", hint="Give one of named_modules()") from None
 
     def _read_features(self, net: nn.Module) -> Tensor:
         if (features := vars(self._find_head(net)).get("_features")) is None:

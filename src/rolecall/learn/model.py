@@ -137,7 +137,7 @@ class TrainingContext(_TrainingSettings):
         """What the client's training keeps between rounds; see `ObjectiveContext`. It is empty in tests."""
         return {}
 
-    def _replace(self, **changes: Any) -> Self:  # type: ignore[override]
+    def _replace(self, **changes: Any) -> Self:
         changed = super()._replace(**changes)
         changed.state = self.state
         return changed

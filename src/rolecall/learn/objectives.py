@@ -135,7 +135,7 @@ def overrides(objective: Objective, method: str) -> bool:
 
 def list_objectives(given: object) -> list[Objective]:
     """Return None, one objective or several as a list; raise `ConfigError` for anything else."""
-    items = [] if given is None else list(given) if isinstance(given, list | tuple) else [given]
+    items: list[Any] = [] if given is None else list(given) if isinstance(given, list | tuple) else [given]
     for each in items:
         if not isinstance(each, Objective):
             found = f"the class {each.__name__}" if isinstance(each, type) else repr(each)

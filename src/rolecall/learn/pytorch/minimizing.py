@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from torch import nn
@@ -93,7 +93,7 @@ class Minimization:
         """Let each objective change the gradients of these parameters."""
         for objective in self._adjusting:
             with self._random.drawing():
-                returned = objective.adjust_gradients(_densify(parameters), self.context)  # type: ignore[func-returns-value]
+                returned = cast(Any, objective).adjust_gradients(_densify(parameters), self.context)
             if returned is not None:
                 where = f"{type(objective).__name__}.adjust_gradients"
                 raise CallerError(f"{where} returned a value, which has no effect. Change each `.grad` instead.")

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Protocol, TypeAlias
 from weakref import WeakValueDictionary, ref
 
@@ -170,11 +170,11 @@ class Steering:
     """
 
     def __init__(self, module: nn.Module, minimization: Minimization | None, control: Tensors | None) -> None:
-        known = dict(module.named_parameters())
+        known = {} if control is None else dict(module.named_parameters())
         if control is not None:
             kinds = ((name, str(known[name].dtype)[6:], tuple(known[name].shape)) for name in control if name in known)
             control.require_spec(tuple(TensorSpec(*kind) for kind in kinds), "control")
-        self._names = dict[torch.Tensor, str]((value, name) for name, value in known.items())
+        self._module = module
         self.minimization = minimization
         self._added = {name: value.to(known[name]) for name, value in (control.torch() if control else {}).items()}
         self._totals = {name: _zeros_to_sum(value) for name, value in self._added.items()}
@@ -187,6 +187,10 @@ class Steering:
         """The parameters of other modules that steps were made for, as long as they exist."""
         self.has_state = False
         """Whether an optimizer that has made a step remembers anything, such as momentum."""
+
+    @cached_property
+    def _names(self) -> dict[torch.Tensor, str]:
+        return {value: name for name, value in self._module.named_parameters()}
 
     @property
     def is_needed(self) -> bool:
@@ -241,6 +245,7 @@ class Steering:
     @contextmanager
     def of_any_optimizer(self) -> Iterator[None]:
         """Add at the steps that any optimizer of torch makes in this context: that of a user's function `train=`."""
+        _ = self._names  # read them before the function can replace a layer
         token = _STEERING.set(self)
         try:
             yield
