@@ -12,7 +12,6 @@ loss that is not positive leaves H unchanged.
 from __future__ import annotations
 
 import math
-import operator
 from typing import ClassVar, Unpack
 
 import msgspec
@@ -100,7 +99,7 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
             raise ConfigError(f"{self.id}: adaptive", "the period follows the loss, which is not measured", hint=hint)
         # One all-reduce carries the model and the loss, so that all workers in it compute the same period.
         weighted = np.array([loss, 1.0] if math.isfinite(loss) else [0.0, 0.0])  # a discarded step has the weight 0
-        mine = await merging(self, params, operator.or_, params, Tensors({_LOSS: weighted}))
+        mine = await merging(self, params, lambda: params | Tensors({_LOSS: weighted}))
         average = await self.average_with_group(mine, round)
         if average is None:
             return await self.catch_up(params, round)

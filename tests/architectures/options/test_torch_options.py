@@ -79,7 +79,7 @@ def test_each_client_has_a_head_of_its_own(module: ModuleType) -> None:
 
 @pytest.mark.parametrize("module", BY_GRADIENTS)
 def test_gradients_are_no_way_to_train_personal_layers(module: ModuleType) -> None:
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"'head\.weight' would never be trained where gradients are"):
+    with pytest.raises(rc.errors.ConfigError, match="personal layers would never be trained"):
         run(module, TorchModel(Adapted(), local="head.*"))
 
 
