@@ -210,7 +210,8 @@ def test_what_people_bring_is_learned_as_well_as_in_one_place(architecture: str,
         with pytest.raises(rc.errors.ConfigError, match="needs the built-in loop"):
             learned(architecture, name)
         return
-    assert learned(architecture, name) >= central(name) - POINTS
+    points = 3 * POINTS if architecture == "local-only" else POINTS  # each model sees only a quarter of the data
+    assert learned(architecture, name) >= central(name) - points
 
 
 def test_the_task_takes_learning() -> None:

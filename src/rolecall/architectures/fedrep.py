@@ -16,7 +16,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers, model_element
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.training.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
 from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors

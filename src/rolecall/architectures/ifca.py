@@ -16,7 +16,7 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.training.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.architectures.fedavg import FEDAVG
 from rolecall.core.tensors import Tensors

@@ -13,7 +13,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.training.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
 from rolecall.architectures.fedavg import FEDAVG
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update

@@ -117,7 +117,7 @@ def hold_out_everywhere(app: App) -> tuple[App, dict[RoleId, Dataset]]:
     app = replace_elements(app, change)
     by_node = {role.home: each for role, each in _list_hostings(app).items() if "data" in each.elements}
     found = {each.id: _element(each.elements["data"], "data", app.seed or 0) for each in by_node.values()}
-    held_out = {role: part for role, data in found.items() if len(part := getattr(data, "held_out", None) or ())}
+    held_out = {role: data.held_out for role, data in found.items() if getattr(data, "held_out", None)}
     if not held_out:
         hint = "Give each client an element `data` with at least two samples"
         raise ConfigError(app.name, "no client holds out data to compare the personal models on", hint=hint)

@@ -18,8 +18,8 @@ import numpy as np
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
 from rolecall.architectures.base import Worker
+from rolecall.architectures.base.rounds.personal import PersonalCoordinator
 from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.training.personal import PersonalCoordinator
 from rolecall.architectures.ifca import ClusterCoordinator
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
