@@ -433,7 +433,8 @@ class TorchModel:
             )
             steering.finish()
             read = samples if isinstance(steps, range) else len(data)
-            update = Update(self._entries.state(module), read, loss, measured, steering.mean() or NO_TENSORS)
+            mean = steering.mean() if mu or control is not None else NO_TENSORS
+            update = Update(self._entries.state(module), read, loss, measured, mean)
             state = pack_state(context.state, update.params) if objective else select_state(memory)
             kept = (resumed.state() if resumed else NO_TENSORS) | self._entries.personal(module) | state
             return Trained(update, kept, made)
