@@ -14,13 +14,15 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures import keywords
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
 from rolecall.architectures.base.training.testers import PeriodicTests
-from rolecall.architectures.fedavg import FEDAVG
+from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, personal
+from rolecall.learn.merging import count_needed_updates
 
 __all__ = ("ClusterCoordinator", "ClusterTrainer", "app")
 
@@ -59,6 +61,7 @@ class ClusterCoordinator(PersonalCoordinator):
     clustering = rc.State(Clusters)
 
     clusters: int = rc.option(2, "the number of models", minimum=1)
+    least_updates: int = rc.option(1, "the number of updates that the aggregation rule needs", minimum=1)
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
         state = self.clustering
@@ -69,10 +72,14 @@ class ClusterCoordinator(PersonalCoordinator):
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         state, models, round = self.clustering, list(self.clustering.models), self.state.round + 1
-        for index, model in enumerate(state.models):
-            if updates := {who: update for who, update in sent.items() if state.of[who] == index}:
+        groups = [{who: sent[who] for who in sent if state.of[who] == index} for index in range(self.clusters)]
+        least = min(self.least_updates, max(map(len, groups)))  # if no cluster has enough, the rule raises its error
+        for index, updates in enumerate(groups):
+            if len(updates) >= least:
                 mean = await self.aggregator.aggregate(updates, params)
-                models[index] = await merging(self, params, _move, mean, params, model)
+                models[index] = await merging(self, params, _move, mean, params, models[index])
+            elif updates:
+                self.logger.warning("round %d: cluster %d has too few updates for the rule; unchanged", round, index)
         state.models = models
         if isinstance(self, PeriodicTests) and self.is_test_due(round):  # clients are tested with their choice
             await self._offer(self.trainers.within(quorum=0, deadline_s=self.deadline_s), round)
@@ -95,11 +102,19 @@ def _move(model: Tensors, origin: Tensors, target: Tensors) -> Tensors:
     return model.replace(target.only("trained") + (model.only("trained") - origin.only("trained")))
 
 
+def _assemble(build: Build) -> rc.App:
+    built = assemble_variant(build)
+    least = count_needed_updates(build["rule"])
+    return built if least == 1 else rc.replace(built, "server/coordinator", least_updates=least)
+
+
 _REVEALS = "the server learns each client's cluster, which depends on its data. Use ditto or fedrep"
 IFCA = FEDAVG.variant(
     "ifca",
+    _assemble,
     coordinator=ClusterCoordinator,
     trainer=ClusterTrainer,
+    fixed={"least_updates": 1},
     refuses={
         "secure": _REVEALS,
         "privacy": _REVEALS,

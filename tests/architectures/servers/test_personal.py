@@ -13,7 +13,7 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import ditto, dpsgd, fedavg, fedrep, ifca, local_only
 from rolecall.core.errors import ConfigError
-from rolecall.learn import MLP, ArrayDataset, EarlyStopping, Objective, TorchModel, Transform, load
+from rolecall.learn import MLP, ArrayDataset, EarlyStopping, Median, Objective, TorchModel, Transform, load
 from tests.suites import SOAK
 
 from ..references import serial_personal as serial
@@ -156,6 +156,13 @@ def test_ifca_finds_the_two_kinds_of_clients():
     models = run(ifca.app(NET, data, rounds=5, batch_size=8, lr=0.5, upload="half")).models
     final = models["server/coordinator"]
     assert [models[f"client{number}/trainer"] == final for number in range(1, 6)] == [True, True, False, False, True]
+
+
+def test_a_cluster_with_too_few_updates_for_the_rule_keeps_its_model():
+    history = run(ifca.app(NET, [*DATA, DATA[0]], rounds=1, rule=Median()))
+    of_three, of_two = history.states["server/coordinator"].clustering.models
+    torch.testing.assert_close(dict(of_two.torch()), dict(NET.state_dict()), rtol=0, atol=0)
+    assert history.final == of_three != of_two
 
 
 def test_the_baseline_sends_no_model():
