@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Unpack
+from typing import Any, ClassVar, Final, Unpack
 
 import msgspec
 
@@ -112,7 +112,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     neighbours: rc.Group[DPSGDNode] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
     mixing_rule: Rule | None = rc.element(optional=True)
     models = rc.Inbox(SharedModel, key=lambda shared: shared.round)
-    transform_stages = ("on_client", "on_server", "on_result")
+    transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_server", "on_result")
     state = rc.State(DPSGDState)
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:

@@ -112,7 +112,7 @@ def holds_plain_model(value: Any, size: int) -> bool:
     if isinstance(value, msgspec.Struct):
         return any(holds_plain_model(part, size) for part in msgspec.structs.astuple(value))
     if isinstance(value, dict):
-        return holds_plain_model(list(cast("dict[Any, Any]", value).values()), size)
+        return holds_plain_model(list(cast("Mapping[Any, Any]", value).values()), size)
     if isinstance(value, list | tuple):
         parts = cast("Sequence[Any]", value)
         return len(parts) >= size or any(holds_plain_model(part, size) for part in parts)
