@@ -1,4 +1,5 @@
 """The examples with clients of different widths and with vertical learning equal plain loops."""
+
 from __future__ import annotations
 
 import importlib

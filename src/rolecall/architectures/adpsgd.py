@@ -33,7 +33,7 @@ from rolecall.architectures.base.peers.sharing import (
     sharing_elements,
 )
 from rolecall.architectures.base.tolerance import overrides
-from rolecall.architectures.base.training.transforming import has_transforms, require_transformed
+from rolecall.architectures.base.transforming import has_transforms, require_transformed
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors

@@ -22,7 +22,7 @@ import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.building.ranges import warn_of_no_effect
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.collectives.gradients import SharedStepPeer, run_with_background
 from rolecall.architectures.base.collectives.parts import PartReducer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel

@@ -46,7 +46,7 @@ from rolecall.architectures.base.peers.sharing import (
 )
 from rolecall.architectures.base.privacy.building import AnySecure
 from rolecall.architectures.base.privacy.secure_peers import NeighbourSum, check_mixing, holds_plain_model
-from rolecall.architectures.base.training.transforming import has_transforms
+from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.randomness import is_packaged

@@ -13,7 +13,7 @@ from typing import Unpack, get_args
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import keywords
-from rolecall.architectures.base.building.ranges import warn_of_no_effect
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import SERVERS
 from rolecall.architectures.base.host import merging

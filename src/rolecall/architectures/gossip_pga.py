@@ -20,7 +20,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.building.ranges import warn_of_long_period, warn_of_no_effect
+from rolecall.architectures.base.building.useless_options import warn_of_long_period, warn_of_no_effect
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import NO_COMMON_MODEL, NO_RULE

@@ -26,7 +26,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.allreduce import ButterflyAllReduce
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.building.ranges import warn_of_long_period
+from rolecall.architectures.base.building.useless_options import warn_of_long_period
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import GROUPS, NO_CODEC, NO_COMMON_MODEL, assemble_groups

@@ -122,6 +122,8 @@ NAMES: Final[dict[str, Names]] = {
         | moved("testing", "Simulation")
     ),
     # Architectures
+    "rolecall.architectures.base": moved("architectures.keywords", ServerSettings="Servers"),
+    "rolecall.architectures.base.peers": moved("architectures.keywords", Common="Peers"),
     "rolecall.architectures.allreduce": (
         moved(_BASE, "AllReduceAggregator", Part="PartialSum")
         | adapted("allreduce_app", "builders:allreduce_app", "rolecall.architectures.allreduce:app(aggregator=...)")
@@ -147,7 +149,8 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.architectures.gossip": moved("architectures.gossip", Aged="AgedModel"),
     "rolecall.architectures.peer": (
         moved(_BASE, "PeerState")
-        | moved(f"{_BASE}.families.peers", "Common neighbours peers_app")
+        | moved(f"{_BASE}.families.peers", "neighbours peers_app")
+        | moved("architectures.keywords", Common="Peers")
         | moved(f"{_BASE}.peers.replicas", "require_finite")
         | adapted("Peer", "roles:LegacyPeer", f"rolecall.{_BASE}:Peer")
         | adapted("Replica", "roles:LegacyReplica", f"rolecall.{_BASE}:Replica")
@@ -226,7 +229,6 @@ NAMES: Final[dict[str, Names]] = {
 """Names by the module that they were in, which may no longer exist."""
 
 _REGROUPED: Final = {
-    "building": "ranges",
     "training": "trainers testers budget",
     "rounds": "coordinators aggregators selectors trees min_clients compression",
     "server": "parameter_server",
@@ -235,6 +237,7 @@ _REGROUPED: Final = {
 }
 _RENAMED: Final = {
     "options": "building.parameters",
+    "ranges": "building.useless_options",
     "parameter_server_app": "families.servers",
     "workloads": "families.elements families.common building.architecture families.rounds",
     "peers": "peers.peer families.peers peers.replicas collectives.all_reduce",

@@ -1,4 +1,5 @@
 """Transforms in the rounds of FedAvg, and keywords that a builder routes to the user's roles."""
+
 from __future__ import annotations
 
 import inspect

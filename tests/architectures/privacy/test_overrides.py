@@ -1,4 +1,5 @@
 """No override of a public hook removes `secure=` or `privacy=`: the run stays protected, or it fails."""
+
 from __future__ import annotations
 
 import inspect

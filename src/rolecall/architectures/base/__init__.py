@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from rolecall.app.hardware import with_hardware
-from rolecall.architectures.base.building.old_settings import ServerSettings
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator, PartialSum
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.collectives.elastic import ElasticAllReduce, GroupAverage
@@ -179,7 +178,6 @@ __all__ = (
     "RoundHooks",
     "SecretSampling",
     "SecureTraining",
-    "ServerSettings",
     "ShardClient",
     "ShardCoordinator",
     "SharedStepPeer",

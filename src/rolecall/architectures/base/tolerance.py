@@ -14,7 +14,7 @@ import rolecall as rc
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import explain_silence, merging, record_wait
-from rolecall.architectures.base.training.transforming import has_transforms, require_transformed, transform_result
+from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_result
 from rolecall.core.channels import Unbound
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.endpoints import GroupCall
@@ -27,8 +27,6 @@ from rolecall.learn.merging import InvalidUpdate, split_updates, update_fault
 from rolecall.learn.metrics import Measured, mean_metrics, metrics_spread, odd_metrics
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import SecureSumFailed
-
-__all__ = ("RoundHooks", "Tolerant")
 
 WARNINGS = 10
 RETURN_WAIT_S: Final = 60.0

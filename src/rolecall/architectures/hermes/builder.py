@@ -11,7 +11,7 @@ import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.building.ranges import warn_of_no_effect
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyData, AnyDataset, AnyModel, validated_shard
 from rolecall.architectures.base.families.rounds import clients_test
 from rolecall.architectures.base.families.servers import SERVERS, connect_workers, make_roles

@@ -12,7 +12,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
-from rolecall.architectures.base.training.transforming import has_transforms
+from rolecall.architectures.base.transforming import has_transforms
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
 from rolecall.architectures.hermes.data import VALIDATION, DataServer, SamplePool, ShardReply, split_validation
 from rolecall.architectures.hermes.gate import GateState, PushGate

@@ -16,12 +16,7 @@ from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.replicas import PeerState, Replica
-from rolecall.architectures.base.training.transforming import (
-    Transforming,
-    TransformState,
-    has_transforms,
-    transform_change,
-)
+from rolecall.architectures.base.transforming import Transforming, TransformState, has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at

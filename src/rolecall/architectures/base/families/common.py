@@ -15,7 +15,7 @@ from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Build, role_class
 from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.ranges import warn_of_no_effect
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyRole, AnyTest, instance, show
 from rolecall.architectures.base.families.seams import Seams, with_seams
 from rolecall.architectures.base.training.testers import ClientTester, Tester, make_test_interval

@@ -12,7 +12,6 @@ from msgspec import UNSET
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Architecture, Build, role_class
-from rolecall.architectures.base.building.old_settings import Common as Common
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, Workload, may_hold_out, prepare_workload

@@ -13,7 +13,7 @@ from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import Build, role_class
 from rolecall.architectures.base.families.elements import instance, show
 from rolecall.architectures.base.training.local import Minimizing
-from rolecall.architectures.base.training.transforming import Transforming
+from rolecall.architectures.base.transforming import Transforming
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range
 from rolecall.core.options import Configurable

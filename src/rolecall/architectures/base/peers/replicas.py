@@ -14,7 +14,7 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import RoundHooks
 from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
 from rolecall.architectures.base.training.trainers import Worker
-from rolecall.architectures.base.training.transforming import require_transformed, transform_change
+from rolecall.architectures.base.transforming import require_transformed, transform_change
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.options import check_values, with_default
 from rolecall.core.tensors import Tensors

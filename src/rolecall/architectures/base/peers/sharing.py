@@ -11,7 +11,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant
-from rolecall.architectures.base.training.transforming import has_transforms, require_transformed, transform_change
+from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors

@@ -17,7 +17,7 @@ from rolecall.architectures.base.rounds.coordinators import Collected, Coordinat
 from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomSelector
 from rolecall.architectures.base.tolerance import Sent, answered, ask_optional
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
-from rolecall.architectures.base.training.transforming import keeps_state
+from rolecall.architectures.base.transforming import keeps_state
 from rolecall.core.channels import Unbound
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import ConfigError

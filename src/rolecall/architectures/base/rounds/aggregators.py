@@ -12,12 +12,11 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
-from rolecall.architectures.base.building.parameters import check_ranges
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS
 from rolecall.architectures.base.training.trainers import Learner
-from rolecall.architectures.base.training.transforming import require_transformed, transform_change, transform_result
+from rolecall.architectures.base.transforming import require_transformed, transform_change, transform_result
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import (
@@ -30,11 +29,6 @@ from rolecall.learn.merging import (
 )
 from rolecall.learn.metrics import mean_metrics
 from rolecall.learn.transforms import Stage
-
-__all__ = (
-    "CollectiveAggregator", "CumulativeAggregator", "GradientAggregator", "LayeredCollectiveAggregator",
-    "UpdateAggregator",
-)  # fmt: skip
 
 
 class MergingState(msgspec.Struct):
@@ -232,9 +226,8 @@ class CumulativeAggregator(rc.Role):
     state = rc.State(CumulativeState)
     merged = rc.Topic(Versioned)
 
-    def __init__(self, mixing: float = 0.6, staleness: str = "polynomial") -> None:
-        check_ranges(self, mixing=mixing)
-        self.mixing, self.staleness = mixing, staleness
+    mixing: float = rc.option(0.6, "the weight of an update that is not stale", above=0, maximum=1)
+    staleness: str = rc.option("polynomial", "the discount of a stale one; see `rolecall.learn.discount`")
 
     async def teardown(self) -> None:
         """Load the merged parameters into the element `model`, so that they are saved."""

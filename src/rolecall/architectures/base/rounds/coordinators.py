@@ -25,15 +25,13 @@ from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator,
 from rolecall.architectures.base.rounds.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, ask_optional, overrides
 from rolecall.architectures.base.training.trainers import GradientTrainer, Learner, Worker
-from rolecall.architectures.base.training.transforming import has_transforms
+from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Parametric, Update, WeightedMean
 from rolecall.learn.stopping import StoppingState
 from rolecall.learn.transforms import Stage
-
-__all__ = ("ClientCoordinator", "Coordinator", "FederationState", "GradientCoordinator", "RoundCoordinator")
 
 _HOOK_NEEDS: Mapping[str, Need] = {"ask": "own_calls", "merged": "all_updates", **UPDATE_HOOKS}
 

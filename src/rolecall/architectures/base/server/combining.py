@@ -10,7 +10,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.selectors import round_half_up
 from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.training.transforming import transform_change
+from rolecall.architectures.base.transforming import transform_change
 from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors

@@ -14,7 +14,7 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.combining import SamplingServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
 from rolecall.architectures.base.server.worker import Job, Push
-from rolecall.architectures.base.training.transforming import has_transforms, transform_change
+from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors

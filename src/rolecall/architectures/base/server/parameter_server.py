@@ -19,7 +19,7 @@ from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.worker import Job, Push, Pushed, PushWorker
-from rolecall.architectures.base.training.transforming import has_transforms, require_transformed, transform_change
+from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_change
 from rolecall.core.errors import CallerError, ConfigError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
 from rolecall.core.groups import Within
 from rolecall.core.options import with_default

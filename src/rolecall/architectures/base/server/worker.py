@@ -18,13 +18,11 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.links import PulledModel, Push, ServerLink
 from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
-from rolecall.architectures.base.training.transforming import has_transforms, transform_change
+from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.transforms import Stage
-
-__all__ = ("Job", "Push", "PushWorker", "Pushed")
 
 Pushed: TypeAlias = Literal["gradient", "model", "change"]
 

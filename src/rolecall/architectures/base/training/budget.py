@@ -6,8 +6,6 @@ from collections.abc import Iterator
 
 import anyio
 
-__all__ = ("steps_within",)
-
 _ROUNDING = 1e-9  # virtual time is a sum of floats: five steps of 0.2 s must fit into 1 s
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.training.transforming import Sent, Transforming, transform_result
+from rolecall.architectures.base.transforming import Sent, Transforming, transform_result
 from rolecall.core.annotations import signature_of
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
