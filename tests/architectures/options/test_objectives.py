@@ -75,12 +75,14 @@ def test_objective_and_its_state_work_in_every_architecture(name):
     builder = import_module(f"rolecall.architectures.{demo.module}")
     test = None if name in ("ditto", "fedrep", "ifca") else SITES[0]
     CALLS.clear()
-    plain, by_loss, by_gradient = (
-        run(build(builder, objective=objective, test=test, seed=1, **options)).final
-        for objective in (None, [Decay()], GradientDecay())
-    )
+
+    def learn(objective):
+        history = run(build(builder, objective=objective, test=test, seed=1, **options))
+        return history.models["client1/trainer"] if name == "local-only" else history.final
+
+    plain, by_loss, by_gradient = map(learn, (None, [Decay()], GradientDecay()))
     assert by_loss.distance(by_gradient) < 1e-6 < by_loss.distance(plain)
-    assert run(build(builder, objective=Counting(), test=test, seed=1, **options)).final == plain
+    assert learn(Counting()) == plain
     assert len(CALLS) == len(SITES)
     assert max(map(max, CALLS.values())) > 0
 
