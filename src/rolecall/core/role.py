@@ -246,11 +246,23 @@ class State(Generic[S]):
             ) from None
 
 
+class CombinedStates(msgspec.Struct):
+    """Base of the struct that has a field for each state of a role; the fields of those states can be read from it."""
+
+    def __getattr__(self, name: str) -> Any:
+        # So `history.states[role].params` still works when an option adds an extension with a state of its own.
+        for part in () if name.startswith("_") else msgspec.structs.astuple(self):
+            if name in part.__struct_fields__:
+                return getattr(part, name)
+        raise AttributeError(f"none of the states {', '.join(self.__struct_fields__)} has a field {name!r}")
+
+
 class _States(State[Any]):
     """The states of a role and its extensions as one: a struct with a field for each, by its name."""
 
     def __init__(self, parts: dict[str, State[Any]]) -> None:
-        super().__init__(msgspec.defstruct("States", [(name, part.type) for name, part in parts.items()]))
+        fields = [(name, part.type) for name, part in parts.items()]
+        super().__init__(msgspec.defstruct("States", fields, bases=(CombinedStates,)))
         self._parts = parts
 
     def read(self, role: object) -> Any:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import fedavg, fedbuff
+from rolecall.architectures import dpsgd, fedavg, fedbuff
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import ClipNorm, FedAvgM, Scale, SignFlip, Transform, Update
 from tests.architectures.references import serial
@@ -154,3 +154,14 @@ def test_a_builder_shows_its_keywords_and_defaults():
     assert (parameters["buffer_size"].default, parameters["rounds"].default) == (10, 30)
     assert parameters["server_lr"].annotation is float
     assert "buffer_size: K, the number of updates" in fedbuff.app.__doc__
+
+
+def test_the_state_of_a_role_reads_the_same_with_transforms(caplog):
+    class Own(dpsgd.DPSGDNode):
+        pass
+
+    app = dpsgd.app(MODEL, shares(3), topology="ring", rounds=2, seed=SEED, transforms=[ClipNorm(0.1, on="client")])
+    history = run(rc.replace(app, "node3/worker", Own))
+    state = history.states["node1/worker"]
+    assert (state.round, state.params) == (2, history.final)
+    assert "hold parameters" not in caplog.text

@@ -21,6 +21,7 @@ from typing import Any
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId
+from rolecall.core.role import CombinedStates
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.models import StateSummary
 
@@ -132,4 +133,4 @@ def _are_peers(run: RunState, one: RoleId, other: RoleId) -> bool:
 
 def _own_state_type(state: Any) -> Any:
     """Return the type of the part `state` of several states, since each combined class has its own type for all."""
-    return getattr(state, "__annotations__", {}).get("state", state) if state.__name__ == "States" else state
+    return state.__annotations__.get("state", state) if issubclass(state, CombinedStates) else state

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from rolecall.core.role import CombinedStates
 from rolecall.core.tensors import Tensors
 
 
@@ -132,6 +133,8 @@ def tensors_in(value: Any) -> Iterator[Tensors]:
 def _parts(state: Any) -> list[Any]:
     """Return a state and the structs in it; a role with several states has one struct with a field for each."""
     values = [getattr(state, name) for name in getattr(state, "__struct_fields__", ())]
+    if isinstance(state, CombinedStates):
+        return values
     if isinstance(getattr(state, "params", ...), Tensors | None) or any(isinstance(one, Tensors) for one in values):
         return [state]  # parameters deeper in it are copies, or messages
     return [state, *(value for value in values if isinstance(value, msgspec.Struct))]
