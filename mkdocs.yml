@@ -73,6 +73,7 @@ nav:
   - Algorithms:
       - algorithms/README.md
       - algorithms/federated.md
+      - algorithms/moon-feddyn.md
       - algorithms/personalization.md
       - algorithms/hierarchical.md
       - algorithms/asynchronous-federated.md
