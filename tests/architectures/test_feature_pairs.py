@@ -76,7 +76,8 @@ UPLOADS = {"dpsgd": f"choco({serial.KEPT}, gamma={serial.GAMMA})", "prsgd": f"po
 BUILDERS = {
     "fedavg": ("client{}/trainer", {}),
     "fedsgd": ("client{}/trainer", {}),
-    "hfl": ("device{}/trainer", {"cells": 3, "steps": serial.LOCAL_STEPS}),
+    "hfl": ("device{}/trainer", {"steps": serial.LOCAL_STEPS}),
+    "etree": ("node{}/leaf", {"steps": (serial.LOCAL_STEPS,)}),
     "fedbuff": ("client{}/trainer", {"buffer_size": BUFFER_SIZE, "devices": [1.0, 0.13, 0.71, 0.37, 0.53, 0.29]}),
     "ps": ("client{}/trainer", {}),
     "dpsgd": ("node{}/worker", {"topology": "ring", "local_steps": serial.LOCAL_STEPS}),
@@ -88,8 +89,9 @@ BUILDERS = {
 PROTECTION = ("central", "local", "secure")
 REFUSED = {
     "fedavg": ("central+rule", "secure+rule", "secure+upload", "secure+download", "secure+on_server"),
-    "fedsgd": (*PROTECTION, "personal"),
+    "fedsgd": (*PROTECTION, "optimizer", "personal"),
     "hfl": (*PROTECTION, "personal"),
+    "etree": PROTECTION,
     "fedbuff": (*PROTECTION, "rule"),
     "ps": (*PROTECTION, "rule", "optimizer", "personal"),
     "dpsgd": ("central", "local", "download", "rule", "optimizer", "on_server", "on_result", "secure+upload"),
@@ -152,10 +154,12 @@ def build(name, features):
 
 
 def run_killed_and_resumed(name, features, directory):
-    """Resume from what a run has on the disk during its last round."""
+    """Resume from what a run has on the disk during its last test."""
 
     def copy_checkpoints(record):
-        if getattr(record, "values", {}).get("round") == serial.ROUNDS and not (directory / "left").exists():
+        values = getattr(record, "values", {})
+        is_last_test = values.get("round") == serial.ROUNDS and "client_accuracy" in values
+        if is_last_test and not (directory / "left").exists():
             shutil.copytree(directory / "run", directory / "left", ignore=shutil.ignore_patterns(".*"))
 
     saving = {"engine": "sim", "checkpoint_every": 2}
@@ -196,7 +200,8 @@ def compute_reference(name, features, arrivals):
     loops = {
         "fedavg": lambda: serial.fedavg(features, start, clients, draw_noise),
         "fedsgd": lambda: serial.fedsgd(features, start, clients),
-        "hfl": lambda: serial.hfl(features, start, [clients[:2], clients[2:4], clients[4:]]),
+        "hfl": lambda: serial.tree(features, start, [clients[:3], clients[3:]], sends_gradients=True),
+        "etree": lambda: serial.tree(features, start, [clients[:3], clients[3:]], sends_gradients=False),
         "fedbuff": lambda: serial.fedbuff(features, start, clients, arrivals, BUFFER_SIZE),
         "ps": lambda: serial.fedsgd(features, start, clients, is_weighted=False),
         "dpsgd": lambda: serial.dpsgd(features, start, clients, [[i - 1, (i + 1) % count] for i in range(count)]),
@@ -216,7 +221,7 @@ def check_against_reference(name, features, directory):
     else:
         history = rc.run_sync(build(name, features), engine="sim")
     roles = list_roles(name)
-    has_own_models = "personal" in features or roles[0].startswith("node")
+    has_own_models = "personal" in features or roles[0].endswith("worker")
     found = np.array([flatten(history.models[role] if has_own_models else history.final) for role in roles])
     arrivals = list_arrivals(history, roles) if name == "fedbuff" else ()
     changing = frozenset(features) - {"secure", "resume"}

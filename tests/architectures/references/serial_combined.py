@@ -125,11 +125,11 @@ class Client(Party):
         self.head, self.remembered = params[len(model) :], params
         return self.transform("on_client", params[: len(model)] - model, round, self.node)
 
-    def gradient(self, model, step, round):
-        """Return the gradient of a batch, after the client's transform."""
-        gradient = self._differentiate(model, model, *self.batches([step]), round)
+    def gradient(self, model, step):
+        """Return the gradient of a batch, counted from 1, after the client's transform."""
+        gradient = self._differentiate(model, model, *self.batches([step - 1]), step)
         self.remembered = model
-        return self.transform("on_client", gradient, round, self.node)
+        return self.transform("on_client", gradient, step, self.node)
 
 
 def shared(features, params):
@@ -154,34 +154,38 @@ def fedavg(features, params, clients, normal):
     return params
 
 
-def gather_gradients(server, params, clients, step, round):
+def gather_gradients(server, params, clients, step):
     model = server.download(params)
-    return [server.receive(client, client.gradient(model, step, round), round) for client in clients]
+    return [server.receive(client, client.gradient(model, step), step) for client in clients]
 
 
 def fedsgd(features, params, clients, *, is_weighted=True):
     """FedSGD, which weights gradients by the sizes of their batches; unweighted, it is the synchronous server."""
     server = Party(features, "server/coordinator")
-    for step in range(ROUNDS):
-        weights = [len(*client.batches([step])) for client in clients] if is_weighted else None
-        mean = server.combine(gather_gradients(server, params, clients, step, step + 1), weights)
-        params = server.step(params, -LR * server.transform("on_result", mean, step + 1))
+    for step in range(1, ROUNDS + 1):
+        weights = [len(*client.batches([step - 1])) for client in clients] if is_weighted else None
+        mean = server.combine(gather_gradients(server, params, clients, step), weights)
+        params = server.step(params, -LR * server.transform("on_result", mean, step))
     return params
 
 
-def hfl(features, params, groups):
-    """Hierarchical FL (Abad et al. 2020). The rule and the optimizer are those of the macro cell."""
-    macro = Party(features, "macro/coordinator")
-    cells = [Party(features, f"cell{number}/cell") for number in range(1, len(groups) + 1)]
+def tree(features, params, groups, *, sends_gradients):
+    """Hierarchical FL (Abad et al. 2020), with gradients and equal weights, or else E-Tree (Yang et al. 2021)."""
+    root, heads = Party(features, "root"), [Party(features, "head") for _ in groups]
     for round in range(1, ROUNDS + 1):
         changes = []
-        for cell, devices in zip(cells, groups, strict=True):
-            model = start = macro.download(params)
-            for step in range((round - 1) * LOCAL_STEPS, round * LOCAL_STEPS):
-                mean = np.mean(gather_gradients(cell, model, devices, step, round), axis=0)
-                model = model - LR * cell.transform("on_result", mean, round)
-            changes.append(macro.receive(cell, model - start, round))
-        params = macro.step(params, macro.transform("on_result", macro.combine(changes), round))
+        for head, clients in zip(heads, groups, strict=True):
+            model = start = root.download(params)
+            for step in range((round - 1) * LOCAL_STEPS + 1, round * LOCAL_STEPS + 1):
+                if sends_gradients:
+                    model = model - LR * head.combine(gather_gradients(head, model, clients, step))
+                else:
+                    sent = head.download(model)
+                    found = [head.receive(each, each.train(sent, each.epoch(step), step), step) for each in clients]
+                    model = model + head.combine(found, [len(each.y) for each in clients])
+            changes.append(head.upload(model - start))
+        weights = None if sends_gradients else [sum(len(each.y) for each in clients) for clients in groups]
+        params = root.step(params, root.transform("on_result", np.average(changes, axis=0, weights=weights), round))
     return params
 
 
@@ -214,9 +218,9 @@ def dpsgd(features, params, nodes, neighbours):
 
 def allreduce(features, params, workers):
     group = Party(features, "group")
-    for step in range(ROUNDS):
-        mean = np.mean([worker.gradient(params, step, step + 1) for worker in workers], axis=0)
-        params = group.step(params, -LR * group.transform("on_result", mean, step + 1))
+    for step in range(1, ROUNDS + 1):
+        mean = np.mean([worker.gradient(params, step) for worker in workers], axis=0)
+        params = group.step(params, -LR * group.transform("on_result", mean, step))
     return params
 
 
