@@ -169,19 +169,25 @@ def run_killed_and_resumed(name, features, directory):
     return history
 
 
-def list_arrivals(history, roles):
-    """Return the order in which an asynchronous server got its updates, which the reference cannot predict."""
-    arrivals, began_in = [], {}
+def list_jobs(history, roles):
+    """Return the jobs of an asynchronous run in their order, which the reference cannot predict.
+
+    The update of a job that ends during the last test does not arrive.
+    """
+    jobs, last_job, following, pushes = [], {}, dict.fromkeys(roles, (1, 0)), 0
     for metric in history.metrics:
         values = metric.values
         if "trained" in values:
-            began_in[metric.role] = values["round"]
+            number, version = following[metric.role]
+            last_job[metric.role] = [roles.index(metric.role), number, values["round"], version, False]
+            jobs.append(last_job[metric.role])
         if client := values.get("pushed"):
-            version = values["version"] - values["staleness"]
-            arrivals.append((roles.index(client), values["clock"] + 1, began_in[client], version))
-    assert len(arrivals) == serial.ROUNDS * len(roles)
+            pushes += 1
+            last_job[client][3:] = values["version"] - values["staleness"], True
+            following[client] = values["clock"] + 2, pushes // BUFFER_SIZE
+    assert pushes == serial.ROUNDS * len(roles)
     assert any(metric.values.get("staleness") for metric in history.metrics)
-    return tuple(arrivals)
+    return tuple(map(tuple, jobs))
 
 
 def draw_noise(role, round, size):
@@ -193,7 +199,7 @@ def list_roles(name):
 
 
 @cache
-def compute_reference(name, features, arrivals):
+def compute_reference(name, features, jobs):
     """Return a row for each client: the model that it shares with the others, and its personal layers."""
     clients = [serial.Client(features, *own, START, SEED) for own in zip(list_roles(name), SAMPLES, strict=True)]
     start, count = serial.shared(features, START), len(clients)
@@ -202,7 +208,7 @@ def compute_reference(name, features, arrivals):
         "fedsgd": lambda: serial.fedsgd(features, start, clients),
         "hfl": lambda: serial.tree(features, start, [clients[:3], clients[3:]], sends_gradients=True),
         "etree": lambda: serial.tree(features, start, [clients[:3], clients[3:]], sends_gradients=False),
-        "fedbuff": lambda: serial.fedbuff(features, start, clients, arrivals, BUFFER_SIZE),
+        "fedbuff": lambda: serial.fedbuff(features, start, clients, jobs, BUFFER_SIZE),
         "ps": lambda: serial.fedsgd(features, start, clients, is_weighted=False),
         "dpsgd": lambda: serial.dpsgd(features, start, clients, [[i - 1, (i + 1) % count] for i in range(count)]),
         "allreduce": lambda: serial.allreduce(features, start, clients),
@@ -223,16 +229,16 @@ def check_against_reference(name, features, directory):
     roles = list_roles(name)
     has_own_models = "personal" in features or roles[0].endswith("worker")
     found = np.array([flatten(history.models[role] if has_own_models else history.final) for role in roles])
-    arrivals = list_arrivals(history, roles) if name == "fedbuff" else ()
+    jobs = list_jobs(history, roles) if name == "fedbuff" else ()
     changing = frozenset(features) - {"secure", "resume"}
-    expected = compute_reference(name, changing, arrivals)
+    expected = compute_reference(name, changing, jobs)
     error = np.abs(found - expected).max()
     if "secure" in features:
         assert 1e-12 < error < 1e-7  # its rounding to `step` shows that the secure sum has run
     else:
         assert error < 1e-12
     for feature in changing:
-        assert np.abs(compute_reference(name, changing - {feature}, arrivals) - expected).max() > 1e-4, feature
+        assert np.abs(compute_reference(name, changing - {feature}, jobs) - expected).max() > 1e-4, feature
 
 
 @pytest.mark.sample(11)

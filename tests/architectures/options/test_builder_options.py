@@ -1,11 +1,12 @@
-"""Every option of every builder takes effect or is refused by name: with each packaged role, and through `--set`."""
+"""Every keyword that a builder declares takes effect or is refused by name: with each packaged role, and by `--set`."""
 
 from __future__ import annotations
 
 import inspect
+import json
 import logging
 import math
-import os
+import re
 import typing
 from importlib import import_module
 from logging.handlers import BufferingHandler
@@ -21,25 +22,30 @@ import rolecall as rc
 from rolecall import wire
 from rolecall.architectures import CATALOGUE, allreduce, base, etree, fedavg, fednova, fedprox, fedsgd, gossip, hfl
 from rolecall.architectures.adpsgd import ExchangeAggregator
+from rolecall.architectures.base.building.architecture import COMMON_WORDS, ROLE_KINDS
 from rolecall.architectures.dpsgd import AdaptThenCombine
 from rolecall.architectures.scaffold import ControlledTrainer
+from rolecall.core.options import type_of
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import (
     ArrayDataset,
+    ClipNorm,
     EarlyStopping,
     FedAdam,
     FixedPlan,
     LogisticRegression,
     Median,
+    Objective,
     TorchModel,
     shard,
 )
-from tests.architectures import families
+from tests.architectures import families, generated
+from tests.suites import SOAK
 
-SOAK = "ROLECALL_SOAK" in os.environ
 BUILDERS = {demo.module: import_module(f"rolecall.architectures.{demo.module}").app for demo in CATALOGUE.values()}
-PEERS = [name for name, build in BUILDERS.items() if "node[1-10]" in build(LogisticRegression, "digits").nodes]
-PEERS.remove("etree")
+DECLARED = {name: builder.architecture for name, builder in BUILDERS.items() if hasattr(builder, "architecture")}  # XXX
+BUILDERS = {name: BUILDERS[name] for name in DECLARED}  # XXX
+PEERS = [name for name, architecture in DECLARED.items() if generated.name_family(architecture) == "Peers"]
 
 
 def samples(count, seed):
@@ -56,94 +62,120 @@ class Tells(rc.Extension):
         self.log(told=1)
 
 
-def options_of(name):
-    """Return the options of a builder, from its signature."""
-    found = []
-    for key, parameter in list(inspect.signature(BUILDERS[name]).parameters.items())[2:]:
-        if parameter.kind is not parameter.VAR_KEYWORD:
-            found.append(key)
-        elif unpacked := typing.get_args(typing.get_type_hints(BUILDERS[name])[key]):
-            found += typing.get_type_hints(unpacked[0])
-        else:
-            found += options_of("fedavg")
-    return [option for option in dict.fromkeys(found) if not option.startswith("min_clients")]  # they need a loss
+class Leaves(rc.Extension, base.Worker):
+    async def report(self, *args, **kwargs):
+        await super().report(*args, **kwargs)
+        if self.id.home.endswith("4"):
+            self.leave()
+
+
+class SmallOutputs(Objective):
+    def penalty(self, net, inputs, outputs, context):
+        return outputs.square().mean()
 
 
 CHANGED = {
-    "adapt_first": True,
     "batch_size": 5,
-    "bipartite": True,
-    "cells": 3,
     "clients": 5,
-    "clusters": (3,),
+    "codec": "half",
     "deadline_s": 1e-6,
     "devices": [1, 0.2],
     "download": "bf16",
     "early_stopping": EarlyStopping(1, min_delta=1.0),
-    "epochs": 2,
-    "fanout": 3,
-    "fraction": 0.5,
-    "keep_optimizer": True,
-    "kind": "tree",
     "local_steps": 2,
-    "lr": 0.03,
+    "min_clients": 4,
+    "min_clients_wait_s": 5.0,
     "mu": 0.9,
     "network": "lte",
     "nodes": 5,
+    "objective": SmallOutputs(),
     "optimizer": FedAdam(),
-    "organize_every": 1,
     "partition": "dirichlet(1.0)",
-    "period_s": 2.0,
     "privacy": "central(0, clip=0.01, noise_seed=1)",
     "quorum": 1.0,
-    "relocate": True,
     "rounds": 2,
     "rule": Median(),
     "secure": "secagg",
     "seed": 2,
     "server_network": "dsl",
-    "size": 2,
-    "steps": 3,
-    "tau": 2,
+    "sharing": "topk(0.5)",
     "test": samples(20, 2),
     "test_every": 2,
     "topology": "line",
-    "tries": 0,
+    "transforms": [ClipNorm(0.001, on="client")],
     "upload": "topk(0.5)",
 }
-"""A value for each option, other than its default. A builder's new option needs one."""
+"""Values of the shared keywords for which `change_value` can derive none, or none that suits a short run."""
 
-ROLE_OPTIONS = ("trainer", "aggregator", "selector")
-FIXED = {"adapt_first", "bipartite", "cells", "clients", "clusters", "devices", "kind", "network", "nodes", "relocate"}
-"""Options that decide which nodes and roles there are."""
+FIXED = {"clients", "devices", "early_stopping", "network", "nodes", "objective", "optimizer", "rule", "seed"}
+FIXED |= {"server_network", "test", "transforms"}
+"""Shared keywords that are no parameters, because they are objects or decide which nodes there are."""
 ONCE_GIVEN = {"download": "none", "privacy": "none", "secure": "none", "test_every": 3, "upload": "none"}
-"""Options that are parameters only if the builder was given them."""
-NO_PARAMETERS = {*FIXED, "early_stopping", "optimizer", "rule", "seed", "server_network", "test"}
+ONCE_GIVEN |= {"min_clients": 1}
+"""Keywords that are parameters only if the builder was given them, and a value for that."""
+FAILING = ("deadline_s", "min_clients", "min_clients_wait_s", "quorum")
+"""Keywords whose effect is on a run with a fault, which may then fail."""
+
+
+def list_options(name):
+    return [option for option in DECLARED[name].keywords if option not in ROLE_KINDS]
+
+
+def choose_setting(name, option):
+    """Return the keywords of a small run in which `option` can make a difference."""
+    given = {"nodes" if option == "nodes" else "clients": 4, "rounds": 3, "test": TEST, "seed": 1}
+    given |= {"rounds": 4, "test_every": 1} if name in PEERS else {}
+    if option in ONCE_GIVEN and option in DECLARED[name].keywords:
+        given.setdefault(option, ONCE_GIVEN[option])
+    given |= {"min_clients_wait_s": {"min_clients": 4}, "mu": {"batch_size": 4}}.get(option, {})
+    given |= families.NEEDS.get((name, "all"), {}) | families.NEEDS.get((name, option), {})
+    return {key: value for key, value in given.items() if value is not ...}
 
 
 def build(name, option=None, **options):
     """Return a small application in which `option` can make a difference."""
-    given = {
-        "nodes" if option == "nodes" else "clients": 4,
-        "rounds": 4 if name in PEERS else 3,
-        "test": TEST,
-        "seed": 1,
-    }
-    given |= {"test_every": 1} if name in PEERS else {}
-    given |= {"organize_every": 2} if option == "relocate" else {}
-    given |= {option: ONCE_GIVEN[option]} if option in ONCE_GIVEN and option not in given else {}
-    given |= families.NEEDS.get((name, "all"), {})
-    given |= families.NEEDS.get((name, option), {})
-    data = DATA
+    given, data = choose_setting(name, option) | options, DATA
     if option == "quorum":
-        data = [shard(DATA, "iid", index, 4) for index in range(4)]
+        data = [shard(DATA, "iid", index, given["clients"]) for index in range(given["clients"])]
         data[0] = ArrayDataset(data[0].x * np.nan, data[0].y)
-    if option == "mu":
-        given["batch_size"] = 4  # the first step is at the global model
-    app = BUILDERS[name](MODEL, data, **(given | options))
+    if option in ("min_clients", "min_clients_wait_s"):
+        trainer = given.get("trainer", DECLARED[name].roles["trainer"])
+        trainer = trainer if isinstance(trainer, rc.RoleSpec) else rc.RoleSpec(trainer)
+        given["trainer"] = structs.replace(trainer, extensions=[*trainer.extensions, Leaves])
+    app = BUILDERS[name](MODEL, data, **given)
     if option == "deadline_s":
         app = structs.replace(app, nodes=dict.fromkeys(app.nodes, rc.NodeSpec(device="edge", network="wifi")))
     return app
+
+
+def read_value(name, option):
+    return choose_setting(name, option).get(option, DECLARED[name].keywords[option].default)
+
+
+def list_types(name, option):
+    annotation = type_of(option, DECLARED[name].keywords[option])
+    return typing.get_args(annotation) or (annotation,)
+
+
+def change_value(name, option):
+    """Return another value for a keyword: from the tables, or else from its declaration."""
+    if option in (listed := CHANGED | families.CHANGED.get(name, {})):
+        return listed[option]
+    declared, value = DECLARED[name].keywords[option], read_value(name, option)
+    if isinstance(value, bool):
+        return not value
+    if declared.choices:
+        return next(choice for choice in reversed(declared.choices) if choice != value)
+    if int in list_types(name, option) and declared.minimum is not None:
+        least = int(declared.minimum)
+        return least + 1 if value == least or (value is None and least) else least
+    assert isinstance(value, int | float) and value, f"add a value of {option} to CHANGED in the family of {name}"
+    return value + 1 if isinstance(value, int) else value / 2
+
+
+def format_override(option, value):
+    text = f"{value:.9f}" if isinstance(value, float) else value if isinstance(value, str) else json.dumps(value)
+    return f"{option}={re.sub('^(nan|inf)$', lambda found: f'.{found[0]}', text)}"
 
 
 def observe(app, overrides=()):
@@ -151,13 +183,27 @@ def observe(app, overrides=()):
     try:
         history = rc.run_sync(app, engine="sim", overrides=overrides)
     except ApplicationFailed as failure:
-        return f"failed: {failure}"
+        return f"failed: {failure}, at {failure.history.duration_s}"
     logged = [(metric.role, metric.time_s, repr(metric.values)) for metric in history.metrics]
     return history.digest, logged, sorted(history.states)
 
 
-def changed_value(name, option):
-    return (CHANGED | families.CHANGED.get(name, {}))[option]
+def build_or_complain(name, option, /, **options):
+    """Return an application, or the error or the warning that says that a keyword would have no effect."""
+    logger, log = logging.getLogger("rolecall"), BufferingHandler(100)
+    logger.addHandler(log)
+    try:
+        app = build(name, option, **options)
+    except ConfigError as error:
+        return str(error)
+    finally:
+        logger.removeHandler(log)
+    return next((text for record in log.buffer if "has no effect" in (text := record.getMessage())), app)
+
+
+def assert_no_parameter(app, option):
+    with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
+        rc.expand(app, [f"{option}=1"])
 
 
 def check_option(name, option, seen, **roles):
@@ -165,74 +211,117 @@ def check_option(name, option, seen, **roles):
 
     `seen` keeps the runs without the option, which most options share.
     """
-    value = changed_value(name, option)
-    plain = build(name, option, **roles)
-    logger, log = logging.getLogger("rolecall.architectures"), BufferingHandler(100)
-    logger.addHandler(log)
-    try:
-        app = build(name, option, **roles, **{option: value})
-        complaint = next((text for record in log.buffer if "has no effect" in (text := record.getMessage())), None)
-    except ConfigError as error:
-        complaint = str(error)
-    finally:
-        logger.removeHandler(log)
-    if complaint is not None:
-        assert option in complaint
-        with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
-            rc.expand(plain, [f"{option}=1"])
-        return complaint
-    is_special = option in ("deadline_s", "mu", "nodes", "quorum", "relocate", *ONCE_GIVEN)
-    is_special |= (name, option) in families.NEEDS
-    setting = option if is_special else None
+    value, plain = change_value(name, option), build(name, option, **roles)
+    app = build_or_complain(name, option, **roles, **{option: value})
+    if isinstance(app, str):
+        assert option in app
+        assert_no_parameter(plain, option)
+        return app
+    setting = repr(choose_setting(name, option)), option in FAILING and option
     if setting not in seen:
         seen[setting] = observe(plain)
     before, after = seen[setting], observe(app)
     assert before != after, f"{option} has no effect"
-    if option not in ("quorum", "deadline_s"):
-        assert not isinstance(before, str) and not isinstance(after, str), (before, after)
-    if option in (*NO_PARAMETERS, *families.FIXED[name]) or (name == "etree" and option in ("steps", "organize_every")):
-        with pytest.raises(ConfigError, match=f"no parameter '{option}'"):
-            rc.expand(plain, [f"{option}=1"])
+    if option not in FAILING:
+        assert not isinstance(before, str), before
+        assert not isinstance(after, str), after
+    if option in {*FIXED, *families.FIXED.get(name, ())}:
+        assert_no_parameter(plain, option)
+    elif option in plain.parameters:
+        assert observe(plain, [format_override(option, value)]) == after
     else:
-        text = f"{value:.7f}" if isinstance(value, float) else value
-        assert observe(plain, [f"{option}={text}"]) == after
+        assert option in DECLARED[name].on_request or read_value(name, option) is None, f"{option} is no parameter"
+        assert_no_parameter(plain, option)
+        assert observe(app, [format_override(option, read_value(name, option))]) == before
     return None
+
+
+def list_refused(name, options, **roles):
+    """Check each option, and return those that are refused."""
+    seen, refused, failures = {}, [], []
+    for option in options:
+        try:
+            refused += [option] if check_option(name, option, seen, **roles) else []
+        except (Exception, pytest.fail.Exception) as error:
+            error.add_note(f"with {option}= of {name}")
+            failures.append(error)
+    if failures:
+        raise BaseExceptionGroup(f"options of {name}", failures)
+    return refused
 
 
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_has_a_case(name):
-    assert set(options_of(name)) <= {*CHANGED, *ROLE_OPTIONS, *families.CHANGED.get(name, ())}
+    architecture = DECLARED[name]
+    assert {*[*inspect.signature(BUILDERS[name]).parameters][2:]} == {*architecture.keywords, *architecture.refusals}
+    for option in list_options(name):
+        assert repr(change_value(name, option)) != repr(read_value(name, option)) or option == "test"
+    assert {*families.CHANGED.get(name, ()), *families.FIXED.get(name, ())} <= architecture.keywords.keys()
 
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_takes_effect(name):
-    options = [option for option in options_of(name) if option not in ROLE_OPTIONS]
+    options = list_options(name)
     if not SOAK and name not in ("fedavg", "dpsgd"):  # a sample of its options, and another for each builder
-        options = options[[*BUILDERS].index(name) % 13 :: 13]
-    if "server_network" in options and len(rc.expand(build(name)).nodes) == 4:  # peers have no server
-        options.remove("server_network")
-    seen = {}
-    refused = {option for option in options if check_option(name, option, seen)}
-    assert refused == set(options) & set(families.REFUSED.get(name, ["local_steps"] if name == "allreduce" else []))
+        options = options[[*BUILDERS].index(name) % 17 :: 17]
+    has_server = len(rc.expand(build(name)).nodes) > 4
+    refused = {*families.REFUSED.get(name, ()), *(() if has_server else ["server_network"])}
+    assert set(list_refused(name, options)) == refused & set(options)
 
 
-@pytest.mark.sample(4)
-@pytest.mark.parametrize("kind", ROLE_OPTIONS)
+@pytest.mark.parametrize("name", BUILDERS)
+def test_a_common_word_is_taken_or_refused_with_its_own_reason(name):
+    architecture, plain = DECLARED[name], build(name)
+    assert {*COMMON_WORDS, "objective", "transforms"} <= {*architecture.keywords, *architecture.refusals}
+    for word, reason in architecture.refusals.items():
+        assert word not in architecture.keywords
+        if word in ROLE_KINDS:
+            continue
+        problem, _, advice = reason.partition(". ")
+        assert not problem.startswith("no role") and advice, f"{word}: {reason}"
+        value = {**CHANGED, "fraction": 0.5, "keep_optimizer": None}.get(word, 2)
+        with pytest.raises(ConfigError, match=f"{name} does not take {word}=: {re.escape(problem)}"):
+            # The value that the roles have anyway is accepted.
+            build(name, **{word: not getattr(architecture.roles["trainer"], word, False) if value is None else value})
+        assert word not in plain.parameters
+
+
+@pytest.mark.parametrize("name", ["fednova", "scaffold", "qfedavg"])
+def test_a_server_that_reads_more_than_updates_refuses_protection(name):
+    assert {"privacy", "secure"} <= DECLARED[name].refusals.keys()
+
+
+@pytest.mark.parametrize("name", BUILDERS)
+def test_a_misspelt_keyword_gets_a_suggestion(name):
+    for option in (option for option in DECLARED[name].keywords if len(option) > 3):
+        misspelt = option + option[-1]
+        with pytest.raises(TypeError, match=f"unexpected keyword argument '{misspelt}'. Did you mean .*'{option}'"):
+            build(name, **{misspelt: 1})
+
+
+@pytest.mark.sample(6)
+@pytest.mark.parametrize("kind", ROLE_KINDS)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_role_is_used_or_refused(name, kind):
-    names = {
-        "trainer": ("trainer", "worker", "leaf"),
-        "aggregator": ("aggregator", "cluster1"),
-        "selector": ("selector",),
-    }
-    specs = [spec for roles in build(name).roles.values() for role, spec in roles.items() if role in names[kind]]
-    if not specs:
-        with pytest.raises(ConfigError, match=f"{kind}: .* has no such role"):
+    architecture = DECLARED[name]
+    if kind in architecture.refusals:
+        reason = "does not take" if kind in architecture.refuses else "has no such role"
+        with pytest.raises(ConfigError, match=f"{kind}: .* {reason}"):
             build(name, **{kind: base.RandomSelector})
         return
-    app = build(name, rounds=1, **{kind: rc.RoleSpec(specs[0].class_, extensions=[Tells])})
+    app = build(name, rounds=1, **{kind: rc.RoleSpec(architecture.roles[kind], extensions=[Tells])})
     assert rc.run_sync(app, engine="sim").last("told") == 1
+
+
+@pytest.mark.integration
+def test_the_typed_keywords_are_current():
+    assert generated.KEYWORDS.read_text() == generated.render_keywords(), "run python -m tests.architectures.generated"
+
+
+def test_the_manuals_table_of_keywords_is_current():
+    advice = "run python -m tests.architectures.generated --manual"
+    assert generated.MANUAL.read_text() == generated.render_manual(), advice
 
 
 # ------------------------------------------------------------------------------------------------------ packaged roles
@@ -286,10 +375,17 @@ def classes_of(roles):
 )
 def test_options_take_effect_with_packaged_roles(name, roles, options, refused):
     if SOAK:
-        options = [*options, *(each for each in options_of(name) if each not in (*options, *ROLE_OPTIONS))]
-    seen = {}
-    found = [option for option in options if check_option(name, option, seen, **roles)]
+        chosen_by_role = ["adapt_first"]  # see `test_adapt_first_is_the_worker_adapt_then_combine`
+        options = [*options, *(each for each in list_options(name) if each not in (*options, *chosen_by_role))]
+    found = list_refused(name, options, **roles)
     assert set(refused) <= set(found) if SOAK else found == refused
+
+
+def test_adapt_first_is_the_worker_adapt_then_combine():
+    expected = observe(build("dpsgd", adapt_first=True))
+    assert observe(build("dpsgd", adapt_first=True, trainer=AdaptThenCombine)) == expected
+    with pytest.raises(ConfigError, match="trainer= overrides adapt_first=True"):
+        build("dpsgd", adapt_first=True, trainer=DECLARED["dpsgd"].roles["trainer"])
 
 
 def test_every_packaged_role_has_a_case():
@@ -381,19 +477,35 @@ INVALID = {
     "test_every": [0],
     "tries": [-1],
 }
+"""Values that are invalid in every builder, whatever it declares."""
 
 
-@pytest.mark.sample(2)
+def list_invalid_values(name, option):
+    """Return the values just outside the declared range of a keyword, and those of `INVALID`."""
+    declared, number = DECLARED[name].keywords[option], float if float in list_types(name, option) else int
+    step = 0.125 if number is float else 1
+    bounds = (declared.minimum, -step), (declared.above, 0), (declared.maximum, step), (declared.below, 0)
+    values = [number(bound + offset) for bound, offset in bounds if bound not in (None, math.inf)]
+    values += [math.nan] if values and number is float else []
+    return [*values, *(["nonsense"] if declared.choices else []), *INVALID.get(option, ())]
+
+
 @pytest.mark.parametrize("name", BUILDERS)
-def test_invalid_values_are_refused_before_anything_is_trained(name):
-    app, records = build(name), []
-    for option in sorted(INVALID.keys() & app.parameters.keys()):
-        for value in INVALID[option]:
-            with pytest.raises(ConfigError, match=f"{option} is {value}"):
+def test_a_value_out_of_range_is_refused_by_the_builder(name):
+    for option in list_options(name):
+        for value in list_invalid_values(name, option):
+            with pytest.raises(ConfigError, match=f"{option} is {value!r}"):
                 build(name, **{option: value})
-        text = str(value).replace("nan", ".nan").replace("inf", ".inf")
-        with pytest.raises(ConfigError, match=f"{option} is {value}"):
-            rc.run_sync(app, engine="sim", overrides=[f"{option}={text}"], observers=[records.append])
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("name", BUILDERS)
+def test_a_value_out_of_range_is_refused_through_set_before_anything_is_trained(name):
+    app, records = build(name), []
+    for option in (option for option in list_options(name) if option in app.parameters):
+        for value in list_invalid_values(name, option)[0 if SOAK else -1 :]:
+            with pytest.raises(ConfigError, match=f"{option} is {value!r}|{option}: .*{value!r}"):
+                rc.run_sync(app, engine="sim", overrides=[format_override(option, value)], observers=[records.append])
     assert not [record for record in records if "trained" in getattr(record, "values", ())]
 
 

@@ -189,14 +189,21 @@ def tree(features, params, groups, *, sends_gradients):
     return params
 
 
-def fedbuff(features, params, clients, arrivals, size):
-    """Replay FedBuff (Nguyen et al. 2022). An arrival is (client, number of its job, round of the job, version)."""
-    server, versions, buffer = Party(features, "server/coordinator"), [params], []
-    for number, (index, job, began_in, version) in enumerate(arrivals):
-        client, round = clients[index], number // len(clients) + 1
-        change = client.train(server.download(versions[version]), client.epoch(job), began_in)
+def fedbuff(features, params, clients, jobs, size):
+    """Replay FedBuff (Nguyen et al. 2022) from its jobs, in the order in which they ended.
+
+    A job is (client, its number there, the round in which it began, the version that it began with, whether it arrived).
+    """
+    server, versions, buffer, arrived = Party(features, "server/coordinator"), [params], [], 0
+    for index, number, began_in, version, has_arrived in jobs:
+        client, round = clients[index], arrived // len(clients) + 1
+        change = client.train(server.download(versions[version]), client.epoch(number), began_in)
+        if not has_arrived:  # only its client remembers it
+            client.upload(change)
+            continue
         buffer.append(server.receive(client, change, round) / math.sqrt(len(versions) - version))
-        if len(buffer) == size or number + 1 == len(arrivals):
+        arrived += 1
+        if len(buffer) == size:
             versions.append(server.step(versions[-1], server.transform("on_result", sum(buffer) / size, round)))
             buffer = []
     return versions[-1]
