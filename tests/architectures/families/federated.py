@@ -12,11 +12,11 @@ MATRIX = {
     "moon": {"rounds": 4},
     "feddyn": {"rounds": 4},
 }
-CHANGED = {"qfedavg": {"q": 0.2}, "etree": {"steps": (3,)}}
-FIXED = set()
-NEEDS = {}
-REFUSED = {
-    "fednova": ["privacy", "secure"],
-    "scaffold": ["privacy", "secure"],
-    "qfedavg": ["privacy", "rule", "secure"],
+CHANGED = {"etree": {"clusters": (3,), "organize_every": 1, "steps": (3,)}, "moon": {"head": "1"}}
+FIXED = {"etree": {"clusters", "organize_every", "relocate", "steps"}, "hfl": {"cells"}}
+NEEDS = {
+    ("etree", "fraction"): {"fraction": 0.75},
+    ("etree", "relocate"): {"organize_every": 2},
+    ("etree", "rule"): {"clients": 6},
+    ("hfl", "rule"): {"clients": 6},
 }

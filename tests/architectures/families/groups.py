@@ -10,17 +10,18 @@ MATRIX = {
     "rna": {"rounds": 25},
     "edgegossip": {"rounds": 16, "topology": "ring", "fanout": 2, "devices": [1, 0.1], "budget_s": 0.2},
 }
+_DENSE = {"upload": "half"}
 CHANGED = {
-    "moshpit": {"group_size": 2, "averages": 2, "codec": "half", "keep_optimizer": False},
-    "dedloc": {"target_batch_size": 20, "bandwidths": [1, 9], "helpers": [2], "codec": "half"},
-    "rna": {"probes": 1, "codec": "half"},
-    "edgegossip": {"budget_s": 1e-6, "groups": 2, "sharing": "topk(0.5)"},
+    "wagma": {"size": 2},
+    "moshpit": _DENSE,
+    "dedloc": {**_DENSE, "target_batch_size": 20, "bandwidths": [1, 9], "helpers": [2]},
+    "rna": _DENSE,
+    "edgegossip": {"budget_s": 1e-6, "groups": 2},
 }
-FIXED = {"bandwidths", "helpers"}
+FIXED = {"allreduce": {"kind"}, "dedloc": {"bandwidths", "helpers"}}
 NEEDS = {
     ("dedloc", "bandwidths"): {"network": "wifi"},
     ("rna", "probes"): {"devices": [1, 0.5, 0.2, 0.1]},
     ("edgegossip", "budget_s"): {"batch_size": 4, "devices": 1},
     ("edgegossip", "groups"): {"batch_size": 4},
 }
-REFUSED = {name: ["local_steps"] for name in ("dedloc", "rna", "edgegossip")}

@@ -6,10 +6,6 @@ MATRIX = {
     "ifca": {"rounds": 6},
     "local-only": {"rounds": 12},
 }
-CHANGED = {"ditto": {"lam": 0.5, "personal_epochs": 2}, "fedrep": {"head_epochs": 2}, "ifca": {"clusters": 3}}
-FIXED = set()
+CHANGED = {}
+FIXED = {}
 NEEDS = {}
-REFUSED = {
-    "ifca": ["download", "optimizer", "privacy", "secure"],
-    "local_only": ["aggregator", "download", "optimizer", "privacy", "rule", "secure", "transforms", "upload"],
-}

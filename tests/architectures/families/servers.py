@@ -8,17 +8,9 @@ MATRIX = {
     "pdp": {"rounds": 20, "samples": 16},
     "apdp": {"rounds": 20, "samples": 16},
 }
-_SHARDS = {"shards": 2}
-_PROACTIVE = {**_SHARDS, "samples": 24, "period_s": 0.001}
-CHANGED = {
-    "ps": _SHARDS,
-    "asp": _SHARDS,
-    "ssp": {**_SHARDS, "staleness": 0},
-    "ebsp": {**_SHARDS, "lookahead": 1},
-    "pdp": _PROACTIVE,
-    "apdp": _PROACTIVE,
-}
-FIXED = {"shards"}
+_PROACTIVE = {"samples": 24, "period_s": 0.001}
+CHANGED = {"pdp": _PROACTIVE, "apdp": _PROACTIVE}
+FIXED = {name: {"shards"} for name in MATRIX}
 NEEDS = {
     ("ebsp", "lookahead"): {"devices": [0.03, 0.01]},
     ("pdp", "period_s"): {"devices": 0.01},

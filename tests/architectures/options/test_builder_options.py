@@ -43,8 +43,7 @@ from tests.architectures import families, generated
 from tests.suites import SOAK
 
 BUILDERS = {demo.module: import_module(f"rolecall.architectures.{demo.module}").app for demo in CATALOGUE.values()}
-DECLARED = {name: builder.architecture for name, builder in BUILDERS.items() if hasattr(builder, "architecture")}  # XXX
-BUILDERS = {name: BUILDERS[name] for name in DECLARED}  # XXX
+DECLARED = {name: builder.architecture for name, builder in BUILDERS.items()}
 PEERS = [name for name, architecture in DECLARED.items() if generated.name_family(architecture) == "Peers"]
 
 
@@ -55,6 +54,8 @@ def samples(count, seed):
 
 DATA, TEST = samples(48, 0), samples(20, 1)
 MODEL = TorchModel(lambda: nn.Linear(3, 2), momentum=0.5, seed=0)
+DEEP = TorchModel(lambda: nn.Sequential(*(nn.Linear(3, 3) for _ in range(2)), nn.Linear(3, 2)), momentum=0.5, seed=0)
+WITH_HEAD = ("fedrep", "moon")
 
 
 class Tells(rc.Extension):
@@ -128,8 +129,7 @@ def choose_setting(name, option):
     if option in ONCE_GIVEN and option in DECLARED[name].keywords:
         given.setdefault(option, ONCE_GIVEN[option])
     given |= {"min_clients_wait_s": {"min_clients": 4}, "mu": {"batch_size": 4}}.get(option, {})
-    given |= families.NEEDS.get((name, "all"), {}) | families.NEEDS.get((name, option), {})
-    return {key: value for key, value in given.items() if value is not ...}
+    return given | families.NEEDS.get((name, "all"), {}) | families.NEEDS.get((name, option), {})
 
 
 def build(name, option=None, **options):
@@ -142,7 +142,7 @@ def build(name, option=None, **options):
         trainer = given.get("trainer", DECLARED[name].roles["trainer"])
         trainer = trainer if isinstance(trainer, rc.RoleSpec) else rc.RoleSpec(trainer)
         given["trainer"] = structs.replace(trainer, extensions=[*trainer.extensions, Leaves])
-    app = BUILDERS[name](MODEL, data, **given)
+    app = BUILDERS[name](DEEP if name in WITH_HEAD else MODEL, data, **given)
     if option == "deadline_s":
         app = structs.replace(app, nodes=dict.fromkeys(app.nodes, rc.NodeSpec(device="edge", network="wifi")))
     return app
@@ -180,10 +180,11 @@ def format_override(option, value):
 
 def observe(app, overrides=()):
     """Return all that can be seen of a run."""
+    records = []
     try:
-        history = rc.run_sync(app, engine="sim", overrides=overrides)
+        history = rc.run_sync(app, engine="sim", overrides=overrides, observers=[records.append])
     except ApplicationFailed as failure:
-        return f"failed: {failure}, at {failure.history.duration_s}"
+        return f"failed: {failure}; {len(records)} records, until {max(getattr(r, 'time_s', 0) for r in records)} s"
     logged = [(metric.role, metric.time_s, repr(metric.values)) for metric in history.metrics]
     return history.digest, logged, sorted(history.states)
 
@@ -229,10 +230,11 @@ def check_option(name, option, seen, **roles):
         assert_no_parameter(plain, option)
     elif option in plain.parameters:
         assert observe(plain, [format_override(option, value)]) == after
-    else:
+    else:  # it becomes a parameter when it is given
         assert option in DECLARED[name].on_request or read_value(name, option) is None, f"{option} is no parameter"
         assert_no_parameter(plain, option)
-        assert observe(app, [format_override(option, read_value(name, option))]) == before
+        other = "none" if isinstance(value, str) else value + 1 if isinstance(value, int) else value * 1.5
+        assert observe(build(name, option, **roles, **{option: other}), [format_override(option, value)]) == after
     return None
 
 

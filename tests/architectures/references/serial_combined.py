@@ -204,7 +204,7 @@ def fedbuff(features, params, clients, jobs, size):
         buffer.append(server.receive(client, change, round) / math.sqrt(len(versions) - version))
         arrived += 1
         if len(buffer) == size:
-            versions.append(server.step(versions[-1], server.transform("on_result", sum(buffer) / size, round)))
+            versions.append(server.step(versions[-1], server.transform("on_result", server.combine(buffer), round)))
             buffer = []
     return versions[-1]
 
