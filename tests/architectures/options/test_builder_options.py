@@ -174,8 +174,9 @@ def change_value(name, option):
 
 
 def format_override(option, value):
-    text = f"{value:.9f}" if isinstance(value, float) else value if isinstance(value, str) else json.dumps(value)
-    return f"{option}={re.sub('^(nan|inf)$', lambda found: f'.{found[0]}', text)}"
+    if isinstance(value, float):
+        return f"{option}={value:.9f}" if math.isfinite(value) else f"{option}=.{value}"
+    return f"{option}={value if isinstance(value, str) and not value.isdigit() else json.dumps(value)}"
 
 
 def observe(app, overrides=()):
