@@ -64,6 +64,7 @@ KEYWORDS = {
     "local": ("privacy", LocalDP(**PRIVACY)),
     "secure": ("secure", SecureSum(step=2**-30)),
     "upload": ("upload", f"ef(topk({serial.KEPT}))"),
+    "choco": ("sharing", f"choco({serial.KEPT}, gamma={serial.GAMMA})"),
     "download": ("download", f"polyline({serial.DECIMALS})"),
     "rule": ("rule", Median()),
     "optimizer": ("optimizer", FedAvgM(serial.SERVER_LR, serial.MOMENTUM)),
@@ -71,7 +72,8 @@ KEYWORDS = {
 }
 STAGES = ("on_client", "on_server", "on_result")
 FEATURES = (*KEYWORDS, *STAGES, "personal", "resume")
-UPLOADS = {"dpsgd": f"choco({serial.KEPT}, gamma={serial.GAMMA})", "prsgd": f"polyline({serial.DECIMALS})"}
+SENDING_MODELS = ("dpsgd", "prsgd")
+"""The builders whose `upload` has to encode whole models, like a `download`."""
 
 BUILDERS = {
     "fedavg": ("client{}/trainer", {}),
@@ -94,15 +96,23 @@ REFUSED = {
     "etree": PROTECTION,
     "fedbuff": PROTECTION,
     "ps": (*PROTECTION, "optimizer", "personal"),
-    "dpsgd": ("central", "local", "download", "rule", "optimizer", "on_server", "on_result", "secure+upload"),
+    "dpsgd": (
+        *("central", "local", "download", "optimizer", "choco+upload", "choco+rule", "choco+on_server"),
+        *("secure+upload", "secure+choco", "secure+rule", "secure+on_server"),
+    ),
     "allreduce": (*PROTECTION, "upload", "download", "rule", "on_server", "personal"),
     "prsgd": (*PROTECTION, "download", "rule", "on_server"),
 }
 """All that is refused: features, whatever they are combined with, and pairs."""
 
 
-def is_possible(features):
-    return not {"central", "local"} <= {*features}  # they are values of one keyword
+def is_possible(name, features):
+    """`central` and `local` are values of one keyword, and only peers have sharing methods."""
+    return not {"central", "local"} <= {*features} and ("choco" not in features or name == "dpsgd")
+
+
+def list_cases(name):
+    return [each for size in (0, 1, 2) for each in combinations(FEATURES, size) if is_possible(name, each)]
 
 
 def is_refused(name, features):
@@ -112,13 +122,13 @@ def is_refused(name, features):
 def add_all_that_combine(name, first):
     features = [first]
     for feature in FEATURES:
-        if feature != first and is_possible([*features, feature]) and not is_refused(name, [*features, feature]):
-            features.append(feature)
+        more = [*features, feature]
+        if feature != first and is_possible(name, more) and not is_refused(name, more):
+            features = more
     return tuple(sorted(features, key=FEATURES.index))
 
 
-CASES = [each for size in (0, 1, 2) for each in combinations(FEATURES, size) if is_possible(each)]
-PAIRS = [(name, features) for name in BUILDERS for features in CASES if not is_refused(name, features)]
+PAIRS = [(name, features) for name in BUILDERS for features in list_cases(name) if not is_refused(name, features)]
 LARGEST = sorted({(name, add_all_that_combine(name, *features)) for name, features in PAIRS if len(features) == 1})
 
 
@@ -144,9 +154,11 @@ DATA = [ArrayDataset(x, y, CLASSES, held_out=ArrayDataset(x, y, CLASSES)) for x,
 
 def build(name, features):
     options = dict(KEYWORDS[feature] for feature in features if feature in KEYWORDS)
-    if "upload" in options:
-        options["upload"] = UPLOADS.get(name, options["upload"])
-    options["transforms"] = [Bend(stage, serial.may_keep_state(stage, features)) for stage in STAGES if stage in features]
+    if "upload" in options and name in SENDING_MODELS:
+        options["upload"] = KEYWORDS["download"][1]
+    options["transforms"] = [
+        Bend(stage, serial.may_keep_state(stage, features)) for stage in STAGES if stage in features
+    ]
     options |= {"rounds": serial.ROUNDS, "batch_size": serial.BATCH_SIZE, "lr": serial.LR, **BUILDERS[name][1]}
     options["test_every"] = 1 if "resume" in features else serial.ROUNDS
     model = TorchModel(make_net, **({"local": "2.*"} if "personal" in features else {}))
@@ -255,13 +267,13 @@ def test_all_features_that_combine_equal_the_serial_reference_together(name, fea
 @pytest.mark.parametrize("name", BUILDERS)
 def test_exactly_the_listed_pairs_are_refused_when_they_are_built(name):
     refused = []
-    for features in CASES:
+    for features in list_cases(name):
         try:
             build(name, features)
         except ConfigError as error:
             refused.append(features)
             assert any(word in str(error) for each in features for word in (each, *KEYWORDS.get(each, ())[:1])), error
-    assert refused == [features for features in CASES if is_refused(name, features)]
+    assert refused == [features for features in list_cases(name) if is_refused(name, features)]
 
 
 def test_objectives_and_the_transforms_of_clients_combine_with_everything():

@@ -210,16 +210,21 @@ def fedbuff(features, params, clients, jobs, size):
 
 
 def dpsgd(features, params, nodes, neighbours):
-    """D-PSGD (Lian et al. 2017), with CHOCO-SGD (Koloskova et al. 2019) as its codec. Returns all models."""
+    """D-PSGD (Lian et al. 2017), or CHOCO-SGD (Koloskova et al. 2019). Returns the models of all nodes."""
     weights, models = mixing(neighbours), np.tile(params, (len(nodes), 1))
     estimates = np.zeros_like(models)
     for round in range(1, ROUNDS + 1):
-        changes = [node.train(own, node.next_batches(round), round) for node, own in zip(nodes, models, strict=True)]
-        if "upload" in features:
-            estimates = estimates + [top_k(gap) for gap in models - estimates]
-            models = models + GAMMA * (weights @ estimates - estimates) + changes
-        else:
-            models = weights @ models + changes
+        sent = np.round(models, DECIMALS) if "upload" in features else models
+        estimates = estimates + [top_k(gap) for gap in models - estimates]
+        following = []
+        for i, (node, own) in enumerate(zip(nodes, models, strict=True)):
+            gaps = [node.transform("on_server", sent[j] - own, round, nodes[j].node) for j in neighbours[i]]
+            mixed = node.combine([np.zeros_like(own), *gaps], weights[i, [i, *neighbours[i]]])
+            if "choco" in features:
+                mixed = GAMMA * (weights[i] @ estimates - estimates[i])
+            trained = node.train(own, node.next_batches(round), round)
+            following.append(own + node.transform("on_result", mixed, round) + trained)
+        models = np.array(following)
     return models
 
 
