@@ -154,6 +154,7 @@ class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test
     tau: int = rc.option(10, "the number of rounds between two global averages", minimum=1)
 
     async def setup(self) -> None:
+        await super().setup()
         if self.state.round == 0:
             await self.group.offer(Contribution(self.params, -1))
 
