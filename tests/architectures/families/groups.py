@@ -16,7 +16,7 @@ CHANGED = {
     "moshpit": _DENSE,
     "dedloc": {**_DENSE, "target_batch_size": 20, "bandwidths": [1, 9], "helpers": [2]},
     "rna": _DENSE,
-    "edgegossip": {"budget_s": 1e-6, "groups": 2},
+    "edgegossip": {"budget_s": 1e-6, "groups": 2, "period_s": 2.0},
 }
 FIXED = {"allreduce": {"kind"}, "dedloc": {"bandwidths", "helpers"}}
 NEEDS = {

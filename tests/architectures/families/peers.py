@@ -10,4 +10,5 @@ MATRIX = {
 }
 CHANGED = {"gossip": {"period_s": 2.0}, "epidemic": {"fanout": 2, "listen_s": 2.0}}
 FIXED = {"dpsgd": {"adapt_first"}, "epidemic": {"mode"}, "adpsgd": {"bipartite"}}
-NEEDS = {("epidemic", "listen_s"): {"mode": "timeout"}}
+NEEDS = {("epidemic", option): {"mode": "timeout"} for option in ("aggregator", "listen_s")}
+REFUSED = {"epidemic": ["aggregator"]}

@@ -25,8 +25,8 @@ from rolecall.architectures.adpsgd import ExchangeAggregator
 from rolecall.architectures.base.building.architecture import COMMON_WORDS, ROLE_KINDS
 from rolecall.architectures.dpsgd import AdaptThenCombine
 from rolecall.architectures.scaffold import ControlledTrainer
-from rolecall.core.options import type_of
-from rolecall.errors import ApplicationFailed, ConfigError
+from rolecall.core.options import constructor_options, type_of
+from rolecall.errors import ApplicationFailed, ConfigError, ElementError
 from rolecall.learn import (
     ArrayDataset,
     ClipNorm,
@@ -284,7 +284,7 @@ def test_a_common_word_is_taken_or_refused_with_its_own_reason(name):
         problem, _, advice = reason.partition(". ")
         assert not problem.startswith("no role") and advice, f"{word}: {reason}"
         value = {**CHANGED, "fraction": 0.5, "keep_optimizer": None}.get(word, 2)
-        with pytest.raises(ConfigError, match=f"{name} does not take {word}=: {re.escape(problem)}"):
+        with pytest.raises(ConfigError, match=f"{architecture.name} does not take {word}=: {re.escape(problem)}"):
             # The value that the roles have anyway is accepted.
             build(name, **{word: not getattr(architecture.roles["trainer"], word, False) if value is None else value})
         assert word not in plain.parameters
@@ -313,7 +313,11 @@ def test_a_role_is_used_or_refused(name, kind):
         with pytest.raises(ConfigError, match=f"{kind}: .* {reason}"):
             build(name, **{kind: base.RandomSelector})
         return
-    app = build(name, rounds=1, **{kind: rc.RoleSpec(architecture.roles[kind], extensions=[Tells])})
+    role = {kind: rc.RoleSpec(architecture.roles[kind], extensions=[Tells])}
+    if kind in families.REFUSED.get(name, ()):
+        with pytest.raises(ConfigError, match=f"{kind} has no effect"):
+            build(name, **role)
+    app = build(name, kind, rounds=1, **role)
     assert rc.run_sync(app, engine="sim").last("told") == 1
 
 
@@ -506,8 +510,10 @@ def test_a_value_out_of_range_is_refused_by_the_builder(name):
 def test_a_value_out_of_range_is_refused_through_set_before_anything_is_trained(name):
     app, records = build(name), []
     for option in (option for option in list_options(name) if option in app.parameters):
+        is_element = not any(option in constructor_options(role) for role in DECLARED[name].roles.values())
+        error = (ConfigError, ElementError) if is_element else ConfigError
         for value in list_invalid_values(name, option)[0 if SOAK else -1 :]:
-            with pytest.raises(ConfigError, match=f"{option} is {value!r}|{option}: .*{value!r}"):
+            with pytest.raises(error, match=f"{option} is {value!r}|{option}: .*{value!r}"):
                 rc.run_sync(app, engine="sim", overrides=[format_override(option, value)], observers=[records.append])
     assert not [record for record in records if "trained" in getattr(record, "values", ())]
 
@@ -541,6 +547,9 @@ class Counts(nn.Linear):
         return super().forward(x)
 
 
+HOLDING_OUT = ("ditto", "fedrep", "ifca", "local_only")
+
+
 def loader(size):
     return DataLoader(TensorDataset(torch.tensor(DATA.x), torch.tensor(DATA.y)), size, shuffle=True)
 
@@ -559,11 +568,13 @@ def batch_sizes(app, overrides=()):
 @pytest.mark.parametrize("name", BUILDERS)
 def test_the_batch_size_is_the_one_given_or_else_the_loaders(name):
     count = {"clients": 2, "rounds": 1, "test": TEST} | families.NEEDS.get((name, "loader"), {})
+    net = nn.Sequential(Counts(3, 3), nn.Linear(3, 2)) if name in WITH_HEAD else Counts(3, 2)
     for data, own in ((loader(6), {6}), ([loader(6), loader(8)], {6, 8}), (read_loader, {6, 8})):
-        app = BUILDERS[name](Counts(3, 2), data, **count)
+        app = BUILDERS[name](net, data, **count)
         assert batch_sizes(app) == own
     assert batch_sizes(app, ["batch_size=4"]) == {4}
-    assert batch_sizes(BUILDERS[name](Counts(3, 2), [loader(6)] * 2, batch_size=24, **count)) == {24}
+    last = {14} if name in HOLDING_OUT else set()  # of the 38 samples that remain
+    assert batch_sizes(BUILDERS[name](net, [loader(6)] * 2, batch_size=24, **count)) == {24, *last}
 
 
 def test_without_a_loader_the_defaults_hold():

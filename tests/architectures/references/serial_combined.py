@@ -192,7 +192,7 @@ def tree(features, params, groups, *, sends_gradients):
 def fedbuff(features, params, clients, jobs, size):
     """Replay FedBuff (Nguyen et al. 2022) from its jobs, in the order in which they ended.
 
-    A job is (client, its number there, the round in which it began, the version that it began with, whether it arrived).
+    A job is (client, its number there, the round in which it began, its model's version, whether it arrived).
     """
     server, versions, buffer, arrived = Party(features, "server/coordinator"), [params], [], 0
     for index, number, began_in, version, has_arrived in jobs:
