@@ -203,3 +203,10 @@ def test_seeds(text: str, seeds: list[int]) -> None:
 def test_no_seeds(text: str) -> None:
     with pytest.raises(ConfigError, match="--seeds"):
         seeds_of(text)
+
+
+def test_all_leaves_out_the_personalized_architectures_which_change_the_test() -> None:
+    work = Workload(dataset="digits", model="mlp", clients=6, partition="iid")
+    entries = run_specs(["all"], [], [], [0], work, Amount(budget=100, every=50, test_samples=50))
+    labels = {entry.label for entry in entries}
+    assert {"fedavg", "moon", "dpsgd"} <= labels and labels.isdisjoint({"ditto", "fedrep", "ifca", "local-only"})

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rolecall.architectures import CATALOGUE
+from rolecall.architectures.catalogue import personal
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import DataDir, Debug, FormatOption, command
 from rolecall.core.errors import ConfigError
@@ -281,7 +282,8 @@ def run_specs(
 def _name_builders(names: Sequence[str]) -> dict[str, str]:
     """Return the builder of each contender, by its name."""
     builders: dict[str, str] = {}
-    for text in (each for name in names for each in (CATALOGUE if name == "all" else [name])):
+    shared = [name for name in CATALOGUE if name not in personal.DEMOS]  # those would change what all are tested on
+    for text in (each for name in names for each in (shared if name == "all" else [name])):
         name, equals, builder = text.partition("=")
         if builders.setdefault(name, builder if equals else name) != (builder if equals else name):
             raise ConfigError(f"rolecall compare {text}", f"two contenders are called {name!r}")
