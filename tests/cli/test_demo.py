@@ -12,7 +12,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import CATALOGUE
-from rolecall.architectures.catalogue import personal
+from tests.architectures.families import personal
 
 from .conftest import Rolecall
 
@@ -65,7 +65,7 @@ def test_an_architecture_is_worth_more_than_its_nodes_alone(rolecall: Rolecall, 
     began_s = time.process_time()
     last = rolecall("demo", name, "--engine", "sim", "--runs-dir", tmp_path, "--format", "jsonl").last
     is_iid = CATALOGUE[name].fixed.get("partition") == "iid"  # then a node learns well alone
-    is_personal = name in personal.DEMOS  # then each is tested on its own data
+    is_personal = name in personal.MATRIX  # then each is tested on its own data
     assert last["accuracy"] >= max(0.75, 0.0 if is_iid or is_personal else last["local_only"] + 0.25)
     if name in ONE_MODEL | MANY_MODELS:  # with the others, it depends on the round in which they end
         assert (last["consensus"] > 0.0) == (name in MANY_MODELS)

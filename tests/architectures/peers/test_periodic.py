@@ -16,12 +16,12 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import allreduce, cosgd, diloco, dpsgd, easgd, fedavg, gossip_pga, prsgd, selsync
 from rolecall.architectures.base.training.budget import steps_within
-from rolecall.architectures.catalogue import asynchronous, periodic
 from rolecall.comparing.workload import packaged
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import MLP, ArrayDataset, EarlyStopping, TorchModel, shard, test_set
 from tests.architectures.failures.test_moved_roles import wander
 from tests.architectures.failures.test_resumed import killed_in_round_7
+from tests.architectures.families import asynchronous, periodic
 from tests.architectures.references import serial, serial_periodic
 from tests.architectures.small import MODEL, SEED, assert_same, models, nodes, own_loop, shares, start
 
@@ -364,7 +364,7 @@ def test_processes_give_the_models_of_the_simulation(module):
 
 
 @pytest.mark.skipif(not SOAK, reason="takes minutes")
-@pytest.mark.parametrize("name", [*periodic.DEMOS, *asynchronous.DEMOS])
+@pytest.mark.parametrize("name", [*periodic.MATRIX, *asynchronous.MATRIX])
 def test_the_demo_learns_for_five_seeds(name):
     accuracies = []
     for seed in range(1, 6):
