@@ -139,6 +139,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         # The slowest tier has the largest weight, and until its first round the fastest has none.
         return min((tier.updates for tier in self.tiering.tiers if self._is_active(tier)), default=0)
 
+    def count_combined(self, workers: int) -> int:
+        return self._count_selected(max(1, workers // self.tiers))
+
     def _is_active(self, tier: Tier) -> bool:
         return any(who in self.clocks and who not in self.progress.excluded for who in tier.members)
 

@@ -84,14 +84,17 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
     def _count_model_updates(self, round: int) -> int:
         return self.version
 
+    def count_combined(self, workers: int) -> int:
+        return min(self.buffer_size, workers) if self.distinct else self.buffer_size
+
     async def flush(self) -> None:
         """Take a step with the updates in the buffer, and empty it."""
         buffer, params, count = self.buffer, self.params, len(self.buffer.senders)
         self.buffer = UpdateBuffer(optimizer=buffer.optimizer)
-        size = min(self.buffer_size, len({*self.clocks, *buffer.senders})) if self.distinct else self.buffer_size
+        size = self.count_combined(len({*self.clocks, *buffer.senders}))
         total, statistics = buffer.total, buffer.statistics
         if self.rule is not None:
-            expected = min(self.buffer_size, len(self.progress.clocks)) if self.distinct else size
+            expected = self.count_combined(len(self.progress.clocks))
             if count < size and count < count_needed_updates(self.rule) <= expected:
                 self.logger.warning("the last %d updates are too few for the rule, and are not applied.", count)
                 return

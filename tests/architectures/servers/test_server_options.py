@@ -78,9 +78,13 @@ class Serial:
         return self.velocity
 
 
-def gradient(client, params, clock):
+def node(client):
     data = DATA[list(SAMPLES).index(client)]
-    return serial.Node(data.x, data.y, serial.seed_for(SEED, client, "batches", 0), 4, 0.2).gradient(params, clock)
+    return serial.Node(data.x, data.y, serial.seed_for(SEED, client, "batches", 0), 4, 0.2)
+
+
+def gradient(client, params, clock):
+    return node(client).gradient(params, clock)
 
 
 def replay_gradients(history, combine, scale):
@@ -128,6 +132,25 @@ def test_a_barrier_applies_the_rule_to_the_selected_workers(name, options):
     pushes = logged(history, "pushed")
     assert Counter(push["round"] for push in pushes) == dict.fromkeys(range(1, 5), 3 if "fraction" in options else 5)
     assert len({push["pushed"] for push in pushes}) > 3 and not any(push["staleness"] for push in pushes)
+
+
+@pytest.mark.parametrize("rule", [None, Median()])
+def test_apdp_transforms_and_combines_sums_that_include_stale_batches(rule):
+    history = run("apdp", samples=24, rule=rule, transforms=[Counting()])
+    sums = {(one.role, one.values["round"]): one.values for one in history.metrics if "first_batch" in one.values}
+    versions, stages = [start()], Serial()
+    for round, step in groupby(logged(history, "pushed"), lambda push: push["round"]):
+        sent, samples = [], []
+        for client in (push["pushed"] for push in step):
+            first, count, stale = (sums[client, round][key] for key in ("first_batch", "batches", "stale_batches"))
+            gradients = [gradient(client, versions[-2 if at < stale else -1], first + at) for at in range(count)]
+            sizes = [len(node(client).batch(first + at)) for at in range(count)]
+            sent.append(stages.send(client, np.average(gradients, axis=0, weights=sizes)))
+            samples.append(sum(sizes))
+        combined = np.average(sent, axis=0, weights=samples) if rule is None else np.median(sent, axis=0)
+        versions.append(versions[-1] - 0.2 * stages.step(combined))
+    assert len(versions) == 5 and any(each["stale_batches"] for each in sums.values())
+    assert_close(history, versions[-1])
 
 
 @pytest.mark.sample(2)
@@ -281,9 +304,29 @@ def test_options_without_a_meaning_are_refused(name, options, message):
         build(name, **options)
 
 
-def test_a_rule_that_needs_more_updates_than_a_step_has_is_refused():
+@pytest.mark.parametrize(
+    ("name", "too_few", "count", "enough"),
+    [
+        ("ps", {"fraction": 0.8}, 4, {"fraction": 0.9}),
+        ("pdp", {"fraction": 0.2}, 1, {}),
+        ("apdp", {"data": DATA[:4]}, 4, {}),
+        ("fedbuff", {"buffer_size": 4}, 4, {"buffer_size": 5, "data": DATA[:3], "devices": None}),
+        ("fedbuff", {"buffer_size": 9, "distinct": True, "data": DATA[:3]}, 3, {"buffer_size": 9, "distinct": True}),
+        ("fedat", {"tiers": 2}, 2, {"tiers": 1}),
+        ("fedat", {"tiers": 9}, 1, {"tiers": 2, "data": [*DATA, *DATA]}),
+        ("fedat", {"tiers": 1, "fraction": 0.6}, 3, {"tiers": "${tiers}"}),
+    ],
+)
+def test_a_rule_that_needs_more_updates_than_a_step_has_is_refused(name, too_few, count, enough):
+    with pytest.raises(ConfigError, match=f"Krum needs 5 updates, and {name} combines {count}"):
+        build(name, rule=Krum(), **too_few)
+    assert "rule" in build(name, rule=Krum(), **enough).roles["server"]["coordinator"].elements
+
+
+def test_a_step_that_is_made_too_small_for_the_rule_after_the_build_ends_the_run():
+    app = rc.replace(build("fedbuff", rule=Krum(), buffer_size=5), "server/coordinator", buffer_size=3)
     with pytest.raises(ApplicationFailed, match="Krum needs 5 updates, and server/coordinator combines 3"):
-        run("fedbuff", rule=Krum())
+        rc.run_sync(app, engine="sim")
 
 
 def test_a_rule_continues_without_a_failed_worker_that_it_tolerates(caplog):
@@ -316,6 +359,14 @@ def test_a_server_of_the_user_declares_what_it_receives():
     change = rc.run_sync(own_app(), engine="sim").final.flat - start()
     expected = start() - 0.01 * change / np.linalg.norm(change)
     assert_close(rc.run_sync(own_app(Declared, common), engine="sim"), expected)
+
+
+def test_local_steps_override_the_epochs_of_a_worker_that_no_packaged_builder_has_made(caplog):
+    expected = rc.run_sync(own_app(worker_options={"local_steps": 3}), engine="sim").final
+    assert "epochs" not in caplog.text
+    assert PushWorker(epochs=2, local_steps=3).local_steps == 3
+    assert "epochs=2 has no effect, since local_steps=3 overrides it" in caplog.text
+    assert rc.run_sync(own_app(worker_options={"epochs": 2, "local_steps": 3}), engine="sim").final == expected
 
 
 def test_an_override_cannot_skip_the_transforms_of_the_result():

@@ -28,6 +28,7 @@ from rolecall.architectures.base.families.rounds import (
 )
 from rolecall.architectures.base.rounds.compression import Codecs, with_codecs
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
+from rolecall.architectures.base.server.combining import SamplingServer, require_updates
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.server.shards import require_shardable, with_shards
@@ -54,11 +55,22 @@ def make_roles(
         hint = "Use an architecture whose workers train locally, such as fedavg or fedasync, or remove local="
         problem = "personal layers would never be trained, since workers only push gradients"
         raise ConfigError(build.name, problem, hint=hint)
+    if build.get("local_steps") is not None and build.is_changed("epochs"):
+        raise ConfigError(build.name, "local_steps= overrides epochs=", hint="Give only one of them")
     workload = prepare_workload(build)
     server = make_coordinator(build, workload, aggregation_elements(build), **server_options or {})
+    if "rule" in server.elements and build["coordinator"] is None:  # a user's class is checked at its first step
+        _require_updates_for_rule(build, workload.clients)
     if clients_test(server):
         server = structs.replace(server, extensions=[BackgroundClientTester, *server.extensions])
     return server, make_trainer(build, workload, server, **worker_options or {}), workload
+
+
+def _require_updates_for_rule(build: Build, clients: int) -> None:
+    server = build.role_class("coordinator")
+    values = {name: build[name] for name in constructor_options(server) if name in build.defaults}
+    if issubclass(server, SamplingServer) and "$" not in str(values):  # else a value is expanded later
+        require_updates(build["rule"], server(**values).count_combined(clients), build.name)
 
 
 def connect_workers(

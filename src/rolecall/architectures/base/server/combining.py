@@ -36,6 +36,10 @@ class SamplingServer(ParameterServer):
     def _count_selected(self, workers: int) -> int:
         return max(1, round_half_up(self.fraction * workers))
 
+    def count_combined(self, workers: int) -> int:
+        """Return how many updates the smallest step combines if there are this many workers, and none fails."""
+        return self._count_selected(workers)
+
     def _draw_workers(self, limit: int) -> Iterator[rc.RoleId]:
         workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
         for index in self.rng(f"select {self.jobs_done}", self.state.round).permutation(len(workers)):
@@ -50,9 +54,7 @@ class SamplingServer(ParameterServer):
             QuorumMissed: more updates are missing than the rule tolerates, and the quorum is not 0.
         """
         name, needed, count = type(rule).__name__, count_needed_updates(rule), len(updates)
-        if expected < needed:
-            hint = "Raise the number of clients in a step, buffer or tier, or choose another rule"
-            raise ConfigError("rule", f"{name} needs {needed} updates, and {self.id} combines {expected}", hint=hint)
+        require_updates(rule, expected, self.id)
         adapted = adapt_rule(rule, count, expected) if count < expected else rule
         if adapted is None and self.quorum:
             where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
@@ -65,6 +67,13 @@ class SamplingServer(ParameterServer):
         if adapted is None:
             return None
         return (await self.compute(adapted, updates)).of_spec(updates[0].params.spec, f"the result of {name}")
+
+
+def require_updates(rule: Rule, count: int, server: str) -> None:
+    """Raise `ConfigError` for a rule that needs more than the `count` updates in a step of a server."""
+    if count < (needed := count_needed_updates(rule)):
+        problem = f"{type(rule).__name__} needs {needed} updates, and {server} combines {count}"
+        raise ConfigError("rule", problem, hint="Put more clients in a step, buffer or tier, or choose another rule")
 
 
 class MergingServer(SamplingServer):

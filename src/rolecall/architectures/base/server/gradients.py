@@ -173,7 +173,7 @@ class BarrierServer(GradientServer, SamplingServer):
             return await super()._combine_gradients()
         pushes, self._held = [self._held[who] for who in sorted(self._held)], {}
         updates = [learn.Update(push.values.replace(push.buffers), push.samples, push.loss) for push in pushes]
-        found = await self._apply_rule(self.rule, updates, self._count_selected(len(self.progress.clocks)))
+        found = await self._apply_rule(self.rule, updates, self.count_combined(len(self.progress.clocks)))
         if found is None:
             return None
         buffers = found.select({name: name for name in pushes[0].buffers})

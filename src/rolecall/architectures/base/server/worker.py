@@ -19,7 +19,7 @@ from rolecall.architectures.base.server.links import PulledModel, Push, ServerLi
 from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
 from rolecall.architectures.base.transforming import has_transforms, transform_change
-from rolecall.core.errors import ConfigError
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.transforms import Stage
@@ -90,7 +90,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.local_steps is not None and self.epochs != 1:
-            raise ConfigError(type(self).__name__, "local_steps= overrides epochs=", hint="Give only one of them")
+            reason = f"local_steps={self.local_steps} overrides it"
+            warn_of_no_effect(self, f"epochs={self.epochs}", reason, "Give only one of them")
 
     @rc.task
     async def work(self, pulled: PulledModel | None, job: Job) -> Push:
