@@ -207,11 +207,7 @@ def _assemble(build: Build) -> rc.App:
     below = {"root": f"node1/cluster{top}", "heads": "node*/cluster*", "leaves": "node*/leaf"}
     relationships: dict[str, dict[str, Any]] = {"node1/coordinator": below}
     for node, layer, children in tree(count, clusters):
-        cluster = rc.RoleSpec(Cluster, lowest)
-        if layer > 1:
-            higher = {"steps": (*steps, 1)[layer - 1], "layer": layer, "quorum": limits["quorum"]}
-            cluster = rc.RoleSpec(Cluster, higher, wait_for_heads(limits["deadline_s"], steps[: layer - 1]))
-        roles.setdefault(node, {})[f"cluster{layer}"] = _with_parts_of_layer(build, cluster, layer, top)
+        roles.setdefault(node, {})[f"cluster{layer}"] = _make_cluster(build, layer, lowest)
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
     if organized:
@@ -237,15 +233,19 @@ def _assemble(build: Build) -> rc.App:
     return with_codecs(app, build["upload"], build["download"], extensions=extended)
 
 
-def _with_parts_of_layer(build: Build, cluster: rc.RoleSpec, layer: int, top: int) -> rc.RoleSpec:
-    """Give the lowest layer what handles the clients' updates, and the root what handles the result of a round."""
-    layers = {"rule": 1, "on_server": 1, "on_result": top, "optimizer": top}
+def _make_cluster(build: Build, layer: int, lowest: dict[str, Any]) -> rc.RoleSpec:
+    """Return a cluster; the lowest layer handles the clients' updates, and the root the result of a round."""
+    steps = (*build["steps"], 1)
+    layers = {"rule": 1, "on_server": 1, "on_result": len(steps), "optimizer": len(steps)}
     own = [part for part in layers if layers[part] == layer]
-    elements = {**cluster.elements, **{name: each for name, each in aggregation_elements(build).items() if name in own}}
-    if not build["transforms"]:
-        return msgspec.structs.replace(cluster, elements=elements)
-    elements["layer_stages"] = rc.ElementSpec(value=[part for part in own if part.startswith("on_")])
-    return msgspec.structs.replace(cluster, elements=elements, extensions=[LayerStages])
+    elements = {} if layer == 1 else wait_for_heads(lowest["deadline_s"], steps[: layer - 1])
+    elements |= {name: each for name, each in aggregation_elements(build).items() if name in own}
+    if build["transforms"]:
+        elements["layer_stages"] = rc.ElementSpec(value=[part for part in own if part.startswith("on_")])
+    higher = {"steps": steps[layer - 1], "layer": layer, "quorum": lowest["quorum"]}
+    return rc.RoleSpec(
+        Cluster, lowest if layer == 1 else higher, elements, [LayerStages] if build["transforms"] else []
+    )
 
 
 def _require_plain_clusters(build: Build, cluster: rc.RoleSpec) -> None:

@@ -22,6 +22,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import SERVERS
 from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.rounds.selectors import count_share, draw_members
 from rolecall.architectures.base.server.combining import MergingServer
 from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.core.ids import natural_key
@@ -84,9 +85,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             yield client
         for number, tier in enumerate(self.tiering.tiers):
             if number not in self._open and (active := [client for client in tier.members if client in self.clocks]):
-                count = self._count_selected(len(active))
-                drawn = self.rng(f"tier {number + 1}", tier.updates).choice(len(active), count, replace=False)
-                selected = [active[int(index)] for index in sorted(drawn)]
+                rng = self.rng(f"tier {number + 1}", tier.updates)
+                selected = draw_members(rng, active, count_share(self.fraction, len(active)))
                 self._open[number] = _TierRound(set(selected))
                 yield from selected
 
@@ -100,9 +100,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         current = next(current for current in self._open.values() if worker in current.waiting)
         if self.rule is None:
             await merging(self, self.params, current.mean.add, update.values, update.samples)
-        current.updates[worker] = Update(
-            NO_TENSORS if self.rule is None else update.values, update.samples, update.loss
-        )
+        kept = NO_TENSORS if self.rule is None else update.values
+        current.updates[worker] = Update(kept, update.samples, update.loss)
         current.waiting.remove(worker)
 
     def on_exclude(self, worker: rc.RoleId) -> None:
@@ -123,7 +122,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         tier, updates = self.tiering.tiers[number], [ended.updates[who] for who in sorted(ended.updates)]
         if self.rule is None:
             tier.model = await merging(self, self.params, ended.mean.result)
-        elif model := await self._apply_rule(self.rule, updates, self._count_selected(len(tier.members))):
+        elif model := await self._apply_rule(self.rule, updates, count_share(self.fraction, len(tier.members))):
             tier.model = model
         else:
             return
@@ -140,7 +139,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         return min((tier.updates for tier in self.tiering.tiers if self._is_active(tier)), default=0)
 
     def count_combined(self, workers: int) -> int:
-        return self._count_selected(max(1, workers // self.tiers))
+        return count_share(self.fraction, max(1, workers // self.tiers))
 
     def _is_active(self, tier: Tier) -> bool:
         return any(who in self.clocks and who not in self.progress.excluded for who in tier.members)

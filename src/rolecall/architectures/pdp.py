@@ -75,10 +75,8 @@ class AccumulatingWorker(PushWorker, takes="samples batch_size lr"):
                 self._reset(0)
                 raise
             values, buffers = await merging(self, params, self._mean.result)
-            push = Push(
-                values=values, buffers=buffers, samples=self._summed, loss=mean_metrics(self._batches).get("loss")
-            )
-            batches = len(self._batches)
+            batches, loss = len(self._batches), mean_metrics(self._batches).get("loss")
+            push = Push(values=values, buffers=buffers, samples=self._summed, loss=loss)
             self.log(round=job.round, first_batch=self.counter.batches - batches, batches=batches, stale_batches=stale)
             self._reset(job.round + 1)
             self._last = params, job

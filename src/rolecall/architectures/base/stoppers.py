@@ -60,8 +60,10 @@ class _Stopper(rc.Extension, Tolerant):
     def _judge(self, round: int, values: Mapping[str, float]) -> None:
         """Count a tested round, and log its score, by which the best model is chosen too."""
         stopping = self._role_state.stopping
-        if stopping is None:
-            self._warn_of_test_data(values)
+        metric, score = self.early_stopping.score(values) or (None, math.nan)
+        if stopping is None and self.early_stopping.metric is None and f"client_{metric}" in values:
+            text = "early stopping selects by the test data; to select by held-out data, give metric='client_%s'"
+            self.logger.warning(text, metric)
         if stopping is None or (stopping.round < round and not self.early_stopping.should_stop(stopping)):
             stopping = self._count_test(stopping, round, values)
             self._apply(stopping)
@@ -69,7 +71,6 @@ class _Stopper(rc.Extension, Tolerant):
                 self.log(round=round, stopped_early=True)
                 text = "stopping early after round %d: %s has not improved since round %d"
                 self.logger.info(text, round, stopping.metric, stopping.best_round)
-        metric, score = self.early_stopping.score(values) or (None, math.nan)
         self.log(round=round, stopping_score=score if metric == stopping.metric else math.nan)
 
     def _count_test(self, before: StoppingState | None, round: int, values: Mapping[str, float]) -> StoppingState:
@@ -77,12 +78,6 @@ class _Stopper(rc.Extension, Tolerant):
         after, version = self.early_stopping.update(before, round, values), self._count_model_updates(round)
         waited = min(after.waited, before.waited) if before is not None and before.version == version else after.waited
         return msgspec.structs.replace(after, waited=waited, version=version)
-
-    def _warn_of_test_data(self, values: Mapping[str, float]) -> None:
-        metric, _ = self.early_stopping.score(values) or (None, None)
-        if self.early_stopping.metric is None and f"client_{metric}" in values:
-            text = "early stopping selects by the test data; to select by held-out data, give metric='client_%s'"
-            self.logger.warning(text, metric)
 
     def _apply(self, stopping: StoppingState | None) -> None:
         """Keep a count that is newer than the role's, and end the rounds if the patience has run out."""

@@ -11,9 +11,8 @@ from typing import cast
 import msgspec
 import numpy as np
 
-from rolecall.architectures.hermes.gate import count_from
 from rolecall.core.errors import ConfigError
-from rolecall.core.options import check_values
+from rolecall.core.options import check_integer
 
 
 class WorkerLoad(msgspec.Struct, frozen=True):
@@ -93,8 +92,10 @@ class Allocator:
         if not isinstance(cast(object, self.batch_sizes), Collection):
             hint = "Give a list of sizes, or () to keep the builder's batch_size"
             raise ConfigError("Allocator", f"batch_sizes is {self.batch_sizes!r}", hint=hint)
-        check_values(self, count_from(1), batch_sizes=list(self.batch_sizes))
-        check_values(self, count_from(2), max_shard_size=self.max_shard_size)
+        for size in self.batch_sizes:
+            check_integer(self, "batch_sizes", size, 1)
+        if self.max_shard_size is not None:
+            check_integer(self, "max_shard_size", self.max_shard_size, 2)
 
     def record(self, state: AllocationState, worker: str, timing: RoundTiming, workers: Collection[str]) -> bool:
         """Add a round to `state`; return whether its worker needs a new workload. `workers` are the live workers."""

@@ -5,19 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from numbers import Integral
 from statistics import mean, pstdev
 
 import msgspec
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.options import Option, check_values, option
-
-
-def count_from(least: int) -> Option:
-    """Return the declaration of an integer of at least `least`."""
-    hint = f"Give an integer, {least} or more"
-    return Option(minimum=least, valid=lambda value: isinstance(value, Integral) and value is not True, hint=hint)
+from rolecall.core.options import check_integer, check_values, option
 
 
 class GateState(msgspec.Struct, frozen=True):
@@ -58,8 +51,8 @@ class PushGate:
     def __post_init__(self) -> None:
         check_values(self, option(maximum=0, hint="Give a finite z-score of 0 or less"), alpha=self.alpha)
         check_values(self, option(minimum=0, maximum=1, hint="Give a fraction from 0 to 1"), beta=self.beta)
-        check_values(self, count_from(1), patience=self.patience)
-        check_values(self, count_from(2), window=self.window)
+        check_integer(self, "patience", self.patience, 1)
+        check_integer(self, "window", self.window, 2)
         if self.beta == 0 and -self.alpha > math.sqrt(self.window - 1):
             problem = f"no z-score among {self.window} losses reaches alpha={self.alpha}, so the gate would never open"
             raise ConfigError("PushGate", problem, hint="Give a larger window, an alpha nearer to 0, or a beta above 0")

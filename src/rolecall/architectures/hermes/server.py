@@ -112,10 +112,8 @@ class HermesServer(MergingServer, takes="rounds quorum deadline_s loss_weights a
         weight = 0.5
         losses: dict[str, float] = {}
         if self.loss_weights:
-            losses = {
-                "global_loss": await self._measure_loss(self.params),
-                "pushed_loss": await self._measure_loss(pushed),
-            }
+            losses["global_loss"] = await self._measure_loss(self.params)
+            losses["pushed_loss"] = await self._measure_loss(pushed)
             self._require_weights(**losses)
             weight = weigh_push(**losses)
         if weight and not self.version:  # the initial model has no gradient to average with

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Literal
 
 import anyio
 import numpy as np
-import numpy.typing as npt
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
@@ -38,7 +37,11 @@ class _ShareSelector(ClientSelector):
     fraction: float = options.FRACTION
 
     def count(self, clients: list[rc.RoleId]) -> int:
-        return min(len(clients), max(1, round_half_up(self.fraction * len(clients))))
+        return count_share(self.fraction, len(clients))
+
+    def _choose_lowest(self, clients: list[rc.RoleId], key: Callable[[rc.RoleId], float]) -> list[rc.RoleId]:
+        lowest = set(sorted(clients, key=key)[: self.count(clients)])
+        return [client for client in clients if client in lowest]
 
 
 class RandomSelector(_ShareSelector):
@@ -46,8 +49,7 @@ class RandomSelector(_ShareSelector):
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
-        chosen = self.rng("select", round).choice(len(clients), self.count(clients), replace=False)
-        return [clients[i] for i in sorted(chosen)]
+        return draw_members(self.rng("select", round), clients, self.count(clients))
 
 
 class CyclicSelector(_ShareSelector):
@@ -90,8 +92,7 @@ class LossSelector(_ShareSelector):
                 hint = "Make the trainer report a loss, or use another selector"
                 raise rc.errors.ConfigError(f"{self.id}: LossSelector", f"{source} reports no loss", hint=hint)
             losses[source] = loss
-        order = sorted(range(len(clients)), key=lambda at: (-losses.get(clients[at], float("inf")), at))
-        return [clients[at] for at in sorted(order[: self.count(clients)])]
+        return self._choose_lowest(clients, lambda client: -losses.get(client, float("inf")))
 
     def snapshot(self) -> dict[rc.RoleId, float | None] | None:
         return dict(self._read_losses())
@@ -151,13 +152,17 @@ class FastestSelector(_ShareSelector):
             patient = self.probers.only(new).within(quorum=0, deadline_s=self.deadline_s)
             replies = await answered(self, patient.call(TrainingTimeProber.probe))
             self.seconds.update({client: replies.get(client, float("inf")) for client in new})
-        order = sorted(range(len(clients)), key=lambda at: (self.seconds[clients[at]], at))
-        return [clients[at] for at in sorted(order[: self.count(clients)])]
+        return self._choose_lowest(clients, lambda client: self.seconds[client])
 
 
-def round_half_up(value: float) -> int:
-    """Return the nearest integer, halves up (Python rounds them to even)."""
-    return int(value + 0.5)
+def count_share(fraction: float, members: int) -> int:
+    """Return how many members a fraction is: at least one, and with halves rounded up, unlike `round`."""
+    return min(members, max(1, int(fraction * members + 0.5)))
+
+
+def draw_members(rng: np.random.Generator, members: Sequence[rc.RoleId], count: int) -> list[rc.RoleId]:
+    """Return `count` random members, in their order."""
+    return [members[at] for at in sorted(rng.choice(len(members), count, replace=False))]
 
 
 # --------------------------------------------------------------------------------------------------------- configuring
@@ -246,29 +251,19 @@ def balanced(reports: Sequence[DataReport], groups: int) -> list[list[int]]:
     """
     if not 1 <= groups <= len(reports):
         raise ConfigError("Organizer", f"{groups} groups of {len(reports)} clients", hint="Each group needs a client")
-    counts = _counts(reports)
+    counts = np.zeros((len(reports), max(1, *(len(report.labels) for report in reports))))
+    for row, report in zip(counts, reports, strict=True):
+        row[: len(report.labels)] = report.labels or [report.samples]
     wanted = counts.sum(axis=0) / max(1.0, counts.sum())
+
+    def distance(group: list[int]) -> float:
+        total = counts[group].sum()
+        return float(np.abs(counts[group].sum(axis=0) / total - wanted).sum()) if total else 2.0
+
     room = [len(part) for part in np.array_split(np.arange(len(reports)), groups)]
     members: list[list[int]] = [[] for _ in range(groups)]
     for at in sorted(range(len(reports)), key=lambda at: (-counts[at].sum(), at)):
-        free = [group for group in range(groups) if len(members[group]) < room[group]]
-        members[min(free, key=lambda group: _gain(counts, members[group], at, wanted))].append(at)
+        free = [group for group, size in zip(members, room, strict=True) if len(group) < size]
+        changes = [distance([*group, at]) - distance(group) for group in free]
+        free[changes.index(min(changes))].append(at)
     return [sorted(group) for group in members]
-
-
-def _gain(counts: npt.NDArray[np.float64], group: list[int], at: int, wanted: npt.NDArray[np.float64]) -> float:
-    """Return by how much a client changes the distance of a group's mix from the wanted one."""
-    return _distance(counts[[*group, at]], wanted) - _distance(counts[group], wanted)
-
-
-def _distance(counts: npt.NDArray[np.float64], wanted: npt.NDArray[np.float64]) -> float:
-    total = counts.sum()
-    return float(np.abs(counts.sum(axis=0) / total - wanted).sum()) if total else 2.0
-
-
-def _counts(reports: Sequence[DataReport]) -> npt.NDArray[np.float64]:
-    classes = max((len(report.labels) for report in reports), default=0)
-    counts = np.zeros((len(reports), max(1, classes)))
-    for row, report in zip(counts, reports, strict=True):
-        row[: len(report.labels)] = report.labels or [report.samples]
-    return counts

@@ -10,7 +10,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.host import is_lost
-from rolecall.architectures.base.rounds.selectors import round_half_up
+from rolecall.architectures.base.rounds.selectors import count_share, draw_members
 from rolecall.architectures.base.tolerance import Tolerant, answered, regroup
 
 Member = TypeVar("Member")
@@ -78,11 +78,9 @@ class TreeHead(_TreeParent):
 
     def _sample(self, children: rc.Group[Member], fraction: float, step: int) -> rc.Group[Member]:
         """Return a random fraction of the children for a step, at least one."""
-        count = max(1, round_half_up(fraction * len(children)))
-        if count >= len(children):
+        if (count := count_share(fraction, len(children))) == len(children):
             return children
-        chosen = set[int](self.rng("select", step).choice(len(children), count, replace=False).tolist())
-        return children.only(who for at, who in enumerate(children) if at in chosen)
+        return children.only(draw_members(self.rng("select", step), children.ids, count))
 
     def _list_assigned(self) -> list[rc.RoleId]:
         return [child for child in self._assigned or () if not is_lost(self, child)]

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import ClassVar
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.rounds.selectors import round_half_up
+from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.transforming import transform_change
 from rolecall.core.errors import ConfigError, QuorumMissed
@@ -28,24 +29,18 @@ class SamplingServer(ParameterServer):
 
     def candidates(self) -> Iterable[rc.RoleId]:
         limit = self._limit_busy_workers()
-        return super().candidates() if limit is None else self._draw_workers(limit)
+        if limit is None:
+            return super().candidates()
+        workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
+        order = self.rng(f"select {self.jobs_done}", self.state.round).permutation(len(workers))
+        return (workers[index] for index in takewhile(lambda _: len(self.clocks.busy) < limit, order))
 
     def _limit_busy_workers(self) -> int | None:
-        return None if self.fraction == 1 else self._count_selected(len(self.clocks))
-
-    def _count_selected(self, workers: int) -> int:
-        return max(1, round_half_up(self.fraction * workers))
+        return None if self.fraction == 1 else count_share(self.fraction, len(self.clocks))
 
     def count_combined(self, workers: int) -> int:
         """Return how many updates the smallest step combines if there are this many workers, and none fails."""
-        return self._count_selected(workers)
-
-    def _draw_workers(self, limit: int) -> Iterator[rc.RoleId]:
-        workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
-        for index in self.rng(f"select {self.jobs_done}", self.state.round).permutation(len(workers)):
-            if len(self.clocks.busy) >= limit:
-                return
-            yield workers[index]
+        return count_share(self.fraction, workers)
 
     async def _apply_rule(self, rule: Rule, updates: Sequence[Update], expected: int) -> Tensors | None:
         """Return what a rule makes of the updates that have arrived of `expected`; None if the step is skipped.

@@ -158,7 +158,7 @@ class BarrierServer(GradientServer, SamplingServer):
     async def _begin_round(self) -> None:
         await super()._begin_round()
         if self._selects_for_steps():
-            self._workers_in_round = self._count_selected(len(self.clocks))
+            self._workers_in_round = self.count_combined(len(self.clocks))
 
     def _needs_whole_gradients(self) -> bool:
         return self.rule is not None or super()._needs_whole_gradients()

@@ -72,16 +72,15 @@ class ServerLink(CodecRole):
         """
         if not isinstance(push, Push):
             raise InvalidUpdate(worker, f"it is of type {type(push).__name__}, not a Push")
-        try:
-            if push.is_relative and pulled is None:
-                raise MalformedUpdate("it is the difference from a model that was not sent")
-            if push.encoded is not None:
-                values = decode_trained(
-                    self._upload, push.encoded, like, pulled if push.is_relative else None, push.values
-                )
-                push = structs.replace(push, values=values, encoded=None, is_relative=False)
-        except MalformedUpdate as error:
-            raise InvalidUpdate(worker, str(error)) from None
+        if push.is_relative and pulled is None:
+            raise InvalidUpdate(worker, "it is the difference from a model that was not sent")
+        if push.encoded is not None:
+            start = pulled if push.is_relative else None
+            try:
+                values = decode_trained(self._upload, push.encoded, like, start, push.values)
+            except MalformedUpdate as error:
+                raise InvalidUpdate(worker, str(error)) from None
+            push = structs.replace(push, values=values, encoded=None, is_relative=False)
         gradient = Gradient(push.values, push.samples, push.loss, push.buffers)
         measured = Update(NO_TENSORS, push.samples, push.loss, push.metrics)
         is_empty = type(push.values) is Tensors and not push.values

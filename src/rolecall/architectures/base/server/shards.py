@@ -312,17 +312,12 @@ def require_shardable(model: object) -> None:
 
 def with_shards(app: rc.App, shards: int) -> rc.App:
     """Return the application of `parameter_server_app` with the nodes `shard1`, `shard2`... as its servers."""
-
-    def extend(spec: rc.RoleSpec, extension: type[rc.Role]) -> rc.RoleSpec:
-        return structs.replace(spec, extensions=[*spec.extensions, extension])
-
-    nodes = f"shard[1-{shards}]"
-    coordinator = app.roles["server"]["coordinator"]
-    roles = {
-        key: {name: extend(spec, ShardCoordinator if key == "server" else ShardClient) for name, spec in specs.items()}
-        for key, specs in app.roles.items()
-    }
-    roles[nodes] = {"shard": rc.RoleSpec(ParameterShard, elements={"model": coordinator.elements["model"]})}
+    nodes, model = f"shard[1-{shards}]", app.roles["server"]["coordinator"].elements["model"]
+    roles: dict[str, dict[str, rc.RoleSpec]] = {}
+    for key, specs in app.roles.items():
+        added = ShardCoordinator if key == "server" else ShardClient
+        roles[key] = {name: structs.replace(spec, extensions=[*spec.extensions, added]) for name, spec in specs.items()}
+    roles[nodes] = {"shard": rc.RoleSpec(ParameterShard, elements={"model": model})}
     to_shards = {"shards": "shard*/shard"}
     relationships = {**app.relationships, "server": {**app.relationships["server"], **to_shards}, "client*": to_shards}
     return with_fields(app, nodes={**app.nodes, nodes: app.nodes["server"]}, roles=roles, relationships=relationships)

@@ -248,15 +248,11 @@ class DataReporter(rc.Extension):
     @rc.service
     async def describe(self) -> DataReport:
         """Return the number of samples and of each label."""
-        return DataReport(len(self.data), label_histogram(self.data).tolist() if _numbered(self.data) else [])
-
-
-def _numbered(data: Dataset) -> bool:
-    """Return whether the labels of a dataset are the numbers of classes."""
-    labels = class_labels(data.y)
-    if labels is None or labels.dtype.kind not in "biu" or not labels.size:
-        return False
-    return bool(0 <= labels.min() <= labels.max() < MOST_CLASSES)
+        labels = class_labels(self.data.y)
+        if labels is None or labels.dtype.kind not in "biu" or not labels.size:
+            return DataReport(len(self.data), [])
+        are_classes = 0 <= labels.min() <= labels.max() < MOST_CLASSES
+        return DataReport(len(self.data), label_histogram(self.data).tolist() if are_classes else [])
 
 
 # ---------------------------------------------------------------------------------------------------------- monitoring
