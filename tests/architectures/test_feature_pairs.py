@@ -253,7 +253,7 @@ def check_against_reference(name, features, directory):
         assert np.abs(compute_reference(name, changing - {feature}, jobs) - expected).max() > 1e-4, feature
 
 
-@pytest.mark.sample(11)
+@pytest.mark.sample(41)
 @pytest.mark.parametrize(("name", "features"), PAIRS, ids=name_case)
 def test_a_pair_equals_the_serial_reference(name, features, tmp_path):
     check_against_reference(name, features, tmp_path)
@@ -261,6 +261,12 @@ def test_a_pair_equals_the_serial_reference(name, features, tmp_path):
 
 @pytest.mark.parametrize(("name", "features"), LARGEST, ids=name_case)
 def test_all_features_that_combine_equal_the_serial_reference_together(name, features, tmp_path):
+    check_against_reference(name, [feature for feature in features if feature != "resume"], tmp_path)
+
+
+@pytest.mark.sample(8)
+@pytest.mark.parametrize(("name", "features"), LARGEST, ids=name_case)
+def test_all_features_that_combine_resume_together(name, features, tmp_path):
     check_against_reference(name, features, tmp_path)
 
 

@@ -20,6 +20,7 @@ CHANGED = {
 FIXED = {"cosgd": {"weights", "auxiliary"}, "selsync": {"rotate"}}
 NEEDS = {
     ("diloco", "all"): {"local_steps": 4},  # the default of 500 is too slow here
+    ("diloco", "epochs"): {"local_steps": None, "epochs": 1},
     ("diloco", "loader"): {"local_steps": 4},
     ("prsgd", "budget_s"): {"devices": 1, "local_steps": 8},
     ("prsgd", "epochs"): {"local_steps": 1},

@@ -8,4 +8,4 @@ MATRIX = {
 }
 CHANGED = {}
 FIXED = {}
-NEEDS = {("ifca", "rule"): {"clusters": 1}}
+NEEDS = {}

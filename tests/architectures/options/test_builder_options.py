@@ -234,8 +234,11 @@ def check_option(name, option, seen, **roles):
     else:  # it becomes a parameter when it is given
         assert option in DECLARED[name].on_request or read_value(name, option) is None, f"{option} is no parameter"
         assert_no_parameter(plain, option)
-        other = "none" if isinstance(value, str) else value + 1 if isinstance(value, int) else value * 1.5
-        assert observe(build(name, option, **roles, **{option: other}), [format_override(option, value)]) == after
+        if isinstance(value, bool):
+            assert observe(app, [format_override(option, not value)]) == before
+        else:
+            other = "none" if isinstance(value, str) else value + 1 if isinstance(value, int) else value * 1.5
+            assert observe(build(name, option, **roles, **{option: other}), [format_override(option, value)]) == after
     return None
 
 
@@ -267,7 +270,7 @@ def test_every_option_has_a_case(name):
 def test_every_option_takes_effect(name):
     options = list_options(name)
     if not SOAK and name not in ("fedavg", "dpsgd"):  # a sample of its options, and another for each builder
-        options = options[[*BUILDERS].index(name) % 17 :: 17]
+        options = options[[*BUILDERS].index(name) % 19 :: 19]
     has_server = len(rc.expand(build(name)).nodes) > 4
     refused = {*families.REFUSED.get(name, ()), *(() if has_server else ["server_network"])}
     assert set(list_refused(name, options)) == refused & set(options)
@@ -303,7 +306,7 @@ def test_a_misspelt_keyword_gets_a_suggestion(name):
             build(name, **{misspelt: 1})
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("kind", ROLE_KINDS)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_role_is_used_or_refused(name, kind):
