@@ -8,4 +8,4 @@ MATRIX = {
 }
 CHANGED = {}
 FIXED = {}
-NEEDS = {}
+NEEDS = {("ifca", "rule"): {"clients": 6}}  # so that one of the two clusters has three
