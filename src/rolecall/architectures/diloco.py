@@ -56,6 +56,7 @@ class InnerTrainer(Trainer, takes="local_steps batch_size lr epochs keep_optimiz
         return self.model.with_default_optimizer("adamw") if isinstance(self.model, TorchModel) else self.model
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
+        self._given_local_steps = self.local_steps  # a subclass may change it during the run
         memory = await merging(self, params, Tensors.__or__, self.inner.optimizer, self.training.memory or NO_TENSORS)
         found = await self._train_model(self._inner_model, params, step, seed, memory)
         if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds

@@ -80,7 +80,7 @@ class Cluster(LayeredCollectiveAggregator):
         return own
 
     def _current_children(self) -> rc.Group[Learner]:
-        return self._sample(super()._current_children(), self.fraction, self._round)
+        return self._sample(super()._current_children(), self._round)
 
 
 class LayerStages(rc.Extension):

@@ -43,7 +43,7 @@ class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.concurrency is not None and self.fraction != 1:
+        if self.concurrency is not None and self._given_fraction != 1:
             raise ConfigError(type(self).__name__, "concurrency= overrides fraction=", hint="Give only one of them")
 
     async def _prepare(self) -> None:

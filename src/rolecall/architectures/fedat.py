@@ -65,7 +65,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     Each client's tier (from 1) is logged as `tier` with `client` and `latency_s`, each tier's round as `merged_tier`.
     """
 
-    rule: Rule | None = rc.element(optional=True)
+    update_rule: Rule | None = rc.element(optional=True)
     tiering = rc.State(TierState)
     receives = "model"
 
@@ -98,9 +98,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             self._record_latency(worker, anyio.current_time() - self._timed_since_s.pop(worker))
             return
         current = next(current for current in self._open.values() if worker in current.waiting)
-        if self.rule is None:
+        if self.update_rule is None:
             await merging(self, self.params, current.mean.add, update.values, update.samples)
-        kept = NO_TENSORS if self.rule is None else update.values
+        kept = NO_TENSORS if self.update_rule is None else update.values
         current.updates[worker] = Update(kept, update.samples, update.loss)
         current.waiting.remove(worker)
 
@@ -120,9 +120,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
 
     async def _merge_tier(self, number: int, ended: _TierRound) -> None:
         tier, updates = self.tiering.tiers[number], [ended.updates[who] for who in sorted(ended.updates)]
-        if self.rule is None:
+        if self.update_rule is None:
             tier.model = await merging(self, self.params, ended.mean.result)
-        elif model := await self._apply_rule(self.rule, updates, count_share(self.fraction, len(tier.members))):
+        elif model := await self._apply_rule(self.update_rule, updates, count_share(self.fraction, len(tier.members))):
             tier.model = model
         else:
             return

@@ -20,7 +20,7 @@ from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.fedasync import DISCOUNTING_OPTIONS, FEDASYNC, DiscountingServer
 from rolecall.core.tensors import Tensors
-from rolecall.learn import OptimizerState, Rule, Update
+from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
 from rolecall.learn.merging import count_needed_updates
 from rolecall.learn.model import NO_TENSORS
 
@@ -48,7 +48,8 @@ class UpdateBuffer(msgspec.Struct, frozen=True):
 class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size server_lr distinct fraction"):
     """Takes a step whenever `buffer_size` updates have arrived, and a final one with any remaining updates."""
 
-    rule: Rule | None = rc.element(optional=True)
+    update_rule: Rule | None = rc.element(optional=True)
+    optimizer: ServerOptimizer | None = rc.element(optional=True)
     buffer = rc.State(UpdateBuffer)
     receives = "change"
 
@@ -56,9 +57,14 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
     server_lr: float = rc.option(1.0, "the learning rate of that step", above=0)
     distinct: bool = rc.option(False, "a client whose update is in the buffer waits, so a step has K different clients")
 
+    @property
+    def server_optimizer(self) -> ServerOptimizer | None:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The element `optimizer`, which this server has in place of its base's."""
+        return self.optimizer
+
     async def _prepare(self) -> None:
         await super()._prepare()
-        if self.buffer.senders and (self.rule is None) != bool(self.buffer.total):
+        if self.buffer.senders and (self.update_rule is None) != bool(self.buffer.total):
             self.logger.warning("rule= has been added or removed since the checkpoint, so its buffer is discarded.")
             self.buffer = UpdateBuffer(optimizer=self.buffer.optimizer)
         if not self.distinct and 0 < (updates := self.rounds * len(self.trainers)) < self.buffer_size:
@@ -93,12 +99,12 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
         self.buffer = UpdateBuffer(optimizer=buffer.optimizer)
         size = self.count_combined(len({*self.clocks, *buffer.senders}))
         total, statistics = buffer.total, buffer.statistics
-        if self.rule is not None:
+        if self.update_rule is not None:
             expected = self.count_combined(len(self.progress.clocks))
-            if count < size and count < count_needed_updates(self.rule) <= expected:
+            if count < size and count < count_needed_updates(self.update_rule) <= expected:
                 self.logger.warning("the last %d updates are too few for the rule, and are not applied.", count)
                 return
-            combined = await self._apply_rule(self.rule, buffer.updates, count if count < size else expected)
+            combined = await self._apply_rule(self.update_rule, buffer.updates, count if count < size else expected)
             if combined is None:
                 return
             total = (combined.only("trained") - params.only("trained")) * count
@@ -109,7 +115,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
 
     def _add(self, buffer: UpdateBuffer, sender: rc.RoleId, update: Push, weight: float) -> UpdateBuffer:
         change, statistics, senders = update.values.only("trained"), update.buffers, (*buffer.senders, sender)
-        if self.rule is not None:
+        if self.update_rule is not None:
             model = self.params.replace(self.params.only("trained") + change * weight).replace(statistics)
             updates = (*buffer.updates, Update(model, update.samples, update.loss))
             return UpdateBuffer(senders, optimizer=buffer.optimizer, updates=updates)

@@ -79,7 +79,7 @@ class Cell(Learner, TreeHead, GradientStepper):
         """Return the model after a step, and the devices' results; their tensors are kept only where needed."""
         self._round = step
         params = await self.prepare_download(params, step)
-        devices = self._sample(self.with_assigned(self.devices), self.fraction, step)
+        devices = self._sample(self.with_assigned(self.devices), step)
         call = self.call_round(devices, GradientTrainer.gradient, params, step)
         if not self._accepts_mean():
             gradients = await self.usable(call, params, round)
@@ -120,7 +120,7 @@ def _assemble(build: Build) -> rc.App:
     if callable(build["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
         of_cells, of_devices = {"steps": build["steps"]}, {"lr": partial(lr_of_step, build["lr"], build["steps"])}
     of_macro = aggregation_elements(build)
-    rule = {"rule": of_macro["rule"]} if "rule" in of_macro else {}
+    rule = {"update_rule": of_macro["rule"]} if "rule" in of_macro else {}
     cell = build.role("cell", {"model": workload.model, **rule}, **of_cells)
     keeping = wait_for_heads(cell.options["deadline_s"], [cell.options["steps"]], cells)
     first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True, without=["deadline_s"])

@@ -43,6 +43,7 @@ from rolecall.architectures.base.training.testers import (
     limit_tests,
 )
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, Trainer
+from rolecall.core.elements import declared_elements
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, option
 from rolecall.learn import Rule, ServerOptimizer
@@ -57,10 +58,12 @@ class Aggregation(Configurable):
     optimizer: ServerOptimizer | None = option(None, "the server optimizer, such as `FedAdam()`")
 
 
-def aggregation_elements(build: Build) -> dict[str, rc.ElementSpec]:
-    """Return the elements for `rule` and `optimizer`, as far as they were given."""
+def aggregation_elements(build: Build, kind: str = "aggregator") -> dict[str, rc.ElementSpec]:
+    """Return the elements for `rule` and `optimizer`, as far as they were given, named as a kind of role has them."""
+    declared = declared_elements(build.architecture.roles[kind])
+    slots = {slot.partition("_")[2]: slot for slot in ("update_rule", "server_optimizer") if slot in declared}
     given = {"rule": instance("rule", build.get("rule")), "optimizer": server_optimizer(build.get("optimizer"))}
-    return {name: rc.ElementSpec(value=value) for name, value in given.items() if value is not None}
+    return {slots.get(word, word): rc.ElementSpec(value=value) for word, value in given.items() if value is not None}
 
 
 def make_coordinator(

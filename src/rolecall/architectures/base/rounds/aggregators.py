@@ -276,7 +276,7 @@ class GradientStepper(_Combiner):
     """Makes steps of the model's optimizer, whose state goes on from step to step, along the mean of gradients."""
 
     model: learn.Differentiable = rc.element()
-    rule: learn.Rule | None = rc.element(optional=True)
+    update_rule: learn.Rule | None = rc.element(optional=True)
     state = rc.State(SteppingState)
     lr: learn.LearningRate = 0.1
     _hook_needs: ClassVar[Mapping[str, Need]] = {"stepped": "all_updates"}
@@ -286,7 +286,7 @@ class GradientStepper(_Combiner):
     ) -> Tensors:
         """Return `params` after a step in a round (from 1).
 
-        Without a `rule`, the gradients are weighted by their samples, or all `equal`.
+        Without an `update_rule`, the gradients are weighted by their samples, or all `equal`.
         """
         gradients = await load_adapter("services:screen")(self, gradients, params)
         mean = await self.compute(self._combine, list(gradients.values()), equal, cost=0)
@@ -298,15 +298,15 @@ class GradientStepper(_Combiner):
 
     def _combine(self, gradients: list[learn.Gradient], equal: bool) -> learn.Gradient:
         mean = learn.mean_gradient(gradients, equal=equal)
-        if self.rule is None:
+        if self.update_rule is None:
             return mean
-        rule = self._choose_rule(self.rule, len(gradients), self.state.expected)
+        rule = self._choose_rule(self.update_rule, len(gradients), self.state.expected)
         merged = rule([learn.Update(each.values.replace(each.buffers), each.samples, each.loss) for each in gradients])
         buffers = merged.select({name: name for name in mean.buffers})
         return msgspec.structs.replace(mean, values=mean.values.replace(merged.only("trained")), buffers=buffers)
 
     def _accepts_mean(self) -> bool:
-        return self.rule is None and not find_needs(self)
+        return self.update_rule is None and not find_needs(self)
 
 
 class GradientAggregator(GradientStepper):

@@ -56,6 +56,11 @@ class TreeHead(_TreeParent):
     """Base class of the inner nodes (heads) of a tree, which can adopt the children of a lost head."""
 
     _assigned: Sequence[rc.RoleId] | None = None  # no state: it is sent again in each round
+    _given_fraction = 1.0  # a subclass may use the attribute `fraction` for something else
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._given_fraction = vars(self).get("fraction", 1.0)
 
     @abstractmethod
     def describe_head(self) -> HeadReport:
@@ -76,9 +81,9 @@ class TreeHead(_TreeParent):
         """Return the children to train with."""
         return own if self._assigned is None else regroup(own, self._list_assigned())
 
-    def _sample(self, children: rc.Group[Member], fraction: float, step: int) -> rc.Group[Member]:
-        """Return a random fraction of the children for a step, at least one."""
-        if (count := count_share(fraction, len(children))) == len(children):
+    def _sample(self, children: rc.Group[Member], step: int) -> rc.Group[Member]:
+        """Return the children that train in a step: a random `fraction` of them, if the head has that option."""
+        if (count := count_share(self._given_fraction, len(children))) == len(children):
             return children
         return children.only(draw_members(self.rng("select", step), children.ids, count))
 

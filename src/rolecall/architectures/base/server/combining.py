@@ -24,8 +24,13 @@ class SamplingServer(ParameterServer):
     """Base class of servers that keep only a `fraction` of their workers busy, and draw the next one at random."""
 
     _warned_counts: frozenset[int] = frozenset()
+    _given_fraction = 1.0  # a subclass may use the attribute `fraction` for something else
 
     fraction: float = with_default(options.FRACTION, 1.0, "the fraction of the clients that train at a time")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._given_fraction = vars(self).get("fraction", 1.0)
 
     def candidates(self) -> Iterable[rc.RoleId]:
         limit = self._limit_busy_workers()
@@ -33,14 +38,14 @@ class SamplingServer(ParameterServer):
             return super().candidates()
         workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
         order = self.rng(f"select {self.jobs_done}", self.state.round).permutation(len(workers))
-        return (workers[index] for index in takewhile(lambda _: len(self.clocks.busy) < limit, order))
+        return takewhile(lambda _: len(self.clocks.busy) < limit, [workers[int(index)] for index in order])
 
     def _limit_busy_workers(self) -> int | None:
-        return None if self.fraction == 1 else count_share(self.fraction, len(self.clocks))
+        return None if self._given_fraction == 1 else count_share(self._given_fraction, len(self.clocks))
 
     def count_combined(self, workers: int) -> int:
         """Return how many updates the smallest step combines if there are this many workers, and none fails."""
-        return count_share(self.fraction, workers)
+        return count_share(self._given_fraction, workers)
 
     async def _apply_rule(self, rule: Rule, updates: Sequence[Update], expected: int) -> Tensors | None:
         """Return what a rule makes of the updates that have arrived of `expected`; None if the step is skipped.
@@ -74,7 +79,7 @@ def require_updates(rule: Rule, count: int, server: str) -> None:
 class MergingServer(SamplingServer):
     """Base class of servers that combine trained models or their changes, and may have a server optimizer."""
 
-    optimizer: ServerOptimizer | None = rc.element(optional=True)
+    server_optimizer: ServerOptimizer | None = rc.element(optional=True)
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
 
     async def _move_to(self, combined: Tensors, samples: int, state: OptimizerState) -> OptimizerState:
@@ -83,9 +88,9 @@ class MergingServer(SamplingServer):
         combined = await transform_change(
             self, "on_result", combined, params, round=round, samples=samples, step=self.version
         )
-        if self.optimizer is not None:
+        if self.server_optimizer is not None:
             trained = params.only("trained"), combined.only("trained")
-            moved, state = await merging(self, params, self.optimizer.step, *trained, state)
+            moved, state = await merging(self, params, self.server_optimizer.step, *trained, state)
             combined = await merging(self, params, combined.replace, moved)
         self.set_model(combined)
         return state

@@ -138,13 +138,13 @@ class BarrierServer(GradientServer, SamplingServer):
     At a barrier, a `fraction` of the workers is drawn for each step, and a round is that step.
     """
 
-    rule: learn.Rule | None = rc.element(optional=True)
+    update_rule: learn.Rule | None = rc.element(optional=True)
 
     def _has_barrier(self) -> bool:
         return True
 
     def _selects_for_steps(self) -> bool:
-        return self.fraction < 1 and self._has_barrier()
+        return self._given_fraction < 1 and self._has_barrier()
 
     def scale_lr(self, gradients: int) -> float:
         return 1.0 if self._selects_for_steps() else super().scale_lr(gradients)
@@ -152,7 +152,7 @@ class BarrierServer(GradientServer, SamplingServer):
     async def _prepare(self) -> None:
         await super()._prepare()
         self._held: dict[rc.RoleId, Push] = {}
-        if self.rule is not None and not self._has_barrier():
+        if self.update_rule is not None and not self._has_barrier():
             raise ConfigError("rule", f"{self.id} has no barrier at which gradients meet", hint="Give staleness=0")
 
     async def _begin_round(self) -> None:
@@ -161,19 +161,19 @@ class BarrierServer(GradientServer, SamplingServer):
             self._workers_in_round = self.count_combined(len(self.clocks))
 
     def _needs_whole_gradients(self) -> bool:
-        return self.rule is not None or super()._needs_whole_gradients()
+        return self.update_rule is not None or super()._needs_whole_gradients()
 
     async def _add_gradient(self, worker: rc.RoleId, update: Push) -> None:
-        if self.rule is None:
+        if self.update_rule is None:
             return await super()._add_gradient(worker, update)
         self._held[worker] = update
 
     async def _combine_gradients(self) -> tuple[Tensors, Tensors] | None:
-        if self.rule is None:
+        if self.update_rule is None:
             return await super()._combine_gradients()
         pushes, self._held = [self._held[who] for who in sorted(self._held)], {}
         updates = [learn.Update(push.values.replace(push.buffers), push.samples, push.loss) for push in pushes]
-        found = await self._apply_rule(self.rule, updates, self.count_combined(len(self.progress.clocks)))
+        found = await self._apply_rule(self.update_rule, updates, self.count_combined(len(self.progress.clocks)))
         if found is None:
             return None
         buffers = found.select({name: name for name in pushes[0].buffers})

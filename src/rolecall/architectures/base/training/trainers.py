@@ -156,6 +156,7 @@ class Trainer(Learner, LocalTester):
     """The number of steps in the last training call, or None if the model does not count them."""
     _layer_steps: Mapping[str, int] = {}
     _samples_read: int | None = None
+    _given_local_steps: int | None = None  # a subclass may use the attribute `local_steps` for something else
 
     epochs: int = options.EPOCHS
     batch_size: int = options.BATCH_SIZE
@@ -165,11 +166,12 @@ class Trainer(Learner, LocalTester):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._given_local_steps = vars(self).get("local_steps")
         self._require_one_length(self.epochs)
 
     def _require_one_length(self, epochs: int) -> None:
-        if self.local_steps is not None and epochs != 1:
-            problem = f"local_steps={self.local_steps} overrides epochs={epochs}"
+        if self._given_local_steps is not None and epochs != 1:
+            problem = f"local_steps={self._given_local_steps} overrides epochs={epochs}"
             raise rc.errors.ConfigError(type(self).__name__, problem, hint="Give only one of them")
 
     @rc.task
@@ -183,9 +185,9 @@ class Trainer(Learner, LocalTester):
         began_s, samples = anyio.current_time(), step.epochs * len(self.data)
         with self.busy():
             self.round, self._samples_read = round, None
-            seed = self.seed("fit", round) if self.local_steps is None else self.seed("batches")
+            seed = self.seed("fit", round) if self._given_local_steps is None else self.seed("batches")
             update = await self.fitted(params, self._complete_step(step), seed=seed)
-        if self.local_steps is not None and self._samples_read is None:
+        if self._given_local_steps is not None and self._samples_read is None:
             self._require_own_local_steps()
         samples = samples if self._samples_read is None else self._samples_read
         await self.report(round, samples, update.loss, began_s, update.metrics)
@@ -212,7 +214,7 @@ class Trainer(Learner, LocalTester):
         found = await self._train_model(self.model, params, step, seed, self.training.memory)
         if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
             self.training.memory = found.memory or None
-        if self.local_steps is None:
+        if self._given_local_steps is None:
             return found.update
         return msgspec.structs.replace(found.update, samples=len(self.data))  # its weight in a mean, as with epochs
 
@@ -220,7 +222,7 @@ class Trainer(Learner, LocalTester):
         self, model: learn.Model, params: Tensors, step: learn.PlanStep, seed: int, memory: Tensors | None
     ) -> learn.Trained:
         self._require_one_length(step.epochs)
-        count = self.local_steps
+        count = self._given_local_steps
         found = await train_locally(
             self,
             model,
