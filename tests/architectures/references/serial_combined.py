@@ -220,6 +220,8 @@ def dpsgd(features, params, nodes, neighbours):
         for i, (node, own) in enumerate(zip(nodes, models, strict=True)):
             gaps = [node.transform("on_server", sent[j] - own, round, nodes[j].node) for j in neighbours[i]]
             mixed = node.combine([np.zeros_like(own), *gaps], weights[i, [i, *neighbours[i]]])
+            if "rule" not in features:  # it subtracts its own rounded model, so that the mean of all is preserved
+                mixed = mixed + (1 - weights[i, i]) * (own - sent[i])
             if "choco" in features:
                 mixed = GAMMA * (weights[i] @ estimates - estimates[i])
             trained = node.train(own, node.next_batches(round), round)
