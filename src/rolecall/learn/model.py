@@ -366,7 +366,10 @@ def train(
     if objectives := list_objectives(objective):
         require_support(model, objectives)
     if _is_resumable(model):
-        call = partial(ObjectiveCall(objectives).pass_to, model, "train") if objectives else model.train
+        applied = ObjectiveCall(
+            objectives, received=objective.received if isinstance(objective, ObjectiveCall) else None
+        )
+        call = partial(applied.pass_to, model, "train") if objectives else model.train
         trained = call(
             params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed, round=round,
             keep_optimizer=keep_optimizer, memory=memory, control=control,

@@ -161,15 +161,23 @@ class ObjectiveCall(list[Objective]):
     """The objectives of one call of a model, which records that it has applied them.
 
     `gradient` has no round, learning rate or memory of its own, so it reads them here and replaces `memory`.
+    `received` is the model that a training of several calls began with.
     """
 
     def __init__(
-        self, objectives: Iterable[Objective], *, round: int = 1, lr: float = 0.0, memory: Tensors | None = None
+        self,
+        objectives: Iterable[Objective],
+        *,
+        round: int = 1,
+        lr: float = 0.0,
+        memory: Tensors | None = None,
+        received: Tensors | None = None,
     ) -> None:
         super().__init__(objectives)
         self.round = round
         self.lr = lr
         self.memory = memory
+        self.received = received
         self.is_applied = False
 
     def pass_to(self, model: object, method: str, *arguments: Any, **settings: Any) -> Any:

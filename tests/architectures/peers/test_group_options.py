@@ -9,7 +9,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import allreduce, dedloc, gossip_pga, moshpit, prsgd, rna, selsync, wagma
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ClipNorm, FedAvgM, ProximalTerm, Scale, SignFlip, TorchModel, Transform
+from rolecall.learn import ClipNorm, FedAvgM, Objective, ProximalTerm, Scale, SignFlip, TorchModel, Transform
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, assert_same, nodes, shares, start
 
@@ -216,9 +216,29 @@ def test_personal_layers_are_refused_where_only_gradients_are_exchanged(module):
         build(module, TorchModel(linear, local="1.bias"))
 
 
-def test_an_objective_warns_where_it_sees_single_steps(caplog):
-    run(build(selsync, rounds=1, local_steps=2, objective=ProximalTerm(0.1)))
-    assert "`context.received` is the model before that step" in caplog.text
+class ProximalPenalty(Objective):
+    def penalty(self, net, inputs, outputs, context):
+        return sum(((a - b) ** 2).sum() for a, b in zip(net.parameters(), context.received.parameters(), strict=True))
+
+
+@pytest.mark.parametrize("objective", [ProximalTerm(2.0), ProximalPenalty()], ids=["gradients", "penalty"])
+@pytest.mark.parametrize(("module", "options"), [(selsync, {}), (prsgd, {"budget_s": 9.0})])
+def test_a_proximal_term_pulls_toward_the_model_before_the_round(module, options, objective):
+    expected = start()
+    for round in range(2):
+        trained = [expected] * 4
+        for step in range(3 * round, 3 * round + 3):
+            trained = [x - LR * (n.gradient(x, step) + 2 * (x - expected)) for n, x in zip(NODES, trained, strict=True)]
+        expected = np.mean(trained, axis=0)
+    assert_models(build(module, rounds=2, local_steps=3, objective=objective, **options), expected)
+
+
+def test_an_objective_warns_if_it_ends_after_each_step(caplog):
+    class Ending(Objective):
+        def on_end(self, net, context): ...
+
+    run(build(selsync, rounds=1, local_steps=2, objective=Ending()))
+    assert "`on_start` and `on_end` of its objective run at each step" in caplog.text
 
 
 @pytest.mark.soak

@@ -29,6 +29,7 @@ class Minimization:
         mu: the weight of a `ProximalTerm` that `add_proximal_term` applies.
         template: the module that `net` was copied from.
         received: the values that `net` has loaded.
+        start: the values that the training began with, if that was in an earlier call.
     """
 
     def __init__(
@@ -41,6 +42,7 @@ class Minimization:
         received: Tensors,
         settings: TrainingContext,
         samples: int,
+        start: Tensors | None = None,
     ) -> None:
         self._objectives = objectives
         self._proximal = ProximalTerm(mu) if mu else None
@@ -50,6 +52,9 @@ class Minimization:
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
         shared = ((name, value) for name, value in net.named_parameters() if name in entries.shared)
+        if start is not None:
+            received, values = start, start.torch()
+            shared = ((name, values[name].to(value)) for name, value in shared)
         self.context = ObjectiveContext(
             round=settings.round,
             lr=settings.lr,

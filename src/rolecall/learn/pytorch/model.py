@@ -473,7 +473,10 @@ class TorchModel:
             minimization = None
             if objectives or mu:
                 template, entries = self._module, self._entries
-                minimization = Minimization(objectives, mu, module, template, entries, params, context, len(data))
+                start = objective.received if isinstance(objective, ObjectiveCall) else None
+                minimization = Minimization(
+                    objectives, mu, module, template, entries, params, context, len(data), start
+                )
                 minimization.call_hooks("on_start")
             yield module, Steering(module, minimization, control)
         if isinstance(objective, ObjectiveCall):

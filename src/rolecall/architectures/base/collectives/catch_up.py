@@ -15,6 +15,7 @@ from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.training.local import Minimizing
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, STATE
+from rolecall.learn.objectives import overrides
 
 
 class CatchUpPeer(ElasticAllReduce, Peer):
@@ -46,18 +47,21 @@ class CatchUpPeer(ElasticAllReduce, Peer):
     async def _train_stepwise(
         self, train: Callable[[Tensors, int], Awaitable[Tensors]], params: Tensors, round: int
     ) -> Tensors:
-        """Run a round's training of many calls; reset the optimizer and transform the change only once."""
+        """Run a round's training of many calls; the optimizer, objectives and transforms see it as one."""
         settings, memory, first = self.local_training, self.state.memory, len(self.unreported)
         if memory and not settings.keep_optimizer:
             self.state.memory = memory.select({name: name for name in memory if name.startswith((LOCAL, STATE))})
         self.local_training, self.transforms_each_call = structs.replace(settings, keep_optimizer=True), False
+        self.training_start: Tensors | None = self.personal(params)  # for `Minimizing`
         try:
             trained = await train(params, round)
         finally:
-            self.local_training, self.transforms_each_call = settings, True
-        if round == 0 and isinstance(self, Minimizing) and len(self.unreported) > first + 1:
-            text = "its objective sees each step as a training, so `context.received` is the model before that step. %s"
-            self.logger.warning(text, "For the model before the round, use prsgd without budget_s")
+            self.local_training, self.transforms_each_call, self.training_start = settings, True, None
+        is_split = round == 0 and len(self.unreported) > first + 1
+        objectives = self.local_objective if is_split and isinstance(self, Minimizing) else ()
+        if any(overrides(each, hook) for each in objectives for hook in ("on_start", "on_end")):
+            text = "`on_start` and `on_end` of its objective run at each step. %s"
+            self.logger.warning(text, "To run them once in a round, use prsgd without budget_s")
         samples = sum(update.samples for update in self.unreported[first:])
         return await self.transform_trained(trained, params, round, samples)
 

@@ -31,6 +31,8 @@ class Minimizing(rc.Extension):
     local_objective: list[learn.Objective] = rc.element(default=list)
     objective_state = rc.State(ObjectiveState)
     has_used_objectives = False
+    training_start: Tensors | None = None
+    """The model that objectives see as `received`, while the role trains in several calls."""
 
     async def report(self, round: int, samples: int, *args: Any, **kwargs: Any) -> None:
         if samples:
@@ -85,7 +87,8 @@ async def train_locally(
     The role's objectives apply, and after them `also`, unless `settings` has an `objective`.
     """
     if "objective" not in settings:
-        settings["objective"] = [*use_objectives(role), *list_objectives(also)]
+        start = role.training_start if isinstance(role, Minimizing) else None
+        settings["objective"] = ObjectiveCall([*use_objectives(role), *list_objectives(also)], received=start)
     size = min(batch_size, len(data))
     samples = epochs * len(data) if steps is None else len(steps) * size
     train = training(model, params, data, epochs=epochs, steps=steps, batch_size=batch_size, **settings)
@@ -108,7 +111,8 @@ async def compute_gradient(
     gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=role.seed("batches"), round=round)
     if not isinstance(role, Minimizing):
         return await role.compute(computation(gradient, model, data), model, params, data, cost=rc.Batches(size, size))
-    call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=role.objective_state.kept)
+    memory = role.objective_state.kept
+    call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=memory, received=role.training_start)
     found = await role.compute(partial(gradient, objective=call), model, params, data, cost=rc.Batches(size, size))
     if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
         role.objective_state = ObjectiveState(kept=call.memory or None)
