@@ -16,7 +16,7 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.architectures.base.host import merging, record_wait
 from rolecall.architectures.base.peers.changing_graphs import present_among
-from rolecall.architectures.base.peers.exchange import take_now
+from rolecall.architectures.base.peers.exchange import drop_messages
 from rolecall.architectures.base.tolerance import without_waiting
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
@@ -39,20 +39,6 @@ class PartialSum(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def _make_key(step: int, hop: int, formation: int) -> tuple[int, ...]:
     return (step, hop, formation) if formation else (step, hop)
-
-
-class _Abandoned:
-    """An inbox key that matches the parts of earlier steps and formations."""
-
-    def __init__(self, step: int, formation: int) -> None:
-        self.current = (formation, step)
-
-    def __eq__(self, key: Any) -> bool:
-        step, _, formation = (*key, 0)[:3]
-        return bool((formation, step) < self.current)
-
-    def __hash__(self) -> int:
-        return hash(self.current)
 
 
 class AllReduceAggregator(rc.Role):
@@ -91,9 +77,8 @@ class AllReduceAggregator(rc.Role):
         """
         self.all = self.all or self.members
         among = self._formed if among is None else among
-        while among is not None and len(self.parts):
-            if await take_now(self.parts, _Abandoned(step, self._formation)) is None:
-                break
+        if among is not None:  # the parts of earlier steps and formations
+            await drop_messages(self.parts, lambda key: (key[2] if key[2:] else 0, key[0]) < (self._formation, step))
         if among is not None and self.id not in among:
             raise CallerError(f"{self.id}: `among` of step {step} lacks the member itself. Add it.")
         ring = self.all.ids if among is None else among

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import anyio
 import msgspec
@@ -34,18 +34,16 @@ class _Key(NamedTuple):
     phase: str
 
 
-class _RoundsBefore:
-    """An inbox key that matches the messages of all earlier rounds."""
+class _Matching:
+    """An inbox key that matches every key for which a condition holds."""
 
-    def __init__(self, round: int) -> None:
-        self.round = round
+    def __init__(self, condition: Callable[[Any], bool]) -> None:
+        self.condition = condition
 
     def __eq__(self, key: object) -> bool:
-        round = key.round if isinstance(key, _Key) else key
-        return isinstance(round, int) and round < self.round
+        return self.condition(key)
 
-    def __hash__(self) -> int:
-        return hash(self.round)
+    __hash__ = object.__hash__
 
 
 class PeerCaller(Tolerant):
@@ -122,8 +120,9 @@ class RoundExchange(PeerCaller):
         """Receive values of the given type (the second half of `exchange`)."""
         found: dict[rc.RoleId, M] = {}
         for who, message in (await self.collect_messages(self.peer_messages, round, sources, phase=phase)).items():
-            try:
-                found[who] = _convert(message.value, type_, f"{who}: its message")
+            sent, where = message.value, f"{who}: its message"
+            try:  # a struct from another process has arrived as a dictionary
+                found[who] = sent if isinstance(sent, type_) else decode(encode(sent, where=where), type_, where=where)
             except rc.errors.RolecallError as error:
                 self.leave_out({who: error}, round + 1)
         return found
@@ -143,7 +142,8 @@ class RoundExchange(PeerCaller):
         messages = list(messages)
         for _, message in messages:
             self._check_sent(message)
-        with self._until_deadline():  # the inbox of a peer that hangs is full after a while
+        # The inbox of a peer that hangs is full after a while. A needless cancel scope would slow down small rounds.
+        with nullcontext() if self.deadline_s is None else anyio.move_on_after(self.deadline_s):
             if len(messages) == 1:
                 await send(*messages[0])
                 return
@@ -171,7 +171,7 @@ class RoundExchange(PeerCaller):
         while found is None:
             if self.has_met_again():
                 expected = [who for who in expected if not self.is_out_of_step(who, round)]
-            waiting = self.waiting_for(partial(_list_awaited, inbox), round + 1, "exchange")
+            waiting = self.waiting_for(lambda: cast(Any, inbox).buffer.list_awaited(), round + 1, "exchange")
             with waiting, anyio.CancelScope(deadline=due_s) as self._wait:
                 try:
                     found = await inbox.collect(expected, key=key)
@@ -181,10 +181,12 @@ class RoundExchange(PeerCaller):
                     expected.remove(rc.RoleId(lost.role))
                     self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
             if found is None and anyio.current_time() >= due_s:
-                found = await self._take_punctual(expected, round, poll or partial(take_now, inbox, key))
+                poll = poll or partial(take_now, inbox, key)
+                found = {who: message for who in expected if (message := await poll(who)) is not None}
+                late = (who for who in expected if who not in found)
+                self.leave_out({who: rc.errors.DeadlineExceeded(who, self.deadline_s or 0) for who in late}, round + 1)
         if self.deadline_s is not None or self.has_met_again():  # messages of past rounds would fill the inbox
-            while len(inbox) and await take_now(inbox, _RoundsBefore(round)) is not None:
-                pass
+            await drop_messages(inbox, lambda key: isinstance(its := getattr(key, "round", key), int) and its < round)
         return found
 
     def has_met_again(self) -> bool:
@@ -203,18 +205,6 @@ class RoundExchange(PeerCaller):
             return group
         return group.only(who for who in group if not self.is_out_of_step(who, round))
 
-    async def _take_punctual(
-        self, sources: list[rc.RoleId], round: int, poll: Callable[[rc.RoleId], Awaitable[M | None]]
-    ) -> dict[rc.RoleId, M]:
-        found = {who: message for who in sources if (message := await poll(who)) is not None}
-        late = {who: rc.errors.DeadlineExceeded(who, self.deadline_s or 0) for who in sources if who not in found}
-        self.leave_out(late, round + 1)
-        return found
-
-    def _until_deadline(self) -> AbstractContextManager[object]:
-        """Return a scope that is left at the deadline; without one, spare a small round the cost of a cancel scope."""
-        return nullcontext() if self.deadline_s is None else anyio.move_on_after(self.deadline_s)
-
 
 async def take_now(inbox: InboxEnd[M], key: Hashable, source: rc.RoleId | None = None) -> M | None:
     """Take a message that is in an inbox already; return None if there is none."""
@@ -223,11 +213,7 @@ async def take_now(inbox: InboxEnd[M], key: Hashable, source: rc.RoleId | None =
     return None
 
 
-def _list_awaited(inbox: Any) -> list[rc.RoleId]:
-    sources: list[rc.RoleId] = inbox.buffer.list_awaited()
-    return sources
-
-
-def _convert(value: object, type_: type[M], where: str) -> M:
-    """Return a value as its type; a struct from another process has arrived as a dictionary."""
-    return value if isinstance(value, type_) else decode(encode(value, where=where), type_, where=where)
+async def drop_messages(inbox: InboxEnd[Any], is_stale: Callable[[Any], bool]) -> None:
+    """Remove from an inbox the messages whose keys are stale."""
+    while len(inbox) and await take_now(inbox, _Matching(is_stale)) is not None:
+        pass
