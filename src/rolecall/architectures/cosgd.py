@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import Unpack
+from typing import Any, Unpack
 
 import numpy as np
 import numpy.typing as npt
@@ -119,18 +119,28 @@ def _assemble(build: Build) -> rc.App:
     ids = [*map(str, name_members("worker", count)), *(f"auxiliary{number + 1}/worker" for number in range(auxiliary))]
     matrix = _read_matrix(weights, count, auxiliary)
     rows = [{ids[j]: row[j] for j in range(len(ids)) if j != i and row[j]} for i, row in enumerate(matrix)]
-    app = connect_workers(build, workload, {"$cycle": rows[:count]})
-    if auxiliary:
-        app = add_auxiliary(build, app, f"auxiliary[1-{auxiliary}]", AuxiliaryVariable, {"$cycle": rows[count:]})
-    return finish_with_neighbours(build, app, {who: list(row) for who, row in zip(ids, rows, strict=True)})
+    nodes = f"auxiliary[1-{auxiliary}]"
+    variables = {nodes: rc.RoleSpec(AuxiliaryVariable, {"weights": {"$cycle": rows[count:]}})} if auxiliary else {}
+    neighbours = {who: list(row) for who, row in zip(ids, rows, strict=True)}
+    return assemble_weighted(build, workload, {"$cycle": rows[:count]}, variables, neighbours)
 
 
-def connect_workers(build: Build, workload: Workload, weights: object) -> rc.App:
-    """Return an application of workers with the option `weights`, which have no neighbours yet."""
-    return connect_peers(build, {}, mixing_elements(build, is_static=True), workload=workload, weights=weights)
+def assemble_weighted(
+    build: Build,
+    workload: Workload,
+    weights: object,
+    variables: Mapping[str, rc.RoleSpec],
+    neighbours: Mapping[str, Any],
+) -> rc.App:
+    """Return an application of workers with `weights`, auxiliary `variables` by node, and `neighbours` by role."""
+    app = connect_peers(build, {}, mixing_elements(build, is_static=True), workload=workload, weights=weights)
+    for nodes, variable in variables.items():
+        app = _add_auxiliary(build, app, nodes, variable)
+    related = {role: {**app.relationships.get(role, {}), "neighbours": others} for role, others in neighbours.items()}
+    return finish_peers(build, structs.replace(app, relationships={**app.relationships, **related}))
 
 
-def add_auxiliary(build: Build, app: rc.App, nodes: str, class_: type[rc.Role], weights: object) -> rc.App:
+def _add_auxiliary(build: Build, app: rc.App, nodes: str, variable: rc.RoleSpec) -> rc.App:
     """Return the application with auxiliary variables on these nodes. They are tested, and stop early, like workers."""
     worker = next(iter(app.roles.values()))["worker"]
     own = build["trainer"] if isinstance(build["trainer"], rc.RoleSpec) else worker  # it overrides the builder's values
@@ -147,16 +157,9 @@ def add_auxiliary(build: Build, app: rc.App, nodes: str, class_: type[rc.Role], 
         stopping = {"stopping_peers": "*/worker"}
         relationships["node*/worker"] = {**relationships["node*/worker"], **stopping}
         relationships[f"{nodes}/worker"] = stopping
-    roles = {**app.roles, nodes: {"worker": rc.RoleSpec(class_, {**shared, "weights": weights}, elements, extensions)}}
+    variable = rc.RoleSpec(variable.class_, {**shared, **variable.options}, elements, extensions)
+    roles = {**app.roles, nodes: {"worker": variable}}
     return structs.replace(app, nodes={**app.nodes, nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)
-
-
-def finish_with_neighbours(build: Build, app: rc.App, neighbours: Mapping[str, list[str] | str]) -> rc.App:
-    """Return the finished application, with the neighbours of each role or pattern of roles."""
-    relationships = dict(app.relationships)
-    for role, others in neighbours.items():
-        relationships[role] = {**relationships.get(role, {}), "neighbours": others}
-    return finish_peers(build, structs.replace(app, relationships=relationships))
 
 
 def _read_matrix(weights: npt.ArrayLike, workers: int, auxiliary: int) -> list[list[float]]:

@@ -65,8 +65,8 @@ def _assemble(build: Build) -> rc.App:
     alpha = BETA / workload.clients if build["alpha"] is None else build["alpha"]
     _check_alpha(alpha, workload.clients)
     weights = build.parameters.refer(alpha=alpha)["alpha"]
-    app = cosgd.add_auxiliary(build, cosgd.connect_workers(build, workload, weights), "center", CenterVariable, weights)
-    app = cosgd.finish_with_neighbours(build, app, {"node*/worker": CENTER, CENTER: "node*/worker"})
+    center = {"center": rc.RoleSpec(CenterVariable, {"weights": weights})}
+    app = cosgd.assemble_weighted(build, workload, weights, center, {"node*/worker": CENTER, CENTER: "node*/worker"})
     return app if has_personal_layers(build.model) else structs.replace(app, model=CENTER)
 
 
