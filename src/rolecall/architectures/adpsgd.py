@@ -6,8 +6,8 @@ to the averaged model. A worker that is averaging refuses other requests, which 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import cached_property, partial
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, ClassVar, Literal, Unpack, cast
 
 import anyio
@@ -24,21 +24,14 @@ from rolecall.architectures.base.peers.catching_up import CommonModel, Rejoining
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import PeerCaller
 from rolecall.architectures.base.peers.peer import carried
-from rolecall.architectures.base.peers.sharing import (
-    Merge,
-    Sharer,
-    SharingSettings,
-    check_method,
-    merge_transformed,
-    sharing_elements,
-)
+from rolecall.architectures.base.peers.sharing import SharingRole, SharingSettings, check_method, sharing_elements
 from rolecall.architectures.base.tolerance import overrides
 from rolecall.architectures.base.transforming import has_transforms, require_transformed
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
-from rolecall.learn.sharing import Sharing, SharingState
+from rolecall.learn.sharing import SharingState
 
 __all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")
 
@@ -60,7 +53,7 @@ class ExchangeState(msgspec.Struct):
     sharing_name: str = ""
 
 
-class ExchangeAggregator(PeerCaller):
+class ExchangeAggregator(SharingRole, PeerCaller):
     """Holds a node's model, and averages it with that of one neighbour at a time.
 
     The active side sends requests and the passive side answers them; `mode` selects one side, or `both`. A node refuses
@@ -72,7 +65,6 @@ class ExchangeAggregator(PeerCaller):
     on_failure = "continue"
     neighbours: rc.Group[ExchangeAggregator] = rc.many()
     state = rc.State(ExchangeState)
-    sharing_method: Sharing | None = rc.element(optional=True)
     transform_stages: ClassVar = ("on_server", "on_result")
     averaging = False
 
@@ -92,7 +84,7 @@ class ExchangeAggregator(PeerCaller):
     @rc.service
     async def start(self, params: Tensors) -> None:
         if self.sharing_method is not None:  # first, since a node with a model answers requests
-            await self._sharer.start(params if self.state.params is None else self.state.params)
+            await self._start_sharing(params if self.state.params is None else self.state.params)
         if self.state.params is None:
             self.state.params = params
 
@@ -116,22 +108,19 @@ class ExchangeAggregator(PeerCaller):
 
     @rc.service(concurrent=True, allow="neighbours")
     async def exchange(self, theirs: Tensors) -> Tensors:
-        async with self.changing:
-            self._require_free()
-            if not await self.averageable({rc.caller(): theirs}, self.params, self.state.asked):
-                raise rc.Refused("the model cannot be averaged")
-            mine = self.params
-            await self.merge(rc.caller(), theirs)
-            require_transformed(self, "on_server", "on_result")
-            return mine
+        return cast(Tensors, await self._answer(theirs, is_encoded=False))
 
     @rc.service(concurrent=True, allow="neighbours")
     async def exchange_encoded(self, theirs: Encoded) -> Encoded:
         """Like `exchange`, with the messages of a sharing method."""
+        return cast(Encoded, await self._answer(theirs, is_encoded=True))
+
+    async def _answer(self, theirs: Tensors | Encoded, *, is_encoded: bool) -> Tensors | Encoded:
         async with self.changing:
-            self._require_free()
-            mine = await self._sharer.encode(self.params, self.state.merged)
-            if not await self._merge_encoded({rc.caller(): theirs}):
+            if self.averaging or self.mode == "active" or self.state.params is None:
+                raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
+            mine = await self._encode_shared(self.params, self.state.merged) if is_encoded else self.params
+            if not await self._merge_if_valid(rc.caller(), theirs, is_encoded):
                 raise rc.Refused("the model cannot be averaged")
             return mine
 
@@ -154,54 +143,41 @@ class ExchangeAggregator(PeerCaller):
         self.averaging = True
         try:
             asked = present_among(self.neighbours, [neighbour.id])
-            if self.sharing_method is not None:
-                return await self._average_encoded(asked)
-            theirs = await self.call_peers(
-                asked, self.state.asked, ExchangeAggregator.exchange, self.params, wait_for_transfers=True
+            channel: Any = ExchangeAggregator.exchange
+            mine: Tensors | Encoded = self.params
+            if is_encoded := self.sharing_method is not None:
+                channel = ExchangeAggregator.exchange_encoded
+                async with self.changing:
+                    mine = await self._encode_shared(self.params, self.state.merged)
+            theirs: rc.Replies[Any] = await self.call_peers(
+                asked, self.state.asked, channel, mine, wait_for_transfers=True
             )
             if not theirs:
                 return False
             async with self.changing:
-                if not await self.averageable(theirs, self.params, self.state.asked):
-                    return False
-                await self.merge(neighbour.id, theirs[neighbour.id])
-                require_transformed(self, "on_server", "on_result")
-                return True
+                return await self._merge_if_valid(neighbour.id, theirs[neighbour.id], is_encoded)
         finally:
             self.averaging = False
 
     async def merge(self, other: rc.RoleId, theirs: Tensors) -> None:
         """Average the node's model with another node's, which does the same; both results are bitwise identical."""
         own = self.params
-        await self._merge_received({other: theirs}, lambda found: Tensors.mean([own, found[other]]))
+        await self._store_merged({other: theirs}, lambda found: Tensors.mean([own, found[other]]))
 
-    async def _merge_received(self, theirs: Mapping[rc.RoleId, Any], merge: Merge) -> None:
+    async def _merge_if_valid(self, other: rc.RoleId, theirs: Any, is_encoded: bool) -> bool:
+        if is_encoded:
+            if decoded := await self._decode_shared({other: theirs}, self.params, self.state.asked):
+                await self._store_merged(decoded, partial(self._merge_shared, self.params, [0.5]))
+            return bool(decoded)
+        if valid := await self.averageable({other: theirs}, self.params, self.state.asked):
+            await self.merge(other, theirs)
+            require_transformed(self, "on_server", "on_result")
+        return bool(valid)
+
+    async def _store_merged(self, theirs: Mapping[rc.RoleId, Any], merge: Callable[..., Tensors]) -> None:
         state = self.state
-        state.params = await merge_transformed(self, self.params, theirs, merge, state.added, state.merged)
+        state.params = await self._merge_received(self.params, theirs, merge, state.added, state.merged)
         state.merged += 1
-
-    def _require_free(self) -> None:
-        if self.averaging or self.mode == "active" or self.state.params is None:
-            raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
-
-    async def _average_encoded(self, asked: rc.Group[ExchangeAggregator]) -> bool:
-        async with self.changing:
-            mine = await self._sharer.encode(self.params, self.state.merged)
-        channel = ExchangeAggregator.exchange_encoded
-        theirs = await self.call_peers(asked, self.state.asked, channel, mine, wait_for_transfers=True)
-        async with self.changing:
-            return await self._merge_encoded(theirs)
-
-    async def _merge_encoded(self, theirs: Mapping[rc.RoleId, Encoded]) -> bool:
-        decoded = await self._sharer.decode(theirs, self.params, self.state.asked)
-        if decoded:
-            await self._merge_received(decoded, partial(self._sharer.merge, self.params, [0.5]))
-            self._sharer.commit()
-        return bool(decoded)
-
-    @cached_property
-    def _sharer(self) -> Sharer:
-        return Sharer(self, cast(Sharing, self.sharing_method))
 
     @property
     def params(self) -> Tensors:

@@ -155,9 +155,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         if rule is not None:
             return await self._apply_rule(rule, own, models, mine.round)
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
-        if self.has_sharing_method:
-            return await self.merge_decoded(own, models, weights[1:])
-        return await self._merge_received(own, models, partial(_weighted_mean, own, weights))
+        return await self._merge_models(own, models, weights[1:], partial(_weighted_mean, own, weights))
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         """Return the node's own weight and that of each sender, given their numbers of neighbours."""
@@ -182,18 +180,17 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     async def _apply_rule(self, rule: Rule, own: Tensors, models: Mapping[rc.RoleId, Tensors], round: int) -> Tensors:
         if self.has_sharing_method:  # the state of a codec advances, although the rule merges
-            await merging(self, own, self._sharer.merge, own, (), dict[rc.RoleId, Any]())
-            self._sharer.commit()
+            await merging(self, own, self._merge_shared, own, (), dict[rc.RoleId, Any]())
         if (needed := count_needed_updates(rule) - 1) > len(models):
             why = f"{type(rule).__name__} needs the models of {needed} neighbours, and it has {len(models)}"
             self._report_unmixed(round, "rule", f"{why}; choose a denser topology")
-            return await self._merge_received(own, {}, lambda _: own)
+            return await self._merge_received(own, {}, lambda _: own, self.state.round)
 
         def merge(found: Mapping[rc.RoleId, Tensors]) -> Tensors:
             updates = [Update(own.replace(model), 1, None) for model in (own, *found.values())]
             return rule(updates).of_spec(own.spec, f"{self.id}: the result of its rule")
 
-        return await self._merge_received(own, models, merge)
+        return await self._merge_received(own, models, merge, self.state.round)
 
     def _report_unmixed(self, round: int, kind: str, why: object) -> None:
         self.log(round=round + 1, unmixed=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Literal, Unpack, get_args
+from typing import Any, Literal, Unpack, get_args
 
 import anyio
 import numpy as np
@@ -44,8 +44,7 @@ class PeerSampler(ChangingGraph):
     def __init__(self, mode: Literal["oracle", "local"], fanout: int, count: int) -> None:
         self.fanout = fanout
         self.is_directed = mode == "local"
-        draw = _draw_receivers if self.is_directed else _draw_regular
-        super().__init__(partial(draw, fanout), name_members("worker", count))
+        super().__init__(partial(_draw_graph, self.is_directed, fanout), name_members("worker", count))
 
     def check(self) -> None:
         """Raise `ConfigError` if no such graph can be generated."""
@@ -56,13 +55,9 @@ class PeerSampler(ChangingGraph):
             raise ConfigError("epidemic", problem, hint=f"Give fanout={fanout + 1}, or mode='local'")
 
 
-def _draw_regular(fanout: int, round: int, ids: Sequence[rc.RoleId], rng: np.random.Generator) -> str:
-    return f"regular({fanout})"
-
-
-def _draw_receivers(
-    fanout: int, round: int, ids: Sequence[rc.RoleId], rng: np.random.Generator
-) -> dict[rc.RoleId, list[rc.RoleId]]:
+def _draw_graph(is_directed: bool, fanout: int, round: int, ids: Sequence[rc.RoleId], rng: np.random.Generator) -> Any:
+    if not is_directed:
+        return f"regular({fanout})"
     others = len(ids) - 1
     offsets = (1 + rng.choice(others, min(fanout, others), replace=False) for _ in ids)
     return {ids[at]: [ids[(at + int(step)) % len(ids)] for step in steps] for at, steps in enumerate(offsets)}
@@ -85,18 +80,13 @@ class ListeningNode(GossipNode, takes="rounds local_steps batch_size lr test_eve
 
     listen_s: float = _LISTEN_S
 
-    async def one_round(self, params: Tensors, round: int) -> Tensors:
-        params = await self.run_local_steps(params, round)
-        self.state.age += self.steps_per_round
-        await self.push_model(params, round)
+    async def _wait_for_pushes(self, began_s: float) -> None:
         await anyio.sleep(self.listen_s)
-        return await self.merge(params, await self.aggregator.fetch())
 
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
         models = await self._read_models(received, params, self.state.round)
-        if self.has_sharing_method:
-            return await self.merge_decoded(params, models, [1 / (1 + len(models))] * len(models))
-        return await self._merge_received(params, models, lambda found: Tensors.mean([params, *found.values()]))
+        weights = [1 / (1 + len(models))] * len(models)
+        return await self._merge_models(params, models, weights, lambda found: Tensors.mean([params, *found.values()]))
 
 
 class _Sampling(Configurable):

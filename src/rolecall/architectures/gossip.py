@@ -110,12 +110,15 @@ class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every
     period_s: float = rc.option(0.0, "the minimum time between two pushes of a node", minimum=0)
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
-        due_s = anyio.current_time() + self.period_s
+        began_s = anyio.current_time()
         params = await self.run_local_steps(params, round)
         self.state.age += self.steps_per_round
         await self.push_model(params, round)
-        await anyio.sleep_until(due_s)
+        await self._wait_for_pushes(began_s)
         return await self.merge(params, await self.aggregator.fetch())
+
+    async def _wait_for_pushes(self, began_s: float) -> None:
+        await anyio.sleep_until(began_s + self.period_s)
 
     async def finish_round(self, params: Tensors) -> None:
         if self.is_test_round(self.state.round + 1):  # a subclass may merge only in some rounds
@@ -142,11 +145,10 @@ class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every
         models = {who: model for who, model in valid.items() if received[who].age > 0}
         mine, ages = AgedModel(params, self.state.age), [received[who].age for who in models]
         self.state.age = max([mine.age, *ages])
-        if self.has_sharing_method:
-            total = mine.age + sum(ages)
-            return await self.merge_decoded(params, models, [age / total for age in ages])
-        return await self._merge_received(
-            params, models, lambda found: merged(mine, [*map(AgedModel, found.values(), ages)]).params
+        total = mine.age + sum(ages)
+        weights = [age / total for age in ages]
+        return await self._merge_models(
+            params, models, weights, lambda found: merged(mine, [*map(AgedModel, found.values(), ages)]).params
         )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, TypeAlias, cast
 
 import rolecall as rc
@@ -21,7 +21,8 @@ from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.sharing import Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
 
 AnySharing: TypeAlias = Sharing | Codec | str | None
-Merge: TypeAlias = Callable[[Mapping[rc.RoleId, Any]], Tensors]
+Received: TypeAlias = Mapping[rc.RoleId, Any]
+Merge: TypeAlias = Callable[[Received], Tensors]
 
 
 class SharingSettings(Configurable):
@@ -33,61 +34,80 @@ class SharingSettings(Configurable):
     upload: AnySharing = rc.option(None, "another name for `sharing`")
 
 
-class Sharer:
-    """Runs a sharing method for a role, whose state has the fields `sharing_state` and `sharing_name`."""
+class SharingRole(Tolerant):
+    """Merges received models, with the transforms, and runs the element `sharing_method` if it has one.
 
-    def __init__(self, role: Tolerant, method: Sharing) -> None:
-        self.role: Any = role
-        self.method = method
-        self.pending: SharingState | None = None  # becomes the role's state at the merge, so that a round counts whole
+    The role's state needs the fields `sharing_state` and `sharing_name`.
+    """
 
-    async def start(self, params: Tensors) -> None:
+    sharing_method: Sharing | None = rc.element(optional=True)
+    _next_sharing_state: SharingState | None = None  # stored at the merge, so that a round counts whole
+    _has_merged = False
+
+    async def _start_sharing(self, params: Tensors) -> None:
         """Start the method's state from a model, unless the role has been resumed with the state of this method."""
-        state, name = self.role.state, _describe(self.method)
-        if state.sharing_state is None or state.sharing_name != name:
-            state.sharing_state = await merging(self.role, params, self.method.start, params)
-            state.sharing_name = name
+        method, state = cast(Sharing, self.sharing_method), cast(Any, self).state
+        if state.sharing_state is None or state.sharing_name != _describe(method):
+            state.sharing_state = await merging(self, params, method.start, params)
+            state.sharing_name = _describe(method)
 
-    async def encode(self, params: Tensors, step: int) -> Encoded:
+    async def _encode_shared(self, params: Tensors, step: int) -> Encoded:
         """Return the message for a model, in the exchange number `step` (counted from 0)."""
-        state, rng = self.role.state.sharing_state, self.role.rng("sharing", step)
-        encoded, self.pending = await merging(self.role, params, self.method.share, params, state, step, rng)
+        method, state = cast(Sharing, self.sharing_method), cast(Any, self).state
+        share = partial(method.share, params, state.sharing_state, step, self.rng("sharing", step))
+        encoded, self._next_sharing_state = await merging(self, params, share)
         return encoded
 
-    async def decode(self, messages: Mapping[rc.RoleId, Any], like: Tensors, round: int) -> dict[rc.RoleId, Any]:
+    async def _decode_shared(self, messages: Received, like: Tensors, round: int) -> dict[rc.RoleId, Any]:
         """Return the decoded messages of a round (counted from 1); report the senders of malformed ones."""
         decoded: dict[rc.RoleId, Any] = {}
         for who, encoded in messages.items():
             try:
-                decoded[who] = await merging(self.role, like, decode_shared, self.method, encoded, like)
+                decoded[who] = await merging(
+                    self, like, decode_shared, cast(Sharing, self.sharing_method), encoded, like
+                )
             except MalformedUpdate as error:
-                self.role.leave_out({who: InvalidUpdate(who, str(error))}, round)
+                self.leave_out({who: InvalidUpdate(who, str(error))}, round)
         return decoded
 
-    def merge(self, params: Tensors, weights: Sequence[float], decoded: Mapping[rc.RoleId, Any]) -> Tensors:
-        """Return the encoded model merged with decoded messages. It may run in a thread; `commit` follows it."""
-        if self.pending is None:
-            raise rc.errors.LifecycleError(f"{self.role.id} merges before it has shared. Call `encode_model` first.")
+    def _merge_shared(self, params: Tensors, weights: Sequence[float], decoded: Received) -> Tensors:
+        """Return the encoded model merged with decoded messages; call it through `_merge_received`."""
+        if self._next_sharing_state is None:
+            raise rc.errors.LifecycleError(f"{self.id} merges before it has shared. Call `encode_model` first.")
         received = {str(who): message for who, message in decoded.items()}
-        merged, self.pending = self.method.merge(
-            params, received, dict(zip(received, weights, strict=True)), self.pending
+        merged, self._next_sharing_state = cast(Sharing, self.sharing_method).merge(
+            params, received, dict(zip(received, weights, strict=True)), self._next_sharing_state
         )
         return merged
 
-    def commit(self) -> None:
-        """Store the method's state after a merge in the role's."""
-        self.role.state.sharing_state, self.pending = self.pending, None
+    async def _merge_received(
+        self, own: Tensors, received: Received, merge: Merge, round: int, step: int | None = None
+    ) -> Tensors:
+        """Return `merge(received)` for a round (counted from 0), with transforms of the differences from `own`.
+
+        `on_server` gets that of each received model, and `on_result` that of the merged one. Peers do not send their
+        numbers of samples, so each counts as one.
+        """
+        self._has_merged = True
+        known: dict[str, Any] = {"round": round + 1, "samples": 1, "step": step}
+        if has_transforms(self, "on_server"):
+            received = dict(received)
+            for who, model in received.items():
+                start = own.select({name: name for name in model})  # a sharing method omits frozen tensors
+                received[who] = await transform_change(self, "on_server", model, start, client=who, **known)
+        merged = await transform_change(self, "on_result", await merging(self, own, merge, received), own, **known)
+        if self._next_sharing_state is not None:
+            cast(Any, self).state.sharing_state, self._next_sharing_state = self._next_sharing_state, None
+        return merged
 
 
-class SharingPeer(Peer):
+class SharingPeer(SharingRole, Peer):
     """A peer that encodes, decodes and merges models by the element `sharing_method`, if it has one.
 
     The method's state is part of the role's. It is reset when a run is resumed with another method.
     """
 
-    sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
-    _has_merged = False
 
     async def setup(self) -> None:
         await super().setup()
@@ -95,7 +115,7 @@ class SharingPeer(Peer):
 
     async def main(self) -> None:
         if self.has_sharing_method:
-            await self._start_sharing()
+            await self._start_sharing(self.params)
         await super().main()
 
     @property
@@ -117,64 +137,42 @@ class SharingPeer(Peer):
         if not self.has_sharing_method:
             return None
         if self.state.sharing_state is None:
-            await self._start_sharing()
-        return await self._sharer.encode(params, round)
+            await self._start_sharing(self.params)
+        return await self._encode_shared(params, round)
 
     async def decode_models(
         self, messages: Mapping[rc.RoleId, object], like: Tensors, round: int
     ) -> dict[rc.RoleId, Any]:
         """Decode the field `encoded` of each message of a round; exclude the senders of malformed messages."""
         encoded = {who: getattr(message, "encoded", None) for who, message in messages.items()}
-        return await self._sharer.decode(encoded, like, round + 1)
+        return await self._decode_shared(encoded, like, round + 1)
 
-    async def _read_models(self, messages: Mapping[rc.RoleId, Any], like: Tensors, round: int) -> dict[rc.RoleId, Any]:
+    async def _read_models(self, messages: Received, like: Tensors, round: int) -> dict[rc.RoleId, Any]:
         """Return the valid models in the messages of a round, or what the sharing method decodes from them."""
         if self.has_sharing_method:
             return await self.decode_models(messages, like, round)
         models = {who: message.params for who, message in messages.items()}
         return {who: models[who] for who in await self.averageable(models, like, round + 1)}
 
-    async def merge_decoded(
-        self, params: Tensors, decoded: Mapping[rc.RoleId, Any], weights: Sequence[float]
-    ) -> Tensors:
+    async def merge_decoded(self, params: Tensors, decoded: Received, weights: Sequence[float]) -> Tensors:
         """Merge the model given to `encode_model` with decoded messages; its own weight is 1 minus their `weights`."""
-        merged = await self._merge_received(params, decoded, partial(self._sharer.merge, params, weights))
-        self._sharer.commit()
-        return merged
+        merge = partial(self._merge_shared, params, weights)
+        return await self._merge_received(params, decoded, merge, self.state.round)
 
-    async def _merge_received(self, params: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge) -> Tensors:
-        self._has_merged = True
-        return await merge_transformed(self, params, received, merge, self.state.round)
+    async def _merge_models(self, params: Tensors, models: Received, weights: Sequence[float], mean: Merge) -> Tensors:
+        """Merge what `_read_models` has returned: with the sharing method and `weights`, or else with `mean`."""
+        if self.has_sharing_method:
+            return await self.merge_decoded(params, models, weights)
+        return await self._merge_received(params, models, mean, self.state.round)
 
     def _require_merged(self) -> None:
         """Raise `ConfigError` if an override has merged models without the transforms."""
         if not self._has_merged:
             require_transformed(self, "on_server", "on_result")
 
-    @cached_property
-    def _sharer(self) -> Sharer:
-        return Sharer(self, cast(Sharing, self.sharing_method))
-
-    async def _start_sharing(self) -> None:
+    async def _start_sharing(self, params: Tensors) -> None:
         self.check_sharing_method()  # a subclass may have replaced `setup`
-        await self._sharer.start(self.params)
-
-
-async def merge_transformed(
-    role: rc.Role, own: Tensors, received: Mapping[rc.RoleId, Any], merge: Merge, round: int, step: int | None = None
-) -> Tensors:
-    """Return `merge(received)` for a round (counted from 0), with transforms of the differences from `own`.
-
-    `on_server` gets that of each received model, and `on_result` that of the merged one. Peers do not send their
-    numbers of samples, so each counts as one.
-    """
-    known: dict[str, Any] = {"round": round + 1, "samples": 1, "step": step}
-    if has_transforms(role, "on_server"):
-        received = dict(received)
-        for who, model in received.items():
-            start = own.select({name: name for name in model})  # a sharing method omits frozen tensors
-            received[who] = await transform_change(role, "on_server", model, start, client=who, **known)
-    return await transform_change(role, "on_result", await merging(role, own, merge, received), own, **known)
+        await super()._start_sharing(params)
 
 
 def check_method(method: Sharing | None, where: str, has_on_server: bool, **guarantees: bool) -> None:
