@@ -24,6 +24,10 @@ from rolecall.core.options import REQUIRED, Configurable, constructor_options, w
 
 logger = logging.getLogger("rolecall.architectures")
 
+Related: TypeAlias = Mapping[str, Mapping[str, rc.Topology | str]]
+_SPARSE_GRAPHS = ("ring", "line", "grid", "regular", "small-world", "random")
+_OF_WORKERS = ("rounds", "lr", "local_steps", "batch_size", "test_every")
+
 
 def neighbours(topology: str, of: str, parameters: BuilderParameters | None = None) -> rc.Topology | str:
     """Return the relationship of a role to its neighbours; everybody is a pattern, so that who joins is in it."""
@@ -46,22 +50,13 @@ class TrainingSettings(Configurable):
     keep_optimizer: bool = with_default(options.KEEP_OPTIMIZER, True)
 
 
-def _find_peer_replicas(
-    related: Mapping[str, Mapping[str, rc.Topology | str]], parameters: BuilderParameters
-) -> rc.Topology | str:
+def _find_peer_replicas(related: Related, parameters: BuilderParameters) -> rc.Topology | str:
     """Return the workers to catch up from: the neighbours if the nodes form a graph of a known kind, or else all."""
     for target in (target for targets in related.values() for target in targets.values()):
         graph = parameters.values.get("topology", target.topology) if isinstance(target, rc.Topology) else None
         if isinstance(graph, str) and graph.partition("(")[0] in _SPARSE_GRAPHS and "$" not in graph:
             return rc.Topology(graph, of="node*/worker")
     return "node*/worker"
-
-
-_SPARSE_GRAPHS = ("ring", "line", "grid", "regular", "small-world", "random")
-_OF_WORKERS = ("rounds", "lr", "local_steps", "batch_size", "test_every")
-
-
-Related: TypeAlias = Mapping[str, Mapping[str, rc.Topology | str]]
 
 
 def fill_defaults(build: Build, **defaults: Any) -> None:
@@ -160,7 +155,7 @@ def peers_app(
     options: Mapping[str, Any] | None = None,
     elements: Mapping[str, rc.ElementSpec] | None = None,
     beside: Mapping[str, rc.RoleSpec] | None = None,
-    related: Mapping[str, Mapping[str, rc.Topology | str]],
+    related: Related,
     parameters: BuilderParameters | None = None,
     unused: Collection[str] = (),
 ) -> rc.App:
@@ -177,11 +172,8 @@ def peers_app(
     collected = parameters or BuilderParameters(name)
     given = {key: value for key, value in common.items() if key not in unused}
     # An option that the worker does not name may still suit `trainer=`, and `options` overrides `common`.
-    passed = [
-        key
-        for key in _OF_WORKERS
-        if key in given and (key not in constructor_options(worker) or key in (options or ()))
-    ]
+    named = constructor_options(worker).keys() - (options or {}).keys()
+    passed = [key for key in _OF_WORKERS if key in given and key not in named]
     options = {**collected.refer(**{key: given.pop(key) for key in passed}), **(options or {})}
 
     def assemble(build: Build) -> rc.App:

@@ -324,7 +324,7 @@ class Matchmaker(Tolerant):
         group = group if waits else without_waiting(group, "keep")
         replies = await group.call(Matchmaker.tell_status, request.step)
         for who, status in {**replies.late, **replies}.items():
-            desk.finished[who] = status.finished_step
+            desk.finished[who] = -math.inf if status.finished_step is None else status.finished_step
             if status.is_held_up:
                 desk.held_up_s[who] = now_s if who in replies else asked_s.get(who, -math.inf)
 
@@ -372,7 +372,7 @@ class Matchmaker(Tolerant):
         expected = self._expect(request.among)
         # A leader that has restarted remembers nothing, and learns from the others' requests that a step is over.
         is_over = any(desk.tickets[who].request.step > request.step for who in expected if who in desk.tickets)
-        is_over |= any(desk.has_finished(who, request.step) for who in expected)
+        is_over |= any(desk.finished.get(who, -math.inf) >= request.step for who in expected)
         if is_over or self._is_late(caller, request.step):
             desk.tickets[caller].decide("late")
             return math.inf
@@ -451,7 +451,7 @@ class _Desk:
     tickets: dict[rc.RoleId, _Ticket] = field(default_factory=dict[rc.RoleId, _Ticket])
     missed: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
     progress: dict[rc.RoleId, tuple[int, float]] = field(default_factory=dict[rc.RoleId, tuple[int, float]])
-    finished: dict[rc.RoleId, int | None] = field(default_factory=dict[rc.RoleId, int | None])
+    finished: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
     round_trips_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
     held_up_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
     asked_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
@@ -466,10 +466,6 @@ class _Desk:
         if ticket is None or ticket.verdict != "wait":
             return False
         return ticket.request.step == like.step and ticket.request.among == like.among
-
-    def has_finished(self, who: rc.RoleId, step: int) -> bool:
-        finished = self.finished.get(who)
-        return finished is not None and finished >= step
 
     def has_missed(self, who: rc.RoleId, step: int) -> bool:
         return who in self.missed and self.missed[who] >= step

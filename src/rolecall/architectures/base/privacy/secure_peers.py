@@ -20,7 +20,7 @@ from rolecall.architectures.base.peers.peer import GraphPeer
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
-from rolecall.learn.privacy import FixedPoint, FixedPointOverflow, SecureSum, SecureSumFailed
+from rolecall.learn.privacy import FixedPointOverflow, SecureSum, SecureSumFailed
 from rolecall.learn.privacy.changes import AVERAGED
 from rolecall.learn.privacy.keystream import KEY_BYTES, apply_masks, is_public_key
 from rolecall.learn.privacy.secagg import create_checksum, derive_pair_keys, have_layout
@@ -73,7 +73,7 @@ class NeighbourSum:
 
         def mask_all() -> dict[rc.RoleId, MaskedModel]:
             values = params.only(*AVERAGED).flat.astype(np.float64)
-            return {to: _mask(peer.id, private, values, to, group, self.fixed_point) for to, group in groups.items()}
+            return {to: self._mask(private, values, to, group) for to, group in groups.items()}
 
         try:
             masked = await peer.compute(mask_all, cost=0)
@@ -92,7 +92,7 @@ class NeighbourSum:
             SecureSumFailed: there are fewer than two, or one that has sent its key is missing. No private key is ever
                 disclosed, so the models that did arrive stay masked.
         """
-        members, weight = list(self.weights), sum(self.weights.values())
+        members = list(self.weights)
         received = await self.peer.receive_values(MaskedModel, self.round, sources=members, phase="masked")
         if len(members) < 2:
             raise SecureSumFailed(
@@ -100,7 +100,31 @@ class NeighbourSum:
                 "choose a denser topology, such as regular(4)"
             )
         messages = {who: received.get(who, MaskedModel()) for who in members}
-        return await merging(self.peer, like, _unmask, messages, like, weight, self.fixed_point)
+        return await merging(self.peer, like, self._unmask, messages, like)
+
+    def _mask(self, private: X25519PrivateKey, values: npt.NDArray[Any], to: str, group: MaskingGroup) -> MaskedModel:
+        name = self.peer.id
+        if len(group.keys) < 2 or name not in group.keys or name not in group.weights:
+            return MaskedModel()
+        try:
+            added, subtracted = derive_pair_keys(name, private, group.keys, str(to))
+        except ValueError:  # an invalid key
+            return MaskedModel()
+        vectors = [self.fixed_point.encode(values * group.weights[name], len(group.keys)), create_checksum()]
+        apply_masks(vectors, added, subtracted)
+        return MaskedModel(vectors)
+
+    def _unmask(self, messages: Mapping[rc.RoleId, MaskedModel], like: Tensors) -> Tensors:
+        averaged = like.only(*AVERAGED)
+        total, checksum = np.zeros(averaged.size, self.fixed_point.dtype), np.zeros_like(create_checksum())
+        for who, message in messages.items():
+            if not have_layout(message.vectors, [total, checksum]):
+                raise SecureSumFailed(f"the masked model of {who} is missing or has the wrong size")
+            total += message.vectors[0]
+            checksum += message.vectors[1]
+        if checksum[0] != len(messages):
+            raise SecureSumFailed("the masks of its neighbours did not cancel")
+        return like.replace(averaged.like(self.fixed_point.decode(total) / sum(self.weights.values())))
 
 
 def holds_plain_model(value: Any, size: int) -> bool:
@@ -131,35 +155,3 @@ def check_mixing(secure: SecureSum, sharing: Sharing | None, rule: object, has_o
     if sharing is not None and not (type(sharing) is Full and sharing.codec is None):
         problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
         raise ConfigError("secure", problem, hint="Remove sharing=; SecureSum(bits=32) halves the messages")
-
-
-def _mask(
-    name: str,
-    private: X25519PrivateKey,
-    values: npt.NDArray[np.float64],
-    receiver: str,
-    group: MaskingGroup,
-    fixed_point: FixedPoint,
-) -> MaskedModel:
-    if len(group.keys) < 2 or name not in group.keys or name not in group.weights:
-        return MaskedModel()
-    try:
-        added, subtracted = derive_pair_keys(name, private, group.keys, str(receiver))
-    except ValueError:  # an invalid key
-        return MaskedModel()
-    vectors = [fixed_point.encode(values * group.weights[name], len(group.keys)), create_checksum()]
-    apply_masks(vectors, added, subtracted)
-    return MaskedModel(vectors)
-
-
-def _unmask(messages: Mapping[rc.RoleId, MaskedModel], like: Tensors, weight: float, encoding: FixedPoint) -> Tensors:
-    averaged = like.only(*AVERAGED)
-    total, checksum = np.zeros(averaged.size, encoding.dtype), np.zeros_like(create_checksum())
-    for who, message in messages.items():
-        if not have_layout(message.vectors, [total, checksum]):
-            raise SecureSumFailed(f"the masked model of {who} is missing or has the wrong size")
-        total += message.vectors[0]
-        checksum += message.vectors[1]
-    if checksum[0] != len(messages):
-        raise SecureSumFailed("the masks of its neighbours did not cancel")
-    return like.replace(averaged.like(encoding.decode(total) / weight))
