@@ -6,7 +6,7 @@ to the averaged model. A worker that is averaging refuses other requests, which 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, ClassVar, Literal, Unpack, cast
 
@@ -24,7 +24,13 @@ from rolecall.architectures.base.peers.catching_up import CommonModel, Rejoining
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import PeerCaller
 from rolecall.architectures.base.peers.peer import carried
-from rolecall.architectures.base.peers.sharing import SharingRole, SharingSettings, check_method, sharing_elements
+from rolecall.architectures.base.peers.sharing import (
+    Merge,
+    SharingRole,
+    SharingSettings,
+    check_method,
+    sharing_elements,
+)
 from rolecall.architectures.base.tolerance import overrides
 from rolecall.architectures.base.transforming import has_transforms, require_transformed
 from rolecall.core.errors import ConfigError
@@ -174,7 +180,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
             require_transformed(self, "on_server", "on_result")
         return bool(valid)
 
-    async def _store_merged(self, theirs: Mapping[rc.RoleId, Any], merge: Callable[..., Tensors]) -> None:
+    async def _store_merged(self, theirs: Mapping[rc.RoleId, Any], merge: Merge) -> None:
         state = self.state
         state.params = await self._merge_received(self.params, theirs, merge, state.added, state.merged)
         state.merged += 1
