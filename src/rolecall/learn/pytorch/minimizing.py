@@ -51,10 +51,10 @@ class Minimization:
         self._penalizing = self._select("penalty")
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
-        shared = ((name, value) for name, value in net.named_parameters() if name in entries.shared)
+        shared = {name: value.detach() for name, value in net.named_parameters() if name in entries.shared}
         if start is not None:
             received, values = start, start.torch()
-            shared = ((name, values[name].to(value)) for name, value in shared)
+            shared = {name: values[name].to(value) for name, value in shared.items()}
         self.context = ObjectiveContext(
             round=settings.round,
             lr=settings.lr,
@@ -62,7 +62,7 @@ class Minimization:
             samples=samples,
             device=settings.device,
             state=settings.state,
-            received_parameters={name: value.detach().clone() for name, value in shared},
+            received_parameters={name: value.clone() for name, value in shared.items()},
             changing=entries.changing,
             freeze=partial(_freeze, template, net, entries, received, settings.device),
         )
