@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import math
 
@@ -112,3 +113,13 @@ def test_an_application_is_checked_against_the_declarations():
         run(Server, {"rounds": 2, "lr": "fast"})
     with pytest.raises(ConfigError, match="takes no option 'rnds'"):
         run(Server, {"rounds": 2, "rnds": 1})
+
+
+def test_a_dataclass_keeps_its_own_constructor():
+    @dataclasses.dataclass
+    class Data(Server):
+        lr: float = 0.3
+        noise: float = 0.0
+
+    assert names(Data) == ["lr", "noise"]
+    assert (Data(noise=2).noise, Data().lr, Data().constructed) == (2, 0.3, 1)

@@ -44,6 +44,11 @@ def class_hints(cls: type, name: str) -> list[Any]:
     return [_resolve({name: _annotations(base)[name]}, _globals(base), base)[name] for base in found]
 
 
+def list_annotated(cls: type) -> list[str]:
+    """Return the names that the body of a class annotates."""
+    return list(_annotations(cls))
+
+
 def side_by_side(cls: type, declares: Callable[[type], bool]) -> list[type]:
     """Return `cls` and its bases that declare something, without those from which another of them derives."""
     found: list[type] = []

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from rolecall.core.annotations import class_hints, parameter_hints, signature_of, type_name
+from rolecall.core.annotations import class_hints, list_annotated, parameter_hints, signature_of, type_name
 from rolecall.core.errors import ConfigError, DeclarationError, nearest
+from rolecall.core.randomness import is_packaged
 
 REQUIRED: Final[Any] = inspect.Parameter.empty
 _OWN, _TAKES = "__rolecall_options__", "__rolecall_takes__"
@@ -209,6 +210,16 @@ def constructor_options(cls: type) -> dict[str, Option]:
     return {p.name: with_default(declared.get(p.name, Option()), p.default) for p in current}
 
 
+def list_own_defaults(cls: type) -> dict[str, Any]:
+    """Return the defaults that the user's classes among the bases of a class have declared or changed."""
+    own = {name for base in cls.__mro__ if not is_packaged(base) for name in vars(base).get(_OWN, ())}
+    return {
+        name: each.default
+        for name, each in declared_options(cls).items()
+        if name in own and each.default is not REQUIRED
+    }
+
+
 def _collect_options(cls: type) -> None:
     """Record the options in the body of a class, and leave their defaults as its attributes."""
     inherited = {name: each for base in cls.__mro__[:0:-1] for name, each in vars(base).get(_OWN, {}).items()}
@@ -241,6 +252,8 @@ def _add_constructor(cls: type) -> None:
     wanted = inner, list(options.items())
     if _describe_generated(inherited) == wanted or (not options and inherited is vars(inner or object)["__init__"]):
         return
+    if _may_be_dataclass(cls):  # its decorator would not replace a constructor; the inherited one reads the defaults
+        return
     signature = _make_signature(options, inner)
     is_outermost = inner is None or not any(_describe_generated(vars(base).get("__init__")) for base in inner.__mro__)
 
@@ -250,7 +263,8 @@ def _add_constructor(cls: type) -> None:
         except TypeError as error:
             raise TypeError(f"{cls.__name__}(): {error}") from None
         for name, declared in options.items():
-            value = bound.arguments.pop(name) if name in bound.arguments else _copy_default(declared.default)
+            is_given = name in bound.arguments
+            value = bound.arguments.pop(name) if is_given else _copy_default(type(self), name, declared)
             declared.check(self, name, value)
             setattr(self, name, value)
         if inner is not None:
@@ -263,7 +277,15 @@ def _add_constructor(cls: type) -> None:
     cast(Any, cls).__init__ = __init__
 
 
-def _copy_default(value: Any) -> Any:
+def _may_be_dataclass(cls: type) -> bool:
+    """Return whether a class of the user's declares no new option, and has a plain field that is not an option."""
+    own: Mapping[str, Option] = vars(cls)[_OWN]
+    fields = [name for name in list_annotated(cls) if name not in own and not hasattr(vars(cls).get(name), "__get__")]
+    return bool(fields) and not is_packaged(cls) and all(each.owner is not cls for each in own.values())
+
+
+def _copy_default(cls: type, name: str, declared: Option) -> Any:
+    value = next((own[name] for base in cls.__mro__ if name in (own := vars(base).get(_OWN, ()))), declared).default
     return copy.copy(value) if isinstance(value, list | dict) else value
 
 

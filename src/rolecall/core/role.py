@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import numpy as np
 
     from rolecall.core.groups import Host
+    from rolecall.core.signatures import Signature
 
 S = TypeVar("S", bound=msgspec.Struct)
 T = TypeVar("T")
@@ -85,6 +86,8 @@ class Role(Configurable, metaclass=ABCMeta):
     movable: ClassVar[bool] = True
     activate_on_call: ClassVar[bool] = False
     _host: Host = _Unhosted()
+    _check_call: Callable[[RoleId, Signature], None] | None = None
+    """If a role has such a method, it sees each of its calls before it is sent, and may refuse it by raising."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         remember_scope(cls)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import re
 
 import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg, fedbuff
+from rolecall.architectures import asp, dpsgd, fedavg, fedbuff
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ClipNorm, FedAvgM, Scale, SignFlip, Transform, Update
+from rolecall.learn import ClipNorm, FedAvgM, Median, Scale, SignFlip, Transform, Update
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, nodes, shares, start
 
@@ -91,6 +92,14 @@ class OwnMean(fedavg.Aggregator):
         return rc.Tensors.mean([update.params for update in updates.values()])
 
 
+class Late(OwnMean):
+    is_first = True
+
+    async def merged(self, updates, params):
+        merge, self.is_first = fedavg.Aggregator.merged if self.is_first else OwnMean.merged, False
+        return await merge(self, updates, params)
+
+
 class OwnRound(fedavg.Coordinator):
     async def round(self, round, params):
         return await self.merged(dict(await self.ask(list(self.clients), round, params)), params)
@@ -104,8 +113,9 @@ class Wrong(Transform):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"aggregator": OwnMean, "transforms": [ClipNorm(on="result")]}, "OwnMean bypasses `on_result`"),
-        ({"coordinator": OwnRound, "transforms": [ClipNorm()]}, "OwnRound bypasses `on_server`"),
+        ({"aggregator": OwnMean, "transforms": [ClipNorm(on="result")]}, "bypasses `on_result` of server/aggregator"),
+        ({"aggregator": Late, "transforms": [ClipNorm(on="result")]}, "bypasses `on_result` of server/aggregator"),
+        ({"coordinator": OwnRound, "transforms": [ClipNorm()]}, "bypasses `on_server` of server/coordinator"),
         ({"transforms": [Wrong()]}, "Wrong.on_result returned a ndarray"),
     ],
 )
@@ -165,3 +175,44 @@ def test_the_state_of_a_role_reads_the_same_with_transforms(caplog):
     state = history.states["node1/worker"]
     assert (state.round, state.params) == (2, history.final)
     assert "hold parameters" not in caplog.text
+
+
+class UsesRule(fedavg.Aggregator):
+    async def merged(self, updates, params):
+        return self.rule(list(updates.values()))
+
+
+class MergesItself(fedavg.Coordinator):
+    async def merged(self, sent, params):
+        return rc.Tensors.mean([update.params for update in sent.values()])
+
+
+@pytest.mark.parametrize(
+    ("roles", "ignored"),
+    [
+        ({}, []),
+        ({"aggregator": UsesRule}, ["optimizer"]),
+        ({"aggregator": OwnMean}, ["optimizer", "rule"]),
+        ({"coordinator": MergesItself}, ["optimizer", "rule"]),
+    ],
+)
+def test_a_rule_or_an_optimizer_that_an_override_ignores_gets_one_warning(roles, ignored, caplog):
+    run(build(rule=Median(), optimizer=FedAvgM(), **roles))
+    assert sorted(re.findall(r"(\w+)= has no effect", caplog.text)) == ignored
+
+
+def test_a_default_that_a_subclass_assigns_replaces_the_builders():
+    class Eager(fedavg.Trainer):
+        lr = 0.5
+        epochs: int = 3
+        note: str = "a plain field"
+
+    assert run(build(trainer=Eager)).final == run(build(lr=0.5, epochs=3)).final
+    assert run(build(trainer=Eager, lr=0.1)).final == run(build(epochs=3)).final
+    assert Eager().epochs == 3
+
+
+@pytest.mark.parametrize("given", [{"epochs": 1}, {"keep_optimizer": False}, {"local_steps": 1}])
+def test_a_keyword_without_meaning_is_refused_with_any_value(given):
+    with pytest.raises(ConfigError, match="asp does not take"):
+        asp.app(MODEL, shares(2), **given)

@@ -7,12 +7,13 @@ from collections.abc import AsyncIterator
 
 import numpy as np
 import pytest
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.core.channels import Channel
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ArrayDataset, PlanStep, Transform, Update
+from rolecall.learn import ArrayDataset, Parametric, PlanStep, Transform, Update
 from rolecall.learn.privacy import CentralDP, LocalDP
 from tests.architectures.small import MODEL, SEED, shares
 
@@ -94,12 +95,17 @@ class OwnRound(fedavg.Coordinator):
 
 class DirectRound(fedavg.Coordinator):
     async def round(self, round, params):
-        return await self.merged(dict(await self.trainers.call(fedavg.Learner.train, params, round)), params)
+        return await self.merged(dict(await self.trainers.call(fedavg.Trainer.train, params, round)), params)
 
 
 class OwnRun(fedavg.Coordinator):
     async def run(self) -> None:
-        await self.trainers.call(fedavg.Learner.train, self.model.parameters(), 1)
+        await self.trainers.call(fedavg.Trainer.train, self.model.parameters(), 1)
+
+
+class AveragesAgain(DirectRound):
+    async def round(self, round, params):
+        return await super().round(round, await fedavg.Coordinator.round(self, round, params))
 
 
 class AsksAgain(fedavg.Coordinator):
@@ -108,7 +114,7 @@ class AsksAgain(fedavg.Coordinator):
 
 
 @pytest.mark.parametrize("protection", PROTECTIONS)
-@pytest.mark.parametrize("coordinator", [OwnRound, DirectRound, OwnRun, AsksAgain])
+@pytest.mark.parametrize("coordinator", [OwnRound, DirectRound, OwnRun, AsksAgain, AveragesAgain])
 def test_a_round_that_bypasses_the_mechanism_fails(coordinator, protection):
     with pytest.raises(ApplicationFailed, match=r"in its own way|only as part of a secure sum"):
         run(build(protection, coordinator=coordinator))
@@ -133,11 +139,12 @@ class Talkative(fedavg.Trainer):
         return 3
 
 
-class Curious(fedavg.Coordinator):
+class Curious(rc.Role):
     trainers: rc.Group[Talkative] = rc.many()
+    model: Parametric = rc.element()
 
-    async def after_round(self, round, params):
-        client = self.trainers[self.trainers.ids[0]]
+    async def main(self):
+        client, params, round = self.trainers[self.trainers.ids[0]], self.model.parameters(), 1
 
         async def read_stream(params, round):
             async with client.trickle(params, round) as items:
@@ -155,7 +162,9 @@ class Curious(fedavg.Coordinator):
 
 @pytest.mark.parametrize(("protection", "update"), [("secure", "refused"), ("local", 1.0)])
 def test_a_protected_trainer_has_no_channel_that_returns_a_plain_update(protection, update):
-    history = run(build(protection, coordinator=Curious, trainer=Talkative))
+    app = build(protection, trainer=Talkative)
+    curious = {"auditor": rc.RoleSpec(Curious, elements={"model": MODEL})}
+    history = run(structs.replace(app, roles={**app.roles, "server": {**app.roles["server"], **curious}}))
     expected = dict.fromkeys(("train", "train_as", "train_quietly"), update) | {
         "models": "refused",
         "trickle": "refused",

@@ -14,7 +14,7 @@ import rolecall as rc
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import explain_silence, merging, record_wait
-from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_result
+from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
 from rolecall.core.channels import Unbound
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.endpoints import GroupCall
@@ -129,8 +129,7 @@ class Tolerant(rc.Role):
 
     def _require_server_transforms(self) -> None:
         """Raise `ConfigError` after a round whose updates were collected by an override, without the transforms."""
-        if not self._most_called:
-            require_transformed(self, "on_server")
+        require_transformed(self, "on_server", reset=True)
 
     async def average_updates(
         self, call: GroupCall[Update], like: Tensors, round: int, rule: WeightedMean
@@ -193,6 +192,7 @@ class Tolerant(rc.Role):
     async def _close_collection(
         self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int
     ) -> None:
+        mark_applied(self, "on_server")  # also if no update has arrived
         self._close_round(good, failures, round)
         if failures:
             await load_adapter("services:fail_if_aggregator_says")(self, failures)

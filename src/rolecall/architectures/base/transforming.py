@@ -30,10 +30,9 @@ class Transforming(rc.Extension):
 
     update_transforms: list[Transform] = rc.element()
     transform_state = rc.State(TransformState)
-    _applied_stages: frozenset[str] = frozenset()
 
     def _apply_transforms(self, stage: Stage, change: Tensors, step: int, **known: Any) -> Tensors:
-        self._applied_stages |= {stage}
+        mark_applied(self, stage)
         kept = self.transform_state
         for number, transform in enumerate(self.update_transforms):
             if stage not in transform.list_stages():
@@ -112,9 +111,19 @@ def keeps_state(role: rc.Role, stage: Stage) -> bool:
     return isinstance(role, Transforming) and any(key.endswith(stage) for key in role.transform_state.tensors)
 
 
-def require_transformed(role: rc.Role, *stages: Stage) -> None:
-    """Raise `ConfigError` if a role has done work without the transforms of these stages, as an override can."""
+def require_transformed(role: rc.Role, *stages: Stage, reset: bool = False) -> None:
+    """Raise `ConfigError` if a role has done work without the transforms of these stages, as an override can.
+
+    With `reset`, the next call looks only at the work after this one.
+    """
+    applied: set[str] = vars(role).setdefault("_applied_stages", set())
     for stage in stages:
-        if has_transforms(role, stage) and stage not in getattr(role, "_applied_stages", ()):
-            problem = f"an override in {type(role).__name__.partition('+')[0]} bypasses `{stage}`"
+        if has_transforms(role, stage) and stage not in applied:
+            problem = f"an override bypasses `{stage}` of {role.id}"
             raise ConfigError("transforms", problem, hint="Call the overridden method with super(), or remove it")
+    applied -= set(stages if reset else ())
+
+
+def mark_applied(role: rc.Role, stage: Stage) -> None:
+    """Record for `require_transformed` that a role has passed through a stage."""
+    vars(role).setdefault("_applied_stages", set()).add(stage)

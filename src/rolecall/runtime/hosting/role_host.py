@@ -26,6 +26,7 @@ from rolecall.core.on_use import OnUse
 from rolecall.core.randomness import PrivateRandom, generator, is_packaged, seed_for
 from rolecall.core.records import Metric, MetricValue, Status
 from rolecall.core.role import Role, State
+from rolecall.core.signatures import Signature
 from rolecall.core.topics import Topic
 from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.hosting.context import NodeContext
@@ -148,6 +149,10 @@ class RoleInstance(ElementOwner):
         self._inboxes: dict[str, LocalInbox[Any]] = {}
         self.role = self._construct()
         self.relations = Relations(self)
+
+    @property
+    def check_call(self) -> Callable[[RoleId, Signature], None] | None:
+        return self.role._check_call
 
     def _construct(self) -> Role:
         cls = self.hosting.role_class

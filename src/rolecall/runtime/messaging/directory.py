@@ -13,6 +13,7 @@ from rolecall.core.channels import Channel, Inbox
 from rolecall.core.declarations import Declarations
 from rolecall.core.errors import ConfigError, NotAChannel, RoleLost, RoleMoved, UnknownRole
 from rolecall.core.ids import RoleId, is_pattern, matches, select
+from rolecall.core.signatures import Signature
 from rolecall.core.topics import Topic
 from rolecall.runtime.messaging.invocation import CallTarget, Invocation, NodeServices, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
@@ -36,6 +37,10 @@ class LocalRole(RoleServices, Protocol):
     """A role of this process, as callers and the directory use it."""
 
     declared: Declarations
+
+    @property
+    def check_call(self) -> Callable[[RoleId, Signature], None] | None:
+        """What sees each call of the role before it is sent, if anything."""
 
     @property
     def node(self) -> LocalNode:

@@ -66,6 +66,8 @@ def request(
     Messages with the same arguments have the same key in `shared`, under which the encoded arguments are kept.
     """
     target.signature.check(args, kwargs)
+    if host.check_call is not None:
+        host.check_call(target.role, target.signature)
     if target.guarded:
         target.require_allowed(host.id)
     node = target.node

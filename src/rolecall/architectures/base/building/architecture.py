@@ -16,7 +16,15 @@ import rolecall as rc
 from rolecall.app import importing
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.core.errors import ConfigError, nearest
-from rolecall.core.options import REQUIRED, Option, constructor_options, declared_options, type_of, with_default
+from rolecall.core.options import (
+    REQUIRED,
+    Option,
+    constructor_options,
+    declared_options,
+    list_own_defaults,
+    type_of,
+    with_default,
+)
 from rolecall.core.randomness import is_packaged
 
 F = TypeVar("F", bound=Callable[..., rc.App])
@@ -163,6 +171,8 @@ class Build:
         self.parameters = BuilderParameters(self.name)
         self.given = {name: value for name, value in given.items() if name in self.defaults}
         self._used: set[str] = set()
+        for class_ in (self.role_class(kind) for kind in ROLE_KINDS if self.given.get(kind)):
+            self.defaults |= {name: value for name, value in list_own_defaults(class_).items() if name in self.defaults}
         for name, value in self.given.items():
             _check_keyword(self.name, name, architecture.keywords[name], value)
         others = {name: value for name, value in given.items() if name not in self.given}
@@ -240,8 +250,8 @@ class Build:
         if name not in architecture.refusals:
             known = [*self.defaults, *(name for options in self.own_options.values() for name in options)]
             raise UnknownKeyword(self.name, name, known)
-        inherited = (getattr(role, name) for role in architecture.roles.values() if hasattr(role, name))
-        if not any(_is_same(value, neutral) for neutral in (None, "none", *inherited)):
+        is_one_step = name == "local_steps" and getattr(architecture.roles["trainer"], name, None) == 1
+        if not any(_is_same(value, neutral) for neutral in (None, "none", (), *[1] * is_one_step)):
             raise RefusedKeyword(self.name, name, architecture.refusals[name])
 
 

@@ -11,19 +11,19 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building.needs import check_combination, find_needs
+from rolecall.architectures.base.encoding import EncodedResult
 from rolecall.architectures.base.host import merging, record_release
-from rolecall.architectures.base.privacy.secure_sum import SecureSummation
+from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureSummation
 from rolecall.architectures.base.rounds.coordinators import Collected, Coordinator
 from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomSelector
 from rolecall.architectures.base.tolerance import Sent, answered, ask_optional
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.architectures.base.transforming import keeps_state
-from rolecall.core.channels import Unbound
-from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import ConfigError
 from rolecall.core.privacy_account import PrivacyRelease
+from rolecall.core.signatures import Signature
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Update, mean_metrics
+from rolecall.learn import Gradient, Update, mean_metrics
 from rolecall.learn.merging import Weighting, validate_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, clip_change
@@ -144,8 +144,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     _mean_vote: float | None = None
     _population: list[rc.RoleId] = []
     _protected_rounds = 0
-    _calls_left: float = 0
-    """How often the clients may be called; with local noise, once in a round that has been charged."""
+    _asked: set[rc.RoleId] | None = None
+    """While the mechanism collects a round, the clients that have been asked for their update."""
     _has_named_buffers = False
     _has_recorded_no_privacy = False
     _given_warnings: frozenset[str] = frozenset()
@@ -171,18 +171,15 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
             self.clipping.bound = bound if vote is None else self.privacy.adapt_bound(bound, vote)
         return params
 
-    def call_round(
-        self,
-        members: rc.Group[Any],
-        channel: Unbound[Any, ..., Sent],
-        params: Tensors,
-        round: int,
-        extra: Mapping[rc.RoleId, Tensors] | None = None,
-    ) -> GroupCall[Sent]:
-        self._calls_left -= 1
-        if self._calls_left < 0:
-            self._refuse_bypass()
-        return super().call_round(members, channel, params, round, extra)
+    def _check_call(self, who: rc.RoleId, channel: Signature) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Refuse to ask a client for an update that the mechanism would not get, or has not been charged for."""
+        result: object = channel.result
+        is_update = isinstance(result, type) and issubclass(result, Update | Gradient | EncodedResult)
+        if (is_update or channel.item is SecureReply) and who in self.clients:
+            if self._asked is None or (who in self._asked and not isinstance(self.privacy, CentralDP)):
+                self._refuse_bypass()
+            else:
+                self._asked.add(who)
 
     def _refuse_bypass(self) -> None:
         if word := "privacy" if self.privacy else "secure" if self.secure else None:
@@ -226,7 +223,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
 
     async def _collect(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Collected[Update]:
         self._protected_rounds += 1
-        self._calls_left = math.inf if isinstance(self.privacy, CentralDP) else 1
+        self._asked = set()
         try:
             if isinstance(self.privacy, CentralDP):
                 return await self._collect_with_central_noise(self.privacy, chosen, round, params)
@@ -238,7 +235,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
                 return await super()._collect(chosen, round, params)
             return await self._collect_masked_mean(self.secure, self._drop_departed(chosen), round, params)
         finally:
-            self._calls_left = 0
+            self._asked = None
 
     async def _record_no_privacy(self, round: int) -> None:
         if not self._has_recorded_no_privacy:  # one such round makes epsilon infinite

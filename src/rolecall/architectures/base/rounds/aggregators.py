@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import ClassVar
+from typing import Any, ClassVar, cast
 
 import msgspec
 
@@ -12,12 +12,15 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.architectures.base.transforming import require_transformed, transform_change, transform_result
+from rolecall.core.annotations import members_of
 from rolecall.core.deprecation import load_adapter
+from rolecall.core.elements import Element
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import (
     InvalidUpdate,
@@ -38,6 +41,15 @@ class MergingState(msgspec.Struct):
     expected: int = 0
 
 
+class _WatchedElement(Element):
+    """An element that records being read, since an override of `merged` may use it or ignore it."""
+
+    def __get__(self, obj: Any, owner: type) -> Any:
+        if obj is not None:
+            vars(obj).setdefault("_read_elements", set()).add(self.name)
+        return super().__get__(obj, owner)
+
+
 class _Combiner(rc.Role):
     """Base of the roles that combine the results of a round with a rule, and apply the transforms `on_result`."""
 
@@ -49,11 +61,17 @@ class _Combiner(rc.Role):
     async def begin_round(self, round: int) -> None:
         """Tell the transforms of the result which round it is."""
         self._round = round
+        self._read_elements = set[str]()
 
     @rc.service
     async def end_round(self) -> None:
-        """Raise `ConfigError` if the result of the round has not passed the transforms."""
-        require_transformed(self, "on_result")
+        """Raise `ConfigError` if the result of the round has not passed the transforms; warn of other parts."""
+        require_transformed(self, "on_result", reset=True)
+        for name in members_of(type(self), _WatchedElement).keys() - self._read_elements:
+            part = vars(self).get(name)
+            if part is not None and getattr(part, "weighting", None) != "samples":
+                reason = "an override combines the updates without it"
+                warn_of_no_effect(str(self.id), f"{name}=", reason, "Call the overridden method with super()")
 
     @rc.service
     async def list_needs(self) -> dict[str, str]:
@@ -86,8 +104,8 @@ class UpdateAggregator(_Combiner):
     `privacy=`; with `needs = ("other_shapes",)`, the updates may have other names and shapes than the model.
     """
 
-    rule: learn.Rule = rc.element(default=learn.WeightedMean)
-    optimizer: learn.ServerOptimizer | None = rc.element(optional=True)
+    rule: learn.Rule = cast(Any, _WatchedElement(learn.WeightedMean, optional=True))
+    optimizer: learn.ServerOptimizer | None = cast(Any, _WatchedElement(None, optional=True))
     state = rc.State(MergingState)
     _hook_needs: ClassVar[Mapping[str, Need]] = {"merged": "all_updates"}
 
@@ -116,7 +134,8 @@ class UpdateAggregator(_Combiner):
 
     def _streamed_rule(self) -> learn.WeightedMean | None:
         """Return the rule if updates may be averaged one at a time before they are merged, else None."""
-        return self.rule if type(self.rule) is learn.WeightedMean and not find_needs(self) else None
+        is_mean = type(vars(self)["rule"]) is learn.WeightedMean  # this does not count as reading it
+        return cast(learn.WeightedMean, self.rule) if is_mean and not find_needs(self) else None
 
 
 class CollectiveAggregator(UpdateAggregator):
@@ -169,7 +188,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
                     self.state.expected = max(self.state.expected, self._most_called)
                     params = await self.merged(updates, params)
                     self._require_server_transforms()
-                    require_transformed(self, "on_result")
+                    require_transformed(self, "on_result", reset=True)
                     samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
         return learn.Update(params, samples, means.pop("loss", None), means)
 

@@ -11,7 +11,7 @@ and central noise replace the running mean between `on_server` and `combine`.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, ClassVar, Generic, NamedTuple
 
 import msgspec
@@ -106,6 +106,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     quorum: int | float = options.QUORUM
     deadline_s: float | None = options.DEADLINE_S
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
+    _has_watched_aggregator = False
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Select clients, call them, merge their results, and test the new model."""
@@ -142,16 +143,22 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         return [who for who in chosen if who in clients]
 
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
-        """Run a round, and fail if an override has bypassed a transform."""
-        empty_rounds, has_result_transforms = self._empty_rounds, has_transforms(self, "on_result")
-        if has_result_transforms:
-            await self._aggregator.begin_round(round)
-        params = await super()._run_round(round, params)
+        """Run a round, and report the transforms, the rule or the optimizer that an override has bypassed."""
+        is_watched = has_transforms(self, "on_result") or not self._has_watched_aggregator
+        is_watched &= hasattr(self._aggregator, "begin_round")
+        empty_rounds = self._empty_rounds
+        if is_watched:
+            await self._tell_aggregator(lambda: self._aggregator.begin_round(round))
+        merged = await super()._run_round(round, params)
         if self._empty_rounds == empty_rounds and self._selected != []:  # a Poisson sample may be empty
             self._require_server_transforms()
-            if has_result_transforms:
-                await self._aggregator.end_round()
-        return params
+            if is_watched and merged is not params:  # an aggregator may wait for more updates
+                await self._tell_aggregator(lambda: self._aggregator.end_round())
+                self._has_watched_aggregator = True
+        return merged
+
+    async def _tell_aggregator(self, call: Callable[[], Awaitable[None]]) -> None:
+        await (call() if has_transforms(self, "on_result") else ask_optional(call))
 
     @property
     def _aggregator(self) -> Any:

@@ -69,6 +69,8 @@ class ReleasingClient(rc.Role):
 def _holds_tensors(value: Any, depth: int) -> bool:
     if isinstance(value, Tensors):
         return bool(value)
+    if getattr(value, "ndim", 0) > 0:
+        return "float" in str(value.dtype)
     items: Iterable[Any] = ()
     if isinstance(value, msgspec.Struct):
         items = msgspec.structs.astuple(value)
