@@ -39,6 +39,7 @@ from rolecall.architectures.base.rounds.coordinators import (
     ClientCoordinator,
     Coordinator,
     FederationState,
+    GradientCoordinator,
     RoundCoordinator,
 )
 from rolecall.architectures.base.rounds.min_clients import (
@@ -47,6 +48,7 @@ from rolecall.architectures.base.rounds.min_clients import (
     MinimumGuard,
     make_client_minimum,
 )
+from rolecall.architectures.base.rounds.personal import PersonalCoordinator
 from rolecall.architectures.base.rounds.selectors import (
     ClientConfigurator,
     ClientSelector,
@@ -70,6 +72,7 @@ from rolecall.architectures.base.server.worker import Job, Push, PushWorker
 from rolecall.architectures.base.stoppers import EarlyStopper, PeerEarlyStopper
 from rolecall.architectures.base.tolerance import RoundHooks, Tolerant
 from rolecall.architectures.base.training.budget import steps_within
+from rolecall.architectures.base.training.local import Minimizing
 from rolecall.architectures.base.training.testers import (
     Attacker,
     ClientTester,
@@ -100,6 +103,7 @@ from rolecall.architectures.base.training.trainers import (
     Worker,
     WorkerStatus,
 )
+from rolecall.architectures.base.transforming import Transforming
 
 __all__ = (
     "AllReduceAggregator",
@@ -131,6 +135,7 @@ __all__ = (
     "FastestSelector",
     "FederationState",
     "GradientAggregator",
+    "GradientCoordinator",
     "GradientServer",
     "GradientTrainer",
     "GraphPeer",
@@ -149,6 +154,7 @@ __all__ = (
     "LocalTraining",
     "LossSelector",
     "Matchmaker",
+    "Minimizing",
     "MinimumGuard",
     "Monitor",
     "OnDemandValidator",
@@ -164,6 +170,7 @@ __all__ = (
     "PeerState",
     "PerClientSettings",
     "PeriodicTests",
+    "PersonalCoordinator",
     "PlannedTrainer",
     "PrivateRounds",
     "PrivateTraining",
@@ -189,6 +196,7 @@ __all__ = (
     "Trainer",
     "TrainingReport",
     "TrainingTimeProber",
+    "Transforming",
     "TreeHead",
     "TreeKeeper",
     "UpdateAggregator",
