@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from rolecall.cli.compare import run_specs, seeds_of, split_values
+from rolecall.cli.compare import _name_builders, run_specs, seeds_of, split_values
 from rolecall.comparing import Comparison
 from rolecall.comparing.comparison import Amount
 from rolecall.comparing.workload import Workload
@@ -206,7 +206,5 @@ def test_no_seeds(text: str) -> None:
 
 
 def test_all_leaves_out_the_personalized_architectures_which_change_the_test() -> None:
-    work = Workload(dataset="digits", model="mlp", clients=6, partition="iid")
-    entries = run_specs(["all"], [], [], [0], work, Amount(budget=100, every=50, test_samples=50))
-    labels = {entry.label for entry in entries}
+    labels = set(_name_builders(["all"]))
     assert {"fedavg", "moon", "dpsgd"} <= labels and labels.isdisjoint({"ditto", "fedrep", "ifca", "local-only"})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -9,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rolecall.architectures import CATALOGUE
-from rolecall.architectures.catalogue import personal
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import DataDir, Debug, FormatOption, command
 from rolecall.core.errors import ConfigError
@@ -279,10 +279,16 @@ def run_specs(
     return [structs.replace(spec, amount=amount) for spec in specs]
 
 
+def _is_personalized(name: str) -> bool:
+    builder = importlib.import_module(f"rolecall.architectures.{CATALOGUE[name].module}").app
+    return bool(getattr(builder.architecture.roles["trainer"], "has_personal_model", False))
+
+
 def _name_builders(names: Sequence[str]) -> dict[str, str]:
     """Return the builder of each contender, by its name."""
     builders: dict[str, str] = {}
-    shared = [name for name in CATALOGUE if name not in personal.DEMOS]  # those would change what all are tested on
+    # A personalized architecture would change what all are tested on.
+    shared = [name for name in CATALOGUE if "all" in names and not _is_personalized(name)]
     for text in (each for name in names for each in (shared if name == "all" else [name])):
         name, equals, builder = text.partition("=")
         if builders.setdefault(name, builder if equals else name) != (builder if equals else name):
