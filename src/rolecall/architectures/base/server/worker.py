@@ -16,7 +16,8 @@ from rolecall.architectures.base.building.parameters import require_kept_optimiz
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.encoding import EXACT, encode_trained, require_model_codec
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.server.links import PulledModel, Push, ServerLink
+from rolecall.architectures.base.server.links import PulledModel, ServerLink
+from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
 from rolecall.architectures.base.transforming import has_transforms, transform_change

@@ -189,7 +189,7 @@ class Trainer(Learner, LocalTester):
             update = await self.fitted(params, self._complete_step(step), seed=seed)
         if self._given_local_steps is not None and self._samples_read is None:
             self._require_own_local_steps()
-        samples = samples if self._samples_read is None else self._samples_read
+        samples = samples if self._samples_read is None else self._samples_read  # type: ignore[redundant-expr]
         await self.report(round, samples, update.loss, began_s, update.metrics)
         return update
 
