@@ -271,6 +271,10 @@ class Steering:
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         is_waiting = closure is None and all(each.grad is None for each in parameters)  # its step may compute them
         self._within.append((optimizer, set() if is_waiting else set(parameters)))
+        if getattr(optimizer, "found_inf", False):  # a fused optimizer skips this step by itself
+            return None
+        if self.is_needed:
+            _unscale(optimizer)
         if closure is None:
             self._add_once(optimizer, parameters)
             return None
@@ -300,6 +304,16 @@ class Steering:
     def after(self) -> None:
         """Know that a step is over."""
         self.has_state |= any(self._within.pop()[0].state.values())
+
+
+@torch.no_grad()
+def _unscale(optimizer: Any) -> None:
+    """Undo the scale of a `GradScaler`, which leaves that to the step of a fused optimizer."""
+    if (scale := getattr(optimizer, "grad_scale", None)) is not None:
+        for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+            if parameter.grad is not None:
+                parameter.grad /= scale.to(parameter.device)
+        optimizer.grad_scale = None
 
 
 def _zeros_to_sum(like: torch.Tensor) -> torch.Tensor:
