@@ -25,11 +25,16 @@ def corner(array: NDArray[np.float32]) -> tuple[slice, ...]:
 
 
 class NarrowTrainer(fedavg.Trainer):
-    """Trains the part of the global model that its own model has room for."""
+    """Trains and tests the part of the global model that its own model has room for."""
+
+    def narrow(self, params: rc.Tensors) -> rc.Tensors:
+        return rc.Tensors({name: params[name][corner(own)] for name, own in self.model.parameters().items()})
+
+    def personal(self, params: rc.Tensors) -> rc.Tensors:
+        return super().personal(self.narrow(params))
 
     async def fitted(self, params: rc.Tensors, step: PlanStep, seed: int) -> Update:
-        part = rc.Tensors({name: params[name][corner(own)] for name, own in self.model.parameters().items()})
-        return await super().fitted(part, step, seed)
+        return await super().fitted(self.narrow(params), step, seed)
 
 
 class CornerAggregator(fedavg.Aggregator):

@@ -75,3 +75,13 @@ def test_vertical_learning_equals_one_network_on_all_columns(monkeypatch):
     expected = (score(test, slice(None)).argmax(1).numpy() == test.y).mean()
     assert history.last("accuracy") == pytest.approx(expected)
     assert expected > 0.5
+
+
+def test_narrow_clients_test_their_part_of_the_model(monkeypatch):
+    example = load("heterofl", monkeypatch)
+    data = learn.shard("digits", "iid", 0, 20, 0)
+    roles = {"trainer": example.NarrowTrainer, "aggregator": example.CornerAggregator}
+    app = fedavg.app(rc.ElementSpec(factory=example.make_model), [data, data], rounds=1, **roles)
+    narrow = rc.ElementSpec(factory=example.make_model, options={"width": 4})
+    history = rc.run_sync(rc.replace(app, "client[1-2]/trainer", model=narrow), engine="sim")
+    assert 0 < history.last("client_loss") < 3
