@@ -4,22 +4,73 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from typing import Any, dataclass_transform
+from numbers import Real
+from typing import TYPE_CHECKING, Any, dataclass_transform
 
 from rolecall.core.errors import DeclarationError
+from rolecall.core.options import REQUIRED, Option, require
 
 
 @dataclass_transform(eq_default=False)
 class WithFields:
-    """Base class whose annotated attributes are the arguments of its constructor, unless a subclass writes one."""
+    """Base class whose annotated attributes are the arguments of its constructor, unless a subclass writes one.
+
+    An `rc.option` as a field's value gives it a range. A subclass changes a default by assigning a value.
+    """
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
+        _take_options(cls)
+        assigned = _find_new_defaults(cls)
+        if assigned and "__dataclass_fields__" not in vars(_find_owner(cls, "__init__")):
+            problem = f"it assigns `{min(assigned)}`, but a constructor of its own cannot take over that default"
+            raise DeclarationError(cls.__name__, problem, hint="Pass the value to super().__init__() instead")
         if "__init__" in vars(cls):
             return
         if hasattr(cls, "__dataclass_fields__") or cls.__init__ is object.__init__:
-            has_fields = bool(inspect.get_annotations(cls)) or "__post_init__" in vars(cls)
+            cls.__annotations__ = inspect.get_annotations(cls) | assigned
+            has_fields = bool(cls.__annotations__) or "__post_init__" in vars(cls)
             try:
                 dataclasses.dataclass(cls, init=has_fields, eq=False)
             except (TypeError, ValueError) as error:
                 raise DeclarationError(cls.__name__, str(error)) from None
+
+    if not TYPE_CHECKING:  # type checkers would allow any attribute
+
+        def __setattr__(self, name, value):
+            _check_option(self, name, value)
+            super().__setattr__(name, value)
+
+
+def _take_options(cls: Any) -> None:
+    """Replace each `rc.option` of a class by its default, and keep the declaration."""
+    cls._own_options = {name: value for name, value in vars(cls).items() if isinstance(value, Option)}
+    for name, declared in cls._own_options.items():
+        if name not in inspect.get_annotations(cls):
+            raise DeclarationError(
+                cls.__name__, f"the option `{name}` has no type", hint=f"Write `{name}: float = ...`"
+            )
+        setattr(cls, name, dataclasses.field() if declared.default is REQUIRED else declared.default)
+
+
+def _check_option(owner: object, name: str, value: object) -> None:
+    """Raise `ConfigError` if a field is an `rc.option` and the value is out of its range."""
+    tables = (vars(base).get("_own_options", {}) for base in type(owner).__mro__)
+    if (declared := next((table[name] for table in tables if name in table), None)) is None:
+        return
+    if declared.describe_range() and not declared.choices:  # `check` lets values other than numbers pass
+        is_valid = not isinstance(value, str) and (isinstance(value, Real) or not isinstance(declared.default, Real))
+        require(owner, name, value, is_valid, declared.hint or "Give a number")
+    declared.check(owner, name, value)
+
+
+def _find_new_defaults(cls: Any) -> dict[str, Any]:
+    """Return the types of the inherited fields that a class or a mixin assigns without an annotation."""
+    inherited = dataclasses.fields(cls) if hasattr(cls, "__dataclass_fields__") else ()
+    owners = ((field, _find_owner(cls, field.name)) for field in inherited if hasattr(cls, field.name))
+    plain = (field for field, owner in owners if "__dataclass_fields__" not in vars(owner))
+    return {field.name: field.type for field in plain if field.name not in inspect.get_annotations(cls)}
+
+
+def _find_owner(cls: type, name: str) -> type:
+    return next(base for base in cls.__mro__ if name in vars(base))

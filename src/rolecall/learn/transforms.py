@@ -9,7 +9,7 @@ from typing import ClassVar, Final, Literal, TypeAlias, get_args
 import numpy as np
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.options import check_values, option
+from rolecall.core.options import check_number, option
 from rolecall.core.tensors import Tensors
 from rolecall.learn.fields import WithFields
 
@@ -67,12 +67,8 @@ class Transform(WithFields):
 class ClipNorm(Transform):
     """Scales a change down to a Euclidean norm of at most `limit`, on the "server", the "client" or the "result"."""
 
-    limit: float = 1.0
-    on: Literal["client", "server", "result"] = "server"
-
-    def __post_init__(self) -> None:
-        check_values(self, option(above=0), limit=self.limit)
-        check_values(self, option(choices=("client", "server", "result")), on=self.on)
+    limit: float = option(1.0, above=0)
+    on: Literal["client", "server", "result"] = option("server", choices=("client", "server", "result"))
 
     def on_server(self, change: Tensors, context: TransformContext) -> Tensors:
         norm = change.norm()
@@ -97,7 +93,7 @@ class _Attack(Transform):
             hint = 'Give a list of names or of numbers from 1, such as ["client1", "client2"] or [1, 2]'
             raise ConfigError(type(self).__name__, f"clients is {given!r}", hint=hint)
         self.clients = list(self.clients)
-        check_values(self, option(valid=np.isfinite, hint="Give a finite number"), factor=self.factor)
+        check_number(self, "factor", self.factor, "Give a finite number")
 
     def on_client(self, change: Tensors, context: TransformContext) -> Tensors:
         is_chosen = any(is_same_client(chosen, context.client or "") for chosen in self.clients)
