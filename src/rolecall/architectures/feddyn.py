@@ -32,10 +32,8 @@ __all__ = ("DynamicCoordinator", "DynamicRegularizer", "app")
 class DynamicRegularizer(Objective):
     """The client's part of FedDyn: adds `alpha * (w - w_received + the sum of its earlier changes)` to gradients."""
 
-    alpha: float = 0.01
-
-    def __post_init__(self) -> None:
-        FedDynSettings(self.alpha)
+    alpha: float = rc.option(0.01, above=0)
+    least_steps = 1
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
         changes = context.state.get("changes", {})

@@ -1,7 +1,7 @@
 """FedRep (Collins et al. 2021, algorithm 1): clients share the body of a network, and each keeps its own head.
 
 A selected client first trains only its head on the body that it has received, and then only the body, which the server
-averages. The head is the model's personal layers (`local=`), or else the last of its layers that has trained weights.
+averages. The head is the model's personal layers (`local=`), or else its last layer, which must produce the outputs.
 """
 
 from __future__ import annotations
@@ -21,14 +21,19 @@ from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, PlanStep, TorchModel, Update, personal
+from rolecall.learn.model import split_memory
 
-__all__ = ("FedRepTrainer", "app")
+__all__ = ("FedRepTrainer", "app", "keep_head_personal")
 
 
 class Freeze(Objective):
-    """Drops the gradients of some parameters, so that the optimizer skips them."""
+    """Freezes some parameters. If the user's training loop unfreezes them, their gradients are dropped."""
 
     names: Collection[str]
+
+    def on_start(self, net: Any, context: ObjectiveContext) -> None:
+        for name, parameter in net.named_parameters():
+            parameter.requires_grad &= name not in self.names
 
     def adjust_gradients(self, parameters: Mapping[str, Any], context: ObjectiveContext) -> None:
         for name in parameters.keys() & self.names:
@@ -43,13 +48,16 @@ class FedRepTrainer(PersonalTrainer):
     head_epochs: int = rc.option(5, "the epochs of the head in each round, before the body is trained", minimum=1)
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
-        before = self.training.memory
-        found = await self.train_extra(params, step, self.head_epochs, before, objective=[Freeze(set(params))])
-        if not (head := personal(params, found.memory).keys() - params.keys()):
+        if not has_personal_layers(self.model):
             raise ConfigError("fedrep", "the model has no head", hint="Name it, as in TorchModel(Net, local='fc.*')")
+        # The head and the body have an optimizer each, and share the rest of the memory.
+        common, of_body = split_memory(self.training.memory)
+        memory = common | self.own.own_memory if self.own.own_memory else common
+        found = await self.train_extra(params, step, self.head_epochs, memory, objective=[Freeze(set(params))])
         if await merging(self, found.memory, found.memory.isfinite):
-            self.training.memory = before | found.memory if before else found.memory
-        self.extra_objective = Freeze(head)
+            common, self.own.own_memory = split_memory(found.memory)
+            self.training.memory = common | of_body
+        self.extra_objective = Freeze(personal(params, found.memory).keys() - params.keys())
         return await super().fitted(params, step, seed)
 
 

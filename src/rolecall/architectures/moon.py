@@ -13,7 +13,6 @@ from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
-from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.learn import Objective, ObjectiveContext
 from rolecall.learn.pytorch.notices import warn_once
@@ -27,28 +26,23 @@ __all__ = ("Contrastive", "app")
 class Contrastive(Objective):
     """MOON's loss, with the options of `app`. It is 0 in a client's first round, which has no previous model."""
 
-    mu: float = 1.0
-    temperature: float = 0.5
+    mu: float = rc.option(1.0, minimum=0)
+    temperature: float = rc.option(0.5, above=0)
     head: str | None = None
 
-    def __post_init__(self) -> None:
-        MoonSettings(self.mu, self.temperature, self.head)
-
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
-        previous = context.load_model("previous")
-        for model in (net,) if previous is None else (net, context.received, previous):
-            self._find_head(model).register_forward_pre_hook(lambda head, args: setattr(head, "_features", args[0]))
+        from rolecall.learn.pytorch.heads import HeadWatch
+
+        vars(context)[f"head {self.head}"] = HeadWatch(net, self.head)  # it lasts for this training only
 
     def penalty(self, net: nn.Module, inputs: Any, outputs: Any, context: ObjectiveContext) -> Tensor | None:
         import torch
 
-        from rolecall.learn.pytorch.reading import run
-
+        watch = vars(context)[f"head {self.head}"]
+        own = watch.read_input(outputs)
         if (previous := context.load_model("previous")) is None:
             return None
-        run(context.received, inputs)
-        run(previous, inputs)
-        own, *others = (self._read_features(each) for each in (net, context.received, previous))
+        others = [watch.compute_input(model, inputs) for model in (context.received, previous)]
         if not own.requires_grad:
             warn_once("MOON has no effect: no trained layer precedes the head. Add a hidden layer, or give head=.")
             return None
@@ -58,25 +52,13 @@ class Contrastive(Objective):
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
         context.keep_model("previous", net)
 
-    def _find_head(self, net: nn.Module) -> nn.Module:
-        name = self.head or [*net.named_parameters(remove_duplicate=False)][-1][0].rpartition(".")[0]
-        try:
-            return net.get_submodule(name)
-        except AttributeError:
-            raise ConfigError("head", f"there is no layer {name!r}", hint="Give one of named_modules()") from None
-
-    def _read_features(self, net: nn.Module) -> Tensor:
-        if (features := vars(self._find_head(net)).get("_features")) is None:
-            raise ConfigError("head", "`forward` does not call that layer", hint="Give the name of the output layer")
-        return features
-
 
 class MoonSettings(Configurable):
     """The keywords of the objective."""
 
     mu: float = rc.option(1.0, "the weight of the contrastive loss", minimum=0)
     temperature: float = rc.option(0.5, "the temperature of the contrastive loss", above=0)
-    head: str | None = rc.option(None, "the layer whose input is the representation; by default the last with weights")
+    head: str | None = rc.option(None, "the layer whose input is the representation; by default the output layer")
 
 
 def _assemble(build: Build) -> rc.App:

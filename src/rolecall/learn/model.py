@@ -97,6 +97,13 @@ def select_state(memory: Tensors | None) -> Tensors:
     return memory.select(names) if memory and names else NO_TENSORS
 
 
+def split_memory(memory: Tensors | None) -> tuple[Tensors, Tensors]:
+    """Return the personal layers and `context.state` of a memory, and the rest, which is the optimizer's."""
+    memory = memory or NO_TENSORS
+    own = {name: name for name in memory if name.startswith((LOCAL, STATE))}
+    return memory.select(own), memory.select({name: name for name in memory if name not in own})
+
+
 def personal(params: Tensors, memory: Tensors | None) -> Tensors:
     """Return the model of one client: `params` with the personal layers in its memory, if there are any."""
     names = [name for name in memory or () if name.startswith(LOCAL)]

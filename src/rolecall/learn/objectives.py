@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.options import option
 from rolecall.core.tensors import Tensors
 from rolecall.learn.fields import WithFields
 
@@ -97,6 +98,9 @@ class Objective(WithFields):
     Clients share the object and call it from worker threads, so keep values in `context.state`, not in the object.
     """
 
+    least_steps = 0
+    """The number of optimizer steps below which it cannot affect a training; rolecall warns of shorter ones."""
+
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
         """Prepare a client's training. `net` is a private copy, so hooks on it need not be removed."""
 
@@ -117,7 +121,8 @@ class Objective(WithFields):
 class ProximalTerm(Objective):
     """Adds the gradient of `mu / 2 * ||w - w_received||^2` (FedProx; Li et al. 2020), in any training loop."""
 
-    mu: float = 0.1
+    mu: float = option(0.1, minimum=0)
+    least_steps = 2
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
         for name, parameter in parameters.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 from importlib import import_module
 
 import numpy as np
@@ -12,11 +13,22 @@ import torch
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import CATALOGUE, dpsgd, fedavg, fedbuff, feddyn, fedprox, fedsgd, moon
+from rolecall.architectures import CATALOGUE, dpsgd, fedavg, fedbuff, feddyn, fedprox, fedsgd, moon, prsgd
 from rolecall.architectures.base import Trainer
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import MLP, ArrayDataset, ClipNorm, LogisticRegression, Objective, ProximalTerm, TorchModel, Update
+from rolecall.learn import (
+    MLP,
+    ArrayDataset,
+    ClipNorm,
+    LogisticRegression,
+    Objective,
+    ProximalTerm,
+    Scale,
+    TorchModel,
+    Update,
+)
 from rolecall.learn.privacy import SecureSum
+from rolecall.learn.pytorch.notices import warn_once
 from tests.architectures.conftest import small_net, small_shards
 from tests.architectures.families import MATRIX
 from tests.architectures.references import serial_objectives as serial
@@ -261,3 +273,64 @@ if __name__ == "__main__":
 def test_objective_of_a_script_runs_on_processes(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     subprocess.run([sys.executable, "script.py"], cwd=tmp_path, check=True, timeout=240)
+
+
+class LateFit(Trainer):
+    async def fitted(self, params, step, seed):
+        return await super().fitted(params, step, seed) if self.round == 1 else self.model.fit(params, self.data)
+
+
+@pytest.mark.parametrize("options", [{}, {"upload": "half"}], ids=["plain", "codec"])
+def test_override_that_bypasses_the_objective_in_a_later_round_fails(options):
+    with pytest.raises(ApplicationFailed, match="an override in LateFit trains without it"):
+        run(build(fedavg, objective=Decay(), trainer=LateFit, fraction=1.0, **options))
+
+
+class HeadFirst(nn.Module):
+    def __init__(self, wrap=lambda layer: layer, finish=lambda scores, features: scores):
+        super().__init__()
+        net = small_net()
+        self.fc, self.body, self.finish = wrap(net[2]), net[:2], finish
+
+    def forward(self, x):
+        features = self.body(x)
+        return self.finish(self.fc(features), features)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"wrap": nn.utils.parametrizations.weight_norm}, {"finish": lambda scores, _: scores.relu_()}]
+)
+def test_moon_finds_the_layer_that_produces_the_outputs(options):
+    net = HeadFirst(**options)
+    found, named, plain = (run(build(moon, net, rounds=2, seed=1, **own)) for own in ({}, {"head": "fc"}, {"mu": 0}))
+    assert found.final == named.final != plain.final
+
+
+def test_moon_refuses_outputs_of_several_layers():
+    with pytest.raises(ApplicationFailed, match=r"'body\.0', 'fc'.*head="):
+        run(build(moon, HeadFirst(finish=lambda scores, features: scores + features[:, :3])))
+
+
+@pytest.mark.parametrize("kind", [moon.Contrastive, feddyn.DynamicRegularizer, partial(Scale, [1])])
+def test_text_is_no_weight(kind):
+    with pytest.raises(ConfigError, match=r"is '0\.5'"):
+        kind("0.5")
+
+
+@pytest.mark.parametrize(
+    ("builder", "options", "kind", "is_idle"),
+    [
+        (fedsgd, {}, ProximalTerm, True),
+        (fedsgd, {}, feddyn.DynamicRegularizer, True),
+        (dpsgd, {}, ProximalTerm, True),
+        (dpsgd, {"local_steps": 2}, ProximalTerm, False),
+        (fedavg, {"local_steps": 1}, ProximalTerm, True),
+        (fedavg, {"local_steps": 1}, feddyn.DynamicRegularizer, False),
+        (prsgd, {}, ProximalTerm, False),
+    ],
+)
+def test_objective_warns_once_if_a_training_is_too_short_for_it(builder, options, kind, is_idle, caplog):
+    warn_once.cache_clear()
+    found, plain = (run(build(builder, objective=each, rounds=2, seed=1, **options)) for each in (kind(1.0), None))
+    assert (found.final == plain.final) == is_idle
+    assert caplog.text.count(f"{kind.__name__} has no effect") == is_idle

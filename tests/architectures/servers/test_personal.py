@@ -241,3 +241,65 @@ def test_personal_models_beat_fedavg_on_two_classes_per_client(seed):
         return rc.run_sync(app, engine="sim", seed=seed).last("client_accuracy")
 
     assert min(score(ditto), score(fedrep, head_epochs=2)) > score(fedavg) + 0.05
+
+
+def clipping_loop(net, loader, context):
+    optimizer = torch.optim.SGD(net.parameters(), context.lr)
+    for _ in range(context.epochs):
+        for x, y in loader:
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(net(x), y).backward()
+            nn.utils.clip_grad_norm_(net.parameters(), 0.05)
+            optimizer.step()
+
+
+def make_lightning_net():
+    class Lit(pytest.importorskip("lightning").LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = make_net()
+
+        def forward(self, x):
+            return self.net(x)
+
+        def training_step(self, batch, index):
+            return nn.functional.cross_entropy(self(batch[0]), batch[1])
+
+    return Lit()
+
+
+@pytest.mark.parametrize("loop", ["built-in", "train", pytest.param("lightning", marks=pytest.mark.soak)])
+def test_fedrep_clips_and_keeps_momentum_for_each_part_separately(loop):
+    momentum = 0.0 if loop == "train" else 0.5
+    options = {"train": clipping_loop} if loop == "train" else {"clip_norm": 0.05, "momentum": momentum}
+    model = TorchModel(make_lightning_net() if loop == "lightning" else NET, **options)
+    app = fedrep.app(model, DATA[:1], rounds=2, epochs=2, head_epochs=3, lr=0.5, keep_optimizer=bool(momentum))
+    net, (x, y) = make_net(), map(torch.tensor, SHARDS[0])
+    optimizers = {at: torch.optim.SGD(net[at].parameters(), 0.5, momentum) for at in (0, 2)}
+    for at in [2, 2, 2, 0, 0] * 2:
+        net.zero_grad()
+        nn.functional.cross_entropy(net(x), y).backward()
+        nn.utils.clip_grad_norm_(net[at].parameters(), 0.05)
+        optimizers[at].step()
+    found = {name.removeprefix("net."): value for name, value in run(app).models["client1/trainer"].torch().items()}
+    torch.testing.assert_close(found, dict(net.state_dict()), rtol=0, atol=1e-11)
+
+
+class HeadFirst(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.fc, self.body = NET[2], NET[:2]
+
+    def forward(self, x):
+        return self.fc(self.body(x))
+
+
+def test_fedrep_refuses_a_last_layer_that_does_not_produce_the_outputs():
+    with pytest.raises(rc.errors.RolecallError, match=r"local='fc\.\*'"):
+        run(build("fedrep", HeadFirst()))
+
+
+def test_the_default_head_of_fedrep_is_a_whole_layer():
+    net = make_net()
+    nn.utils.parametrizations.weight_norm(net[2])
+    assert list(TorchModel(net).with_personal_head().parameters()) == ["0.weight", "0.bias"]

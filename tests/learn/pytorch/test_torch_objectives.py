@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import importlib
 import math
+from functools import partial
 
 import numpy as np
 import pytest
@@ -14,8 +15,8 @@ from torch.nn.functional import cross_entropy
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.errors import CallerError, ConfigError
-from rolecall.learn import ArrayDataset, Objective, ProximalTerm, TorchModel, TrainingContext
+from rolecall.errors import CallerError, ConfigError, DeclarationError
+from rolecall.learn import ArrayDataset, ClipNorm, Objective, ProximalTerm, TorchModel, TrainingContext
 
 RANDOM = np.random.default_rng(0)
 DATA = ArrayDataset(RANDOM.normal(size=(11, 4)), RANDOM.integers(0, 3, 11), 3)
@@ -153,7 +154,13 @@ def test_training_context_is_still_seven_values():
 
 
 @pytest.mark.parametrize(
-    ("state", "message"), [({"a": [1]}, "is a list"), ({"a/b": 1}, "has the key"), ({"a": math.inf}, "infinite")]
+    ("state", "message"),
+    [
+        ({"a": [1]}, "is a list"),
+        ({"a": {"b": 1.0}}, r"\['b'\] is a float"),
+        ({"a/b": 1}, "has the key"),
+        ({"a": math.inf}, "infinite"),
+    ],
 )
 def test_state_that_cannot_be_kept_is_refused(state, message):
     class Storing(Objective):
@@ -259,3 +266,70 @@ def test_control_variate_of_a_layer_is_the_mean_over_its_own_steps():
     for name, change in (model.parameters() - found.update.params).items():
         steps = found.layer_steps.get(name, found.steps)
         np.testing.assert_allclose(found.update.extra[name], change / (steps * 0.3) - control[name], atol=1e-12)
+
+
+@pytest.mark.parametrize("unscales", [False, True])
+def test_fused_optimizer_with_a_scaler_gets_the_same_corrections_and_skips_the_same_steps(unscales):
+    def function(net, loader, context, fused):
+        optimizer = torch.optim.SGD(net.parameters(), context.lr, fused=fused)
+        scaler = torch.amp.GradScaler("cpu", enabled=fused)
+        for step, (x, y) in enumerate(loader):
+            if step == 1 and not fused:
+                continue
+            optimizer.zero_grad()
+            scaler.scale(cross_entropy(net(x), y) * (math.inf if step == 1 else 1)).backward()
+            if unscales:
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
+
+    scaled, plain = (TorchModel(network().float(), train=partial(function, fused=each)) for each in (True, False))
+    settings = {"mu": 1.0, "control": plain.parameters() * 0.1, "objective": ProximalTerm(0.5)}
+    found, expected = train(scaled, **settings), train(plain, **settings)
+    assert found.update.params.distance(expected.update.params) < 1e-6
+    assert found.update.extra.distance(expected.update.extra) < 1e-6
+    assert found.steps == train(scaled).steps == 2
+
+
+def test_subclass_changes_a_default_by_assigning_it():
+    class Small:
+        limit = 0.02
+
+    class Tight(ClipNorm):
+        limit = 0.01
+
+    class Mixing(Small, ClipNorm):
+        other: int = 1
+
+    class Strong(ProximalTerm):
+        mu = 5.0
+
+    assert (Tight().limit, Tight(0.5).limit, Mixing().limit, Strong().mu, ClipNorm().limit) == (0.01, 0.5, 0.02, 5, 1)
+    with pytest.raises(DeclarationError, match="`limit`"):
+
+        class Own(ClipNorm):
+            limit = 0.01
+
+            def __init__(self):
+                super().__init__()
+
+
+@pytest.mark.parametrize("kind", [ProximalTerm, ClipNorm])
+@pytest.mark.parametrize("value", [-1, math.nan, "0.5", None])
+def test_invalid_number_is_refused_by_the_constructor(kind, value):
+    with pytest.raises(ConfigError, match=f"{kind.__name__}: (mu|limit) is"):
+        kind(value)
+
+
+def test_option_is_a_field_with_a_range():
+    class Weighted(Objective):
+        count: int = rc.option(minimum=1)
+        weight: float = rc.option(0.5, "the weight", above=0)
+
+    class Negative(Weighted):
+        weight = -1.0
+
+    assert vars(Weighted(2)) == {"count": 2, "weight": 0.5}
+    for make, message in (partial(Weighted, 0), "count is 0"), (partial(Negative, 1), "weight is -1"):
+        with pytest.raises(ConfigError, match=message):
+            make()

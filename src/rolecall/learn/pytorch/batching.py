@@ -11,11 +11,13 @@ import numpy as np
 import torch
 from torch import nn
 
+from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import GENERATORS, PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.pytorch.devices import CPU, Device, device_here
+from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
 from rolecall.learn.pytorch.module_pool import DrawStream, ModulePool, checksums_of_constants, constants_of, draws
@@ -53,6 +55,7 @@ class Batching:
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
         self._writes_constants: bool | None = None
+        self._found_head: str | None = None
         self._flops: dict[tuple[tuple[int, ...], ...], float | None] = {}
 
     def batch_size(self, data: Dataset, given: int | None) -> int:
@@ -191,6 +194,25 @@ class Batching:
                         break
             return self._flops[shapes]
         return None
+
+    def check_head(self, data: Dataset, head: str) -> None:
+        """Raise `ConfigError` unless the layer that was taken for the head produces the module's outputs."""
+        if self._found_head is None:
+            hint = "Name the head, as in TorchModel(Net, local='fc.*')"
+            with self._trial_copy() as module:
+                try:
+                    watch, inputs = HeadWatch(module.eval()), sample_inputs(data, module, count=2)
+                    with PrivateRandom(0).drawing(once=True), torch.enable_grad():  # type: ignore[no-untyped-call]
+                        outputs = run_with_repairs(module, inputs)[0]
+                except Exception:  # such as a module that only a function of the user's can call
+                    warn_once(f"{type(module).__name__}: the head is assumed to be its last layer, {head!r}. {hint}.")
+                    self._found_head = head
+                else:
+                    self._found_head = watch.find(outputs, hint)
+        if self._found_head != head:
+            problem = f"its last trained layer is {head!r}, but {self._found_head!r} produces the outputs"
+            hint = f"Name the head: TorchModel(Net, local='{self._found_head}.*')"
+            raise ConfigError(type(self._module).__name__, problem, hint=hint)
 
     def _trial_copy(self) -> AbstractContextManager[nn.Module]:
         """Give a copy of the module on the chosen device: some layers have no kernel for the processor."""

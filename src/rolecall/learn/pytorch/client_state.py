@@ -59,7 +59,11 @@ def _pack_value(key: object, value: object) -> Tensors:
         return Tensors({name: value})
     if isinstance(value, int | float | np.number):
         return Tensors({f"{name}=": np.asarray(value)})
-    if isinstance(value, Mapping) and all(isinstance(k, str) and torch.is_tensor(v) for k, v in value.items()):
+    if isinstance(value, Mapping):
+        for item, found in value.items():
+            if not isinstance(item, str) or not torch.is_tensor(found):
+                cure = "A dict may only map strings to torch tensors. Store a number under its own key of context.state"
+                raise CallerError(f"context.state[{key!r}][{item!r}] is a {type(found).__name__}. {cure}.")
         return Tensors({f"{name}/{item}": tensor for item, tensor in value.items()})
-    cure = "Store a torch tensor, a dict of those by name (such as a module's state_dict()), rc.Tensors or a number"
+    cure = "Store a torch tensor, a dict of tensors by name (such as a module's state_dict()), rc.Tensors or a number"
     raise CallerError(f"context.state[{key!r}] is a {type(value).__name__}, which cannot be kept. {cure}.")

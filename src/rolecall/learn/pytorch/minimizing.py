@@ -13,9 +13,18 @@ from rolecall.core.errors import CallerError
 from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import TrainingContext
-from rolecall.learn.objectives import Objective, ObjectiveContext, ProximalTerm, overrides
+from rolecall.learn.objectives import (
+    AnyObjective,
+    Objective,
+    ObjectiveCall,
+    ObjectiveContext,
+    ProximalTerm,
+    list_objectives,
+    overrides,
+)
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.modules import duplicate
+from rolecall.learn.pytorch.notices import warn_once
 
 _OBJECTIVES: Final = 2**40  # a purpose of a seed that no step has
 
@@ -45,7 +54,8 @@ class Minimization:
         start: Tensors | None = None,
     ) -> None:
         self._objectives = objectives
-        self._proximal = ProximalTerm(mu) if mu else None
+        self._proximal = ProximalTerm()
+        vars(self._proximal)["mu"] = mu  # not checked: `train` takes any value
         self._net = net
         self._random = PrivateRandom.of_purpose(settings.seed, _OBJECTIVES)
         self._penalizing = self._select("penalty")
@@ -105,9 +115,22 @@ class Minimization:
 
     def add_proximal_term(self, parameters: Mapping[str, nn.Parameter]) -> None:
         """Apply the objective of `mu`, which comes after SCAFFOLD's correction."""
-        if self._proximal is not None:
+        if self._proximal.mu:
             held = {name: value for name, value in parameters.items() if name in self.context.received_parameters}
             self._proximal.adjust_gradients(_densify(held), self.context)
+
+
+def warn_of_short_training(objective: AnyObjective | None, steps: int) -> None:
+    """Warn of each objective that cannot affect a training of so few steps, unless that is part of a longer one."""
+    if isinstance(objective, ObjectiveCall) and objective.received is not None:
+        return
+    for each in list_objectives(objective):
+        if steps < each.least_steps:
+            work = "makes one step" if steps else "computes one gradient"
+            cure = "Give local_steps= a number above 1, or use an architecture with local epochs, such as fedavg"
+            warn_once(
+                f"{type(each).__name__} has no effect: a client {work} at the model that it has received. {cure}."
+            )
 
 
 def _densify(parameters: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:

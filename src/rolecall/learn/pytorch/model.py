@@ -96,6 +96,8 @@ class TorchModel:
     """The parameters that were loaded since the module is shared."""
     _changed: Literal["nothing", "parameters", "anything"] = "nothing"
     """What may have changed since `track_changes`."""
+    _assumed_head: str | None = None
+    """The layer that `with_personal_head` has chosen."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Refuse a `fit` that no role would call."""
@@ -284,18 +286,25 @@ class TorchModel:
         return model
 
     def with_personal_head(self) -> Self:
-        """Return a copy whose last trained layer is personal; a model with personal layers returns itself."""
+        """Return a copy whose last trained layer is personal; a model with personal layers returns itself.
+
+        There is no data here to run the module on, so training checks that this layer produces the outputs.
+        """
+        from rolecall.learn.pytorch.heads import list_layers
+
         if self.has_personal_layers:
             return self
         shared = self._entries.shared
-        layers = [name.rpartition(".")[0] for name, part in shared.items() if part == "trained"]
-        if len(set(layers)) < 2:
+        trained = [name for name, part in shared.items() if part == "trained"]
+        layers = [layer for layer in list_layers(self._module) if any(name.startswith(f"{layer}.") for name in trained)]
+        head = {name: part for name, part in shared.items() if layers and name.startswith(f"{layers[-1]}.")}
+        if not head or head.keys() >= set(trained):
             problem = "it trains only one layer, so a personal head would leave nothing to share"
             raise ConfigError(repr(self), problem, hint="Add a layer, or name the head: TorchModel(Net, local='bias')")
-        head = {name: part for name, part in shared.items() if name.rpartition(".")[0] == layers[-1]}
         model = copy.deepcopy(self)
         body = {name: part for name, part in shared.items() if name not in head}
         model._entries = self._entries._replace(shared=body, local=head)
+        model._assumed_head = layers[-1]
         model._reset()
         return model
 
@@ -391,8 +400,13 @@ class TorchModel:
         see `rolecall.learn.train`.
         """
         from rolecall.learn.pytorch.client_state import pack_state
+        from rolecall.learn.pytorch.minimizing import warn_of_short_training
 
         data = dataset_of(data)
+        if self._assumed_head is not None and len(data):
+            self._batching.check_head(data, self._assumed_head)
+        if objective and isinstance(steps, range):
+            warn_of_short_training(objective, len(steps))
         first = steps.start if isinstance(steps, range) else 0  # all rounds of numbered batches have one seed
         epochs_seen = 1 if steps else epochs
         context = TrainingContext.of(data, batch_size, self._device_here, round, epochs_seen, lr, seed + first)
@@ -534,6 +548,7 @@ class TorchModel:
         """
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.client_state import pack_state
+        from rolecall.learn.pytorch.minimizing import warn_of_short_training
 
         data = dataset_of(data)
         batch_size = self._batching.batch_size(data, batch_size)
@@ -547,6 +562,7 @@ class TorchModel:
         with self._steered(params, data, context, call, call.memory) as (module, steering):
             samples, loss = backward(module, steering, data, batch_size, step, seed)
             if call:
+                warn_of_short_training(call, 0)
                 steering.add(module.parameters())
                 steering.finish()
             values = training.read_gradients(module, self._entries.shared)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, cast
 
@@ -10,11 +11,15 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import computation, training
 from rolecall.learn.objectives import ObjectiveCall, list_objectives
+
+_USED_IN_JOB = ContextVar[set[rc.RoleId]]("used_in_job")
+"""The roles that have used their objectives in the running task."""
 
 
 class ObjectiveState(msgspec.Struct):
@@ -47,6 +52,7 @@ class Minimizing(rc.Extension):
         guarded = super()._guard_handler(channel, handler)
 
         async def call(*args: Any, **kwargs: Any) -> Any:
+            _USED_IN_JOB.set(set())
             result = await guarded(*args, **kwargs)
             if getattr(result, "samples", 0) and not isinstance(result, learn.Score):
                 require_objectives_used(self)
@@ -60,12 +66,14 @@ def use_objectives(role: rc.Role) -> list[learn.Objective]:
     if not isinstance(role, Minimizing):
         return []
     role.has_used_objectives = True
+    _USED_IN_JOB.get(set()).add(role.id)
     return [*list_objectives(role.algorithm_objective), *role.local_objective]
 
 
 def require_objectives_used(role: rc.Role) -> None:
     """Raise `ConfigError` if a role has trained without its objectives, as an override can."""
-    if isinstance(role, Minimizing) and not role.has_used_objectives:
+    used = _USED_IN_JOB.get(None) if isinstance(role, ReleasingClient) else None  # others may train between jobs
+    if isinstance(role, Minimizing) and not (role.has_used_objectives if used is None else role.id in used):
         problem = f"an override in {type(role).__name__.partition('+')[0]} trains without it"
         raise ConfigError("objective", problem, hint="Call the overridden method with super(), or remove the objective")
 

@@ -1,0 +1,92 @@
+"""Finds the layer that produces a module's outputs, which the order of its attributes does not tell."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from rolecall.core.errors import ConfigError
+from rolecall.learn.pytorch.internals import tree_leaves
+from rolecall.learn.pytorch.losses import scores
+from rolecall.learn.pytorch.reading import Inputs, run
+
+
+def list_layers(module: nn.Module) -> dict[str, nn.Module]:
+    """Return by name the innermost submodules with a weight matrix; a parametrization belongs to its layer."""
+    if not any(value.ndim > 1 for value in module.parameters()):
+        return {}
+    children = (each for each in module.named_children() if each[0] != "parametrizations")
+    inner = {f"{name}.{key}".rstrip("."): part for name, child in children for key, part in list_layers(child).items()}
+    return inner or {"": module}
+
+
+class HeadWatch:
+    """Finds a module's head in its next forward pass, unless that is named, and keeps the head's input."""
+
+    def __init__(self, module: nn.Module, head: str | None = None) -> None:
+        try:
+            layers = list_layers(module) if head is None else {head: module.get_submodule(head)}
+        except AttributeError:
+            raise ConfigError("head", f"there is no layer {head!r}", hint="Give one of named_modules()") from None
+        self._module = module
+        self._head = head
+        self._inputs: dict[str, Any] = {}
+        self._producers: dict[object, str] = {}
+        self._hooks = {name: self._watch(name, layer) for name, layer in layers.items()}
+
+    def _watch(self, name: str, layer: nn.Module) -> torch.utils.hooks.RemovableHandle:
+        def record(_: nn.Module, args: Any, kwargs: Any, outputs: Any) -> None:
+            self._inputs[name] = next(iter((*args, *kwargs.values())), None)
+            if self._head is None:
+                self._producers |= dict.fromkeys(_list_nodes(outputs), name)
+
+        return layer.register_forward_hook(record, with_kwargs=True)
+
+    def find(self, outputs: Any, hint: str) -> str:
+        """Return the name of the one layer that no other follows on a path to `outputs`; else raise `ConfigError`."""
+        if self._head is not None:
+            return self._head
+        matrices = {value: name for name, value in self._module.named_parameters() if value.ndim > 1}
+        waiting, seen, found = _list_nodes(scores(outputs)), set[object](), set[str]()
+        while waiting:
+            if (node := waiting.pop()) in seen:
+                continue
+            seen.add(node)
+            if node in self._producers:
+                found.add(self._producers[node])
+            elif hasattr(node, "variable") and node.variable in matrices:  # used without a layer, as in `F.linear`
+                found.add(matrices[node.variable])
+            else:
+                waiting += [each for each, _ in node.next_functions if each is not None]
+        if len(found) != 1 or not found <= self._hooks.keys():
+            problem = f"its outputs do not come from a single layer, but from {sorted(found) or 'none with weights'}"
+            raise ConfigError(type(self._module).__name__, problem, hint=hint)
+        [self._head] = found
+        for name in self._hooks.keys() - found:
+            self._hooks[name].remove()
+            self._inputs.pop(name, None)
+        self._producers.clear()
+        return self._head
+
+    def read_input(self, outputs: Any) -> torch.Tensor:
+        """Return the input of the head in the forward pass that has given `outputs`."""
+        features = self._inputs.get(self.find(outputs, "Give head= the layer whose input is the representation"))
+        if not isinstance(features, torch.Tensor):
+            raise ConfigError("head", "`forward` does not call that layer", hint="Give the name of the output layer")
+        return features
+
+    def compute_input(self, other: nn.Module, inputs: Inputs) -> torch.Tensor:
+        """Run a copy of the module, and return the input of its head. Call `read_input` first."""
+        watch = HeadWatch(other, self._head)
+        try:
+            return watch.read_input(run(other, inputs))
+        finally:
+            for hook in watch._hooks.values():
+                hook.remove()
+
+
+def _list_nodes(outputs: Any) -> list[Any]:
+    """Return the nodes of the autograd graph that have computed these outputs."""
+    return [each.grad_fn for each in tree_leaves(outputs) if getattr(each, "grad_fn", None) is not None]
