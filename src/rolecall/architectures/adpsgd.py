@@ -37,7 +37,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
-from rolecall.learn.sharing import SharingState
+from rolecall.learn.sharing import Sharing, SharingState
 
 __all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")
 
@@ -71,6 +71,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     on_failure = "continue"
     neighbours: rc.Group[ExchangeAggregator] = rc.many()
     state = rc.State(ExchangeState)
+    exchange_sharing: Sharing | None = rc.element(optional=True)
     transform_stages: ClassVar = ("on_server", "on_result")
     averaging = False
 
@@ -82,14 +83,14 @@ class ExchangeAggregator(SharingRole, PeerCaller):
 
     async def setup(self) -> None:
         self.changing = anyio.Lock(fast_acquire=True)  # held while a new model is made of the present one
-        check_method(self.sharing_method, "sharing", has_transforms(self, "on_server"))
-        if self.sharing_method is not None and overrides(self, ExchangeAggregator, ("exchange", "merge")):
+        check_method(self.exchange_sharing, "sharing", has_transforms(self, "on_server"))
+        if self.exchange_sharing is not None and overrides(self, ExchangeAggregator, ("exchange", "merge")):
             problem = f"{type(self).__name__} overrides `exchange` or `merge`, which a sharing method replaces"
             raise ConfigError("sharing", problem, hint="Keep both, or send whole models")
 
     @rc.service
     async def start(self, params: Tensors) -> None:
-        if self.sharing_method is not None:  # first, since a node with a model answers requests
+        if self.exchange_sharing is not None:  # first, since a node with a model answers requests
             await self._start_sharing(params if self.state.params is None else self.state.params)
         if self.state.params is None:
             self.state.params = params
@@ -114,14 +115,14 @@ class ExchangeAggregator(SharingRole, PeerCaller):
 
     @rc.service(concurrent=True, allow="neighbours")
     async def exchange(self, theirs: Tensors) -> Tensors:
-        return cast(Tensors, await self._answer(theirs, is_encoded=False))
+        return cast(Tensors, await self._answer_exchange(theirs, is_encoded=False))
 
     @rc.service(concurrent=True, allow="neighbours")
     async def exchange_encoded(self, theirs: Encoded) -> Encoded:
         """Like `exchange`, with the messages of a sharing method."""
-        return cast(Encoded, await self._answer(theirs, is_encoded=True))
+        return cast(Encoded, await self._answer_exchange(theirs, is_encoded=True))
 
-    async def _answer(self, theirs: Tensors | Encoded, *, is_encoded: bool) -> Tensors | Encoded:
+    async def _answer_exchange(self, theirs: Tensors | Encoded, *, is_encoded: bool) -> Tensors | Encoded:
         async with self.changing:
             if self.averaging or self.mode == "active" or self.state.params is None:
                 raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
@@ -151,7 +152,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
             asked = present_among(self.neighbours, [neighbour.id])
             channel: Any = ExchangeAggregator.exchange
             mine: Tensors | Encoded = self.params
-            if is_encoded := self.sharing_method is not None:
+            if is_encoded := self.exchange_sharing is not None:
                 channel = ExchangeAggregator.exchange_encoded
                 async with self.changing:
                     mine = await self._encode_shared(self.params, self.state.merged)
@@ -184,6 +185,9 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         state = self.state
         state.params = await self._merge_received(self.params, theirs, merge, state.added, state.merged)
         state.merged += 1
+
+    def _get_sharing(self) -> Sharing:
+        return cast(Sharing, self.exchange_sharing)
 
     @property
     def params(self) -> Tensors:
@@ -255,7 +259,7 @@ class _Graph(Configurable):
 
 def _assemble(build: Build) -> rc.App:
     mode: dict[str, Any] = {"mode": {"$cycle": ["active", "passive"]}} if build["bipartite"] else {}
-    aggregator = build.role("aggregator", sharing_elements(build), **mode)
+    aggregator = build.role("aggregator", {"exchange_sharing": sharing_elements(build)["sharing_method"]}, **mode)
     related = {"aggregator": {"neighbours": neighbours(build["topology"], "node*/aggregator", build.parameters)}}
     return assemble_peers(build, related, beside={"aggregator": aggregator}, without=["deadline_s"])
 

@@ -110,7 +110,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     """
 
     neighbours: rc.Group[DPSGDNode] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
-    mixing_rule: Rule | None = rc.element(optional=True)
+    neighbourhood_rule: Rule | None = rc.element(optional=True)
     models = rc.Inbox(SharedModel, key=lambda shared: shared.round)
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_server", "on_result")
     state = rc.State(DPSGDState)
@@ -128,6 +128,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
         """Send a model to the current neighbours, and return it with their number."""
+        self._has_merged = False
         encoded = await self.encode_model(params, round)
         neighbours = await self.neighbours_in(round)
         mine = SharedModel(round, params, len(neighbours))
@@ -150,12 +151,12 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
         """Return the weighted mean of what `share` and `received` returned, or what the rule makes of it."""
-        own, rule = mine.params, self.mixing_rule
+        own, rule = mine.params, self.neighbourhood_rule
         models = {who: getattr(other, "decoded", other.params) for who, other in received.items()}
         if rule is not None:
             return await self._apply_rule(rule, own, models, mine.round)
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
-        return await self._merge_models(own, models, weights[1:], partial(_weighted_mean, own, weights))
+        return await self._merge_read_models(own, models, weights[1:], partial(_weighted_mean, own, weights))
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         """Return the node's own weight and that of each sender, given their numbers of neighbours."""
@@ -164,13 +165,13 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def finish_round(self, params: Tensors) -> None:
         if self._sent_round == self.state.round:
             self._require_merged()
-            if self.mixing_rule is not None and not self._has_merged:
+            if self.neighbourhood_rule is not None and not self._has_merged:
                 problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses `combine_models`"
                 raise ConfigError("rule", problem, hint="Call it, or remove rule=")
         await super().finish_round(params)
 
     def check_sharing_method(self) -> None:
-        _check_rule(self.mixing_rule, self.sharing_method)
+        _check_rule(self.neighbourhood_rule, self.sharing_method)
         is_static = not isinstance(self.changing_graph, ChangingGraph)
         self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 
@@ -227,7 +228,7 @@ class SecureMixing(rc.Extension, DPSGDNode):
 
     async def setup(self) -> None:
         if self.secure is not None:
-            check_mixing(self.secure, self.sharing_method, self.mixing_rule, has_transforms(self, "on_server"))
+            check_mixing(self.secure, self.sharing_method, self.neighbourhood_rule, has_transforms(self, "on_server"))
             classes = type(self).__mro__
             _require_kept(classes[: classes.index(SecureMixing)], "provide_model")
             _require_kept(classes[classes.index(SecureMixing) :], *_REPLACED_HOOKS)
@@ -235,7 +236,7 @@ class SecureMixing(rc.Extension, DPSGDNode):
     async def share(self, params: Tensors, round: int) -> SharedModel:
         if self.secure is None:
             return await super().share(params, round)
-        self._sum = NeighbourSum(self, self.secure, round)
+        self._sum, self._has_merged = NeighbourSum(self, self.secure, round), False
         return SharedModel(round, params, await self._sum.send_masked(params))
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
@@ -354,7 +355,7 @@ def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpe
     elements = sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
     if (rule := instance("rule", build.get("rule"))) is not None:
         _check_rule(rule, read_sharing(build))
-        elements["mixing_rule"] = rc.ElementSpec(value=rule)
+        elements["neighbourhood_rule"] = rc.ElementSpec(value=rule)
     if build.get("secure") is not None:
         if (secure := make_secure(build["secure"])) is not None:
             if not issubclass(worker := build.role_class("trainer"), DPSGDNode):

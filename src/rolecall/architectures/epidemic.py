@@ -86,7 +86,9 @@ class ListeningNode(GossipNode, takes="rounds local_steps batch_size lr test_eve
     async def merge(self, params: Tensors, received: Mapping[rc.RoleId, AgedModel]) -> Tensors:
         models = await self._read_models(received, params, self.state.round)
         weights = [1 / (1 + len(models))] * len(models)
-        return await self._merge_models(params, models, weights, lambda found: Tensors.mean([params, *found.values()]))
+        return await self._merge_read_models(
+            params, models, weights, lambda found: Tensors.mean([params, *found.values()])
+        )
 
 
 class _Sampling(Configurable):

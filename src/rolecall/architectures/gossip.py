@@ -147,7 +147,7 @@ class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every
         self.state.age = max([mine.age, *ages])
         total = mine.age + sum(ages)
         weights = [age / total for age in ages]
-        return await self._merge_models(
+        return await self._merge_read_models(
             params, models, weights, lambda found: merged(mine, [*map(AgedModel, found.values(), ages)]).params
         )
 

@@ -164,6 +164,36 @@ class OwnMean(dpsgd.DPSGDNode):
         return dpsgd.mixed(mine, received)
 
 
+class OwnMeanLater(dpsgd.DPSGDNode):
+    async def combine_models(self, mine, received):
+        return dpsgd.mixed(mine, received) if mine.round else await super().combine_models(mine, received)
+
+
+@pytest.mark.parametrize("options", [{"transforms": [Halve()]}, {"rule": Median()}])
+def test_an_override_cannot_drop_a_transform_or_a_rule_in_a_later_round(options):
+    with pytest.raises(ApplicationFailed, match="bypasses"):
+        run(build(dpsgd, topology="ring", trainer=OwnMeanLater, **options))
+
+
+class OwnRuleName(dpsgd.DPSGDNode):
+    async def setup(self):
+        self.mixing_rule = "metropolis"
+
+
+class OwnMethodName(adpsgd.ExchangeAggregator):
+    async def setup(self):
+        self.sharing_method = "whole"
+        await super().setup()
+
+
+@pytest.mark.parametrize(
+    ("module", "own"), [(dpsgd, {"trainer": OwnRuleName}), (adpsgd, {"aggregator": OwnMethodName})]
+)
+def test_attributes_of_a_subclass_are_not_taken_for_elements(module, own):
+    found, expected = (rc.run_sync(build(module, topology="ring", **given), engine="sim") for given in (own, {}))
+    assert found.final == expected.final
+
+
 @pytest.mark.parametrize(
     ("trainer", "options"),
     [(OwnSteps, {"transforms": [SignFlip([1])]}), (OwnMean, {"transforms": [Halve()]}), (OwnMean, {"rule": Median()})],

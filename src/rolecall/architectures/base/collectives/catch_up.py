@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from typing import cast
 
 from msgspec import structs
 
@@ -52,13 +53,17 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         if memory and not settings.keep_optimizer:
             self.state.memory = memory.select({name: name for name in memory if name.startswith((LOCAL, STATE))})
         self.local_training, self.transforms_each_call = structs.replace(settings, keep_optimizer=True), False
-        self.training_start: Tensors | None = self.personal(params)  # for `Minimizing`
+        role = cast(object, self)  # type checkers do not know of extensions
+        if isinstance(role, Minimizing):
+            role.training_start = self.personal(params)
         try:
             trained = await train(params, round)
         finally:
-            self.local_training, self.transforms_each_call, self.training_start = settings, True, None
+            self.local_training, self.transforms_each_call = settings, True
+            if isinstance(role, Minimizing):
+                role.training_start = None
         is_split = round == 0 and len(self.unreported) > first + 1
-        objectives = self.local_objective if is_split and isinstance(self, Minimizing) else ()
+        objectives = role.local_objective if is_split and isinstance(role, Minimizing) else ()
         if any(overrides(each, hook) for each in objectives for hook in ("on_start", "on_end")):
             text = "`on_start` and `on_end` of its objective run at each step. %s"
             self.logger.warning(text, "To run them once in a round, use prsgd without budget_s")

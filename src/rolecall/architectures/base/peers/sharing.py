@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias, cast
@@ -11,7 +12,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant
-from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_change
+from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
@@ -35,25 +36,27 @@ class SharingSettings(Configurable):
 
 
 class SharingRole(Tolerant):
-    """Merges received models, with the transforms, and runs the element `sharing_method` if it has one.
+    """Merges received models, with the transforms, and runs a sharing method if it has one.
 
     The role's state needs the fields `sharing_state` and `sharing_name`.
     """
 
-    sharing_method: Sharing | None = rc.element(optional=True)
     _next_sharing_state: SharingState | None = None  # stored at the merge, so that a round counts whole
     _has_merged = False
 
+    @abstractmethod
+    def _get_sharing(self) -> Sharing: ...
+
     async def _start_sharing(self, params: Tensors) -> None:
         """Start the method's state from a model, unless the role has been resumed with the state of this method."""
-        method, state = cast(Sharing, self.sharing_method), cast(Any, self).state
+        method, state = self._get_sharing(), cast(Any, self).state
         if state.sharing_state is None or state.sharing_name != _describe(method):
             state.sharing_state = await merging(self, params, method.start, params)
             state.sharing_name = _describe(method)
 
     async def _encode_shared(self, params: Tensors, step: int) -> Encoded:
         """Return the message for a model, in the exchange number `step` (counted from 0)."""
-        method, state = cast(Sharing, self.sharing_method), cast(Any, self).state
+        method, state = self._get_sharing(), cast(Any, self).state
         share = partial(method.share, params, state.sharing_state, step, self.rng("sharing", step))
         encoded, self._next_sharing_state = await merging(self, params, share)
         return encoded
@@ -63,9 +66,7 @@ class SharingRole(Tolerant):
         decoded: dict[rc.RoleId, Any] = {}
         for who, encoded in messages.items():
             try:
-                decoded[who] = await merging(
-                    self, like, decode_shared, cast(Sharing, self.sharing_method), encoded, like
-                )
+                decoded[who] = await merging(self, like, decode_shared, self._get_sharing(), encoded, like)
             except MalformedUpdate as error:
                 self.leave_out({who: InvalidUpdate(who, str(error))}, round)
         return decoded
@@ -75,7 +76,7 @@ class SharingRole(Tolerant):
         if self._next_sharing_state is None:
             raise rc.errors.LifecycleError(f"{self.id} merges before it has shared. Call `encode_model` first.")
         received = {str(who): message for who, message in decoded.items()}
-        merged, self._next_sharing_state = cast(Sharing, self.sharing_method).merge(
+        merged, self._next_sharing_state = self._get_sharing().merge(
             params, received, dict(zip(received, weights, strict=True)), self._next_sharing_state
         )
         return merged
@@ -107,6 +108,7 @@ class SharingPeer(SharingRole, Peer):
     The method's state is part of the role's. It is reset when a run is resumed with another method.
     """
 
+    sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
 
     async def setup(self) -> None:
@@ -159,7 +161,9 @@ class SharingPeer(SharingRole, Peer):
         merge = partial(self._merge_shared, params, weights)
         return await self._merge_received(params, decoded, merge, self.state.round)
 
-    async def _merge_models(self, params: Tensors, models: Received, weights: Sequence[float], mean: Merge) -> Tensors:
+    async def _merge_read_models(
+        self, params: Tensors, models: Received, weights: Sequence[float], mean: Merge
+    ) -> Tensors:
         """Merge what `_read_models` has returned: with the sharing method and `weights`, or else with `mean`."""
         if self.has_sharing_method:
             return await self.merge_decoded(params, models, weights)
@@ -167,8 +171,13 @@ class SharingPeer(SharingRole, Peer):
 
     def _require_merged(self) -> None:
         """Raise `ConfigError` if an override has merged models without the transforms."""
-        if not self._has_merged:
-            require_transformed(self, "on_server", "on_result")
+        for stage in ("on_server", "on_result"):
+            if not self._has_merged and has_transforms(self, stage):
+                problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses `{stage}`"
+                raise ConfigError("transforms", problem, hint="Call the overridden method with super(), or remove it")
+
+    def _get_sharing(self) -> Sharing:
+        return cast(Sharing, self.sharing_method)
 
     async def _start_sharing(self, params: Tensors) -> None:
         self.check_sharing_method()  # a subclass may have replaced `setup`
