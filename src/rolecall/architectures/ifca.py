@@ -68,6 +68,7 @@ class ClusterCoordinator(PersonalCoordinator):
         state.models = [*state.models, *[params] * self.clusters][: self.clusters]
         choices = await self._offer(self.patient(self.trainers.only(chosen)), round)
         state.of |= {who: index % self.clusters for who, index in choices.items()}
+        self._transformed_models = {who.home: f"cluster{state.of[who]}" for who in choices}
         return await super().ask([who for who in chosen if who in choices], round, params)
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
@@ -76,6 +77,7 @@ class ClusterCoordinator(PersonalCoordinator):
         least = min(self.least_updates, max(map(len, groups)))  # if no cluster has enough, the rule raises its error
         for index, updates in enumerate(groups):
             if len(updates) >= least:
+                await self.aggregator.begin_round(round, f"cluster{index}")
                 mean = await self.aggregator.aggregate(updates, params)
                 models[index] = await merging(self, params, _move, mean, params, models[index])
             elif updates:

@@ -243,6 +243,31 @@ def test_personal_models_beat_fedavg_on_two_classes_per_client(seed):
     assert min(score(ditto), score(fedrep, head_epochs=2)) > score(fedavg) + 0.05
 
 
+def test_each_cluster_has_its_own_transform_state_and_random_numbers(tmp_path):
+    def learn(rounds, **options):
+        run(build("ifca", transforms=[Remembering()], rounds=rounds), checkpoints=tmp_path, **options)
+
+    CALLS.clear()
+    learn(1)
+    assert sorted(call[:2] for call in CALLS) == sorted([("server", 0), ("server", 1), ("result", 0)] * 2)
+    learn(2, resume="last")
+    assert [call[:2] for call in CALLS[-2:]] == [("result", 1)] * 2
+    assert len({call[2] for call in CALLS}) == len(CALLS)
+
+
+CALLS = []
+
+
+class Remembering(Transform):
+    def on_server(self, change, context, stage="server"):
+        CALLS.append((stage, context.state.get("calls", 0), context.rng.random()))
+        context.state["calls"] = CALLS[-1][1] + 1
+        return change
+
+    def on_result(self, change, context):
+        return self.on_server(change, context, "result")
+
+
 def clipping_loop(net, loader, context):
     optimizer = torch.optim.SGD(net.parameters(), context.lr)
     for _ in range(context.epochs):
@@ -254,7 +279,7 @@ def clipping_loop(net, loader, context):
 
 
 def make_lightning_net():
-    class Lit(pytest.importorskip("lightning").LightningModule):
+    class Lit(pytest.importorskip("pytorch_lightning").LightningModule):
         def __init__(self):
             super().__init__()
             self.net = make_net()

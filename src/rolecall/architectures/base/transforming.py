@@ -34,10 +34,12 @@ class Transforming(rc.Extension):
     def _apply_transforms(self, stage: Stage, change: Tensors, step: int, **known: Any) -> Tensors:
         mark_applied(self, stage)
         kept = self.transform_state
+        # A role that trains several models names that of each client, or of the result (None), to keep them apart.
+        model = getattr(self, "_transformed_models", {}).get(known["client"], "")
         for number, transform in enumerate(self.update_transforms):
             if stage not in transform.list_stages():
                 continue
-            key, where = f"{number} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
+            key, where = f"{number}{model} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
             draw = self.common_rng if stage == "on_result" else self.rng  # the members of a group share one result
             rng = draw(f"transform {key} {known['client']}", step)

@@ -202,7 +202,7 @@ class Batching:
             with self._trial_copy() as module:
                 try:
                     watch, inputs = HeadWatch(module.eval()), sample_inputs(data, module, count=2)
-                    with PrivateRandom(0).drawing(once=True), torch.enable_grad():  # type: ignore[no-untyped-call]
+                    with PrivateRandom(0).drawing(once=True), torch.enable_grad():
                         outputs = run_with_repairs(module, inputs)[0]
                 except Exception:  # such as a module that only a function of the user's can call
                     warn_once(f"{type(module).__name__}: the head is assumed to be its last layer, {head!r}. {hint}.")

@@ -58,9 +58,9 @@ class _Combiner(rc.Role):
     _warned_tolerances: frozenset[int] = frozenset()
 
     @rc.service
-    async def begin_round(self, round: int) -> None:
-        """Tell the transforms of the result which round it is."""
-        self._round = round
+    async def begin_round(self, round: int, model: str = "") -> None:
+        """Tell the transforms of the result which round it is, and which model if there are several."""
+        self._round, self._transformed_models = round, {None: model}
         self._read_elements = set[str]()
 
     @rc.service
