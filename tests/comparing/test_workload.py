@@ -9,7 +9,7 @@ from rolecall.app.spec import App
 from rolecall.app.validation import validate
 from rolecall.architectures import CATALOGUE
 from rolecall.comparing.planning import remove_testers
-from rolecall.comparing.workload import Workload, application, packaged, total_samples
+from rolecall.comparing.workload import Workload, application, contender_for, packaged, total_samples
 from rolecall.core.errors import ConfigError
 
 pytest.importorskip("torch")
@@ -96,3 +96,10 @@ def test_what_is_not_known(name: str, changes: dict[str, str], overrides: list[s
     with pytest.raises(ConfigError) as raised:
         application(name, structs.replace(WORK, **changes), overrides)
     assert message in str(raised.value)
+
+
+@pytest.mark.parametrize("name", ["fedavg", "moon", "feddyn", "ditto", "fedrep", "ifca", "local-only"])
+def test_variants_of_fedavg_get_its_setting_unless_tuned(name: str) -> None:
+    plain, tuned = (contender_for(name, name, structs.replace(WORK, tuned=each)).defaults for each in (False, True))
+    assert (plain["epochs"], plain.get("head_epochs", 1), plain["fraction"]) == (1, 1, 0.4)
+    assert tuned["epochs"] == 3

@@ -28,12 +28,10 @@ MODELS = {
 }
 """Classes of models by name; each takes the data set as an option."""
 
-_COMMAND_DEFAULTS: Final[Mapping[str, Mapping[str, Any]]] = {
-    **{key: {"epochs": 1, "fraction": 0.4} for key in ("fedavg", "fedprox", "scaffold", "fednova")},
-    "fedsgd": {"fraction": 0.4},
-    "etree": {"epochs": 1},
-}
-"""Where `rolecall compare` departs from the demos unless it is given `--tuned`: the setting of RoleML's paper."""
+_PAPER_SETTING: Final = {"epochs": 1, "head_epochs": 1, "fraction": 0.4}
+"""The setting of RoleML's paper. Without `--tuned`, it replaces these options of each demo that selects clients."""
+_OTHER_SETTINGS: Final[Mapping[str, Mapping[str, Any]]] = {"etree": {"epochs": 1}, "qfedavg": {}}
+"""The exceptions, with which earlier releases have compared these contenders."""
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,7 +145,9 @@ def contender_for(name: str, builder: str, work: Workload) -> Contender:
     contender = find_contender(name, builder, "rolecall compare")
     if work.tuned or builder not in CATALOGUE:
         return contender
-    defaults = {**contender.defaults, **_COMMAND_DEFAULTS.get(builder, {})}
+    demo = contender.defaults
+    common = {key: value for key, value in _PAPER_SETTING.items() if key in demo and "fraction" in demo}
+    defaults = {**demo, **_OTHER_SETTINGS.get(builder, common)}
     if builder == "gossip":  # one pass over the data, like a round of federated averaging
         defaults["local_steps"] = math.ceil(total_samples(work) / work.clients / (work.batch_size or 32))
     return replace(contender, defaults=defaults)
