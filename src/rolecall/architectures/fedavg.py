@@ -55,6 +55,9 @@ def assemble_variant(build: Build, aggregation: Mapping[str, rc.ElementSpec] | N
             raise ConfigError("trainer", problem, hint=f"Derive it from {build.name}.{trainer.__name__}")
         if build.is_changed(name) and getattr(build["trainer"], "options", {}).get(name, build[name]) != build[name]:
             raise ConfigError(name, "the RoleSpec of the trainer overrides it", hint="Give each setting in one place")
+    if getattr(trainer, "has_personal_model", False) and not issubclass(own, trainer):
+        problem = f"{own.__name__} lacks the client's part of {build.name}"
+        raise ConfigError("trainer", problem, hint=f"Derive it from {build.name}.{trainer.__name__}")
     return assemble_rounds(build, aggregation)
 
 

@@ -7,14 +7,16 @@ all clients to the mean model. All clients have the same weight, as in the paper
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Unpack
 
 import msgspec
 
 import rolecall as rc
 from rolecall.architectures import fedavg, keywords
-from rolecall.architectures.base import Coordinator
+from rolecall.architectures.base import Coordinator, Trainer
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
@@ -22,11 +24,15 @@ from rolecall.architectures.base.host import merging
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, Update, WeightedMean
+from rolecall.learn.codecs import ErrorFeedback, Lossless, Uncompressed, make_codec
+from rolecall.learn.model import NO_TENSORS, STATE
 
 if TYPE_CHECKING:
     from torch import nn
 
 __all__ = ("DynamicCoordinator", "DynamicRegularizer", "app")
+
+logger = logging.getLogger(__name__)
 
 
 class DynamicRegularizer(Objective):
@@ -48,11 +54,38 @@ class DynamicRegularizer(Objective):
 
 
 class Changes(msgspec.Struct):
-    """The sum of all changes that the server has merged, and the number of clients; `params` says it is no model."""
+    """A sum of changes, each client's last round in it, and the number of clients; `params` says it is no model."""
 
     params: None = None
     total: Tensors | None = None
+    last: dict[rc.RoleId, int] = {}
     clients: int = 0
+
+
+class ConfirmingClient(rc.Extension, Trainer):
+    """Extends a trainer, whose sum then includes only the changes that the server has merged."""
+
+    confirmed = rc.State(Changes)
+    _has_trained = False
+
+    def busy(self) -> AbstractContextManager[None]:
+        self.training.memory = self._select_memory(is_sum=False) | (self.confirmed.total or NO_TENSORS) or None
+        self._has_trained = True
+        return super().busy()
+
+    @rc.service
+    async def confirm_change(self, round: int, earlier: int) -> bool:
+        """Keep the change of a round, and return whether the sums agree: the server merged round `earlier` before."""
+        before, total = self.confirmed, self._select_memory(is_sum=True)
+        if not self._has_trained or earlier not in (0, before.last.get(self.id)):
+            return False
+        total = total - before.total if before.total and not earlier else total  # the server has begun a new sum
+        self.confirmed, self._has_trained = Changes(total=total, last={self.id: round}), False
+        return True
+
+    def _select_memory(self, *, is_sum: bool) -> Tensors:
+        memory = self.training.memory or NO_TENSORS
+        return memory.select({name: name for name in memory if name.startswith(f"{STATE}changes/") == is_sum})
 
 
 class DynamicCoordinator(Coordinator):
@@ -60,18 +93,27 @@ class DynamicCoordinator(Coordinator):
 
     needs = ()
     changes = rc.State(Changes)
-    _replies = 0
+    confirming: rc.Group[ConfirmingClient] = rc.many("trainers")
+    _replied: tuple[rc.RoleId, ...] = ()
 
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         super()._close_round(good, failures, round)
-        self._replies = len(good)  # `merged` may get only their mean
+        self._replied = tuple(good)  # `merged` may get only their mean
         self.changes.clients = max(self.changes.clients, len({*self.trainers, *good, *failures}))
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
-        return await merging(self, params, self._correct, await super().merged(sent, params), params)
+        mean, last, round = await super().merged(sent, params), self.changes.last, self.state.round + 1
+        asked = self.confirming.only(self._drop_departed([*self._replied])).within(quorum=0, deadline_s=self.deadline_s)
+        agree = await asked.call_each(lambda who: ConfirmingClient.confirm_change.bind(round, last.get(who, 0)))
+        if not all(agree.values()):  # a lost sum cannot be subtracted, since the server knows only the total
+            self.logger.warning("round %d: a client has lost its sum of changes, so all sums begin again", round)
+            self.changes = Changes(clients=self.changes.clients)
+            return mean
+        last.update(dict.fromkeys(self._replied, round))
+        return await merging(self, params, self._correct, mean, params)
 
     def _correct(self, mean: Tensors, params: Tensors) -> Tensors:
-        total = (mean.only("trained") - params.only("trained")) * self._replies
+        total = (mean.only("trained") - params.only("trained")) * len(self._replied)
         self.changes.total = total = total if self.changes.total is None else total + self.changes.total
         return mean.replace(mean.only("trained") + total / self.changes.clients)
 
@@ -84,7 +126,12 @@ class FedDynSettings(Configurable):
 
 def _assemble(build: Build) -> rc.App:
     plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(value=WeightedMean("equal"))})
-    return with_algorithm_objective(build, plain, DynamicRegularizer, "alpha")
+    text = "feddyn: if %s= alters updates, the model converges to a wrong point. %s."
+    if not isinstance(make_codec(build["upload"]), ErrorFeedback | Lossless | Uncompressed | None):
+        logger.warning(text, "upload", "Wrap a lossy codec in error feedback: ef(...)")
+    for word in filter(build.get, ("transforms", "rule")):
+        logger.warning(text, word, "Remove it, or use fedprox")
+    return with_algorithm_objective(build, plain, DynamicRegularizer, "alpha", extensions=[ConfirmingClient])
 
 
 _REFUSES = {

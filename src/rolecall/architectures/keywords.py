@@ -30,7 +30,7 @@ class Common(TypedDict, total=False):
     lr: LearningRate
     test_every: int
     deadline_s: float | None
-    objective: Objective | Sequence[Objective] | None
+    objective: Objective | Sequence[Objective | str] | str | None
     clients: int | None
     partition: Partition
     test: AnyTest | None

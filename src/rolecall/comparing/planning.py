@@ -164,7 +164,7 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
         return [each.contender.name for each in built]
     levels = [(each.contender, each.find_level(key)) for each in built]
     takers = [contender for contender, level in levels if level == "builder"]
-    is_shared = bool(takers) and key in SHARED_MEANING
+    is_shared = bool(takers) and (key in SHARED_MEANING or key.startswith("objective."))
     takers = takers or [contender for contender, level in levels if level == "role"]
     reasons = {each.contender.name: reason for each in built if (reason := each.refused.get(key))}
     if not takers and reasons:

@@ -33,6 +33,15 @@ def _get_host(role: rc.Role) -> Any:
     return role._host  # pyright: ignore[reportPrivateUsage]
 
 
+def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
+    """Warn once if a client that keeps state between rounds has been restarted without it."""
+    node = _get_host(role).node
+    if role.id in node.reset_roles and has_state:
+        node.reset_roles = tuple(other for other in node.reset_roles if other != role.id)
+        lost = "context.state, a personal model or layers, or an optimizer's state"
+        role.logger.warning('it has restarted without what it had kept (%s). Keep that with on_failure="rerun".', lost)
+
+
 def derive_data_seed(role: rc.Role) -> int:
     """Return the seed of the element `data`, so that a partition is that of any other architecture."""
     return seed_for(_get_host(role).seed, "element", "data")

@@ -199,6 +199,7 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
                     instance = self._node.host(hosting)
                     if hosting.may_be_dormant and not request.is_late and self._is_kind_started(hosting):
                         instance.make_dormant(self._report_activation)
+        self._node.reset_roles = tuple(instance.id for instance in self._roles) if request.was_lost else ()
 
     def _is_kind_started(self, hosting: ResolvedRole) -> bool:
         """Return whether this process has started a role of that kind; the first shows errors of configuration."""
@@ -372,6 +373,8 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
                 self._routine_ended(instance.id, "setup", error)
 
         roles = [instance for instance in self._roles if not instance.arrived]
+        restored = {instance.id for instance in roles if instance.hosting.snapshot is not None}
+        self._node.reset_roles = tuple(role for role in self._node.reset_roles if role not in restored)
         if len(roles) == 1:
             await start(roles[0])
         elif roles:

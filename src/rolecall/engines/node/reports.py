@@ -61,6 +61,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     trace: TraceLevel = "off"
     is_late: bool = False
     """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""
+    was_lost: bool = False
 
 
 @encodable.register

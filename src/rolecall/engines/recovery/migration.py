@@ -104,7 +104,7 @@ class RolePlaces:
         own = [RoleId.of(node, name) for name in app.roles.get(node, {})]
         self._coming[node] = [role for role in (*own, *moved) if role not in elsewhere]
         left = [role for role in own if role in elsewhere]
-        return msgspec.structs.replace(request, elsewhere=left, moved=moved, is_late=True)
+        return msgspec.structs.replace(request, elsewhere=left, moved=moved, is_late=True, was_lost=node in self._lost)
 
     def deployed(self, node: str, hosted: Iterable[HostedRole]) -> list[RoleId]:
         """Add the roles of a node; return those with a main routine."""

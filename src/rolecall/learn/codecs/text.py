@@ -14,7 +14,7 @@ Makers: TypeAlias = Mapping[str, Callable[..., Any]]
 
 _LONGEST = 2_000
 _COLON = re.compile(r"(?<=\w):(?=[^\W\d])")  # of `module:Class`, which Python's parser reads with a dot
-_METHODS = (("encode", "decode"), ("share", "merge"))
+_METHODS = (("encode", "decode"), ("share", "merge"), ("penalty", "on_end"), ("on_client", "on_server"))
 
 
 def build(text: str, kind: str, makers: Makers, arguments: Makers) -> Any:
@@ -86,7 +86,7 @@ def _argument(node: ast.expr, arguments: Makers) -> Any:
 
 
 def _import_class(name: str) -> Callable[..., Any]:
-    """Return a class of codecs or sharing methods. Text can call nothing else."""
+    """Return a class of codecs, sharing methods, objectives or transforms. Text can call nothing else."""
     module, _, attribute = name.partition(":")
     try:
         loaded = importlib.import_module(module)
@@ -96,5 +96,6 @@ def _import_class(name: str) -> Callable[..., Any]:
         raise ValueError(f"{module} has no {attribute}.{nearest(attribute, vars(loaded))}")
     found = getattr(loaded, attribute)
     if not isinstance(found, type) or not any(all(hasattr(found, one) for one in pair) for pair in _METHODS):
-        raise ValueError(f"{name} is not a class with the methods encode and decode, or share and merge")
+        methods = "the methods encode and decode, or share and merge"
+        raise ValueError(f"{name} is not a class with {methods}, or a subclass of Objective or Transform")
     return found

@@ -115,6 +115,7 @@ class NodeContext(ABC):
         "on_safe_point",
         "opened_s",
         "options",
+        "reset_roles",
         "round_watcher",
         "shared_elements",
         "tracer",
@@ -139,6 +140,8 @@ class NodeContext(ABC):
         self.gate: RoundGate | None = None
         """Holds routines between two rounds, if checkpoints are taken."""
         self.round_watcher: RoundWatcher | None = None
+        self.reset_roles: tuple[RoleId, ...] = ()
+        """The roles that were lost with a former life of this node, and have started again without a snapshot."""
         self.tracer: NodeTracer | None = None
         self.on_safe_point: Callable[[Any, str], Coroutine[Any, Any, None]] | None = None
         """Awaited with a role instance and the name of its routine that has come to a safe point."""

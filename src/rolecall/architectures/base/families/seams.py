@@ -19,7 +19,8 @@ from rolecall.core.ids import expand_range
 from rolecall.core.options import Configurable
 from rolecall.learn import Trainable
 from rolecall.learn.codecs.text import build as build_from_text
-from rolecall.learn.objectives import Objective, check_methods, list_objectives, require_support
+from rolecall.learn.objective_settings import apply_settings, read_objectives, read_settings
+from rolecall.learn.objectives import Objective, check_methods, require_support
 from rolecall.learn.transforms import ClipNorm, Scale, SignFlip, Transform, is_same_client, list_chosen_clients
 
 _TRANSFORMS: Final = {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale}
@@ -28,7 +29,7 @@ _TRANSFORMS: Final = {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Sca
 class Seams(Configurable):
     """The keywords that change local training, and what happens to its result."""
 
-    objective: Objective | Sequence[Objective] | None = rc.option(
+    objective: Objective | Sequence[Objective | str] | str | None = rc.option(
         None, "what each client minimizes besides its loss: an `Objective`, or a list of them"
     )
     transforms: Sequence[Transform | str] | str = rc.option(
@@ -38,20 +39,34 @@ class Seams(Configurable):
 
 def with_seams(build: Build, app: rc.App, trainers: str) -> rc.App:
     """Return an application with the objective and the transforms of a call; `trainers` is their pattern."""
-    if objectives := list_objectives(build.get("objective")):
-        app = _with_objectives(build, app, trainers, objectives, local_objective=rc.ElementSpec(value=objectives))
+    if objectives := read_objectives(build.get("objective")):
+        groups = {str(index): read_settings(each) for index, each in enumerate(objectives)}
+        element = rc.ElementSpec(value=objectives)
+        if any(groups.values()):
+            app = with_fields(app, parameters={**app.parameters, "objective": groups if "1" in groups else groups["0"]})
+            prefixes = {index: f"objective.{index}" if "1" in groups else "objective" for index in groups}
+            settings = [{name: f"${{{prefixes[index]}.{name}}}" for name in own} for index, own in groups.items()]
+            element = rc.ElementSpec(factory=apply_settings, options={"objectives": objectives, "settings": settings})
+        app = _with_objectives(build, app, trainers, objectives, local_objective=element)
     return _with_transforms(app, build.get("transforms") or ())
 
 
-def with_algorithm_objective(build: Build, app: rc.App, kind: type[Objective], *names: str) -> rc.App:
+def with_algorithm_objective(
+    build: Build, app: rc.App, kind: type[Objective], *names: str, extensions: Sequence[type[rc.Role]] = ()
+) -> rc.App:
     """Return an application whose `trainer` roles also minimize `kind`; the keywords `names` are its arguments."""
     element = rc.ElementSpec(kind, options=build.refer(*names))
     app = with_fields(app, parameters={**app.parameters, **build.parameters.values})
-    return _with_objectives(build, app, "*/trainer", [kind()], algorithm_objective=element)
+    return _with_objectives(build, app, "*/trainer", [kind()], *extensions, algorithm_objective=element)
 
 
 def _with_objectives(
-    build: Build, app: rc.App, trainers: str, objectives: Sequence[Objective], **elements: rc.ElementSpec
+    build: Build,
+    app: rc.App,
+    trainers: str,
+    objectives: Sequence[Objective],
+    *more: type[rc.Role],
+    **elements: rc.ElementSpec,
 ) -> rc.App:
     for objective in objectives:
         check_methods(objective)
@@ -61,7 +76,7 @@ def _with_objectives(
     def extend(name: str, spec: rc.RoleSpec) -> rc.RoleSpec:
         if not fnmatchcase(name, trainers.partition("/")[2]):
             return spec
-        extensions = [*(each for each in spec.extensions if each is not Minimizing), Minimizing]
+        extensions = [*(each for each in spec.extensions if each is not Minimizing), *more, Minimizing]
         return structs.replace(spec, elements={**spec.elements, **elements}, extensions=extensions)
 
     roles = {nodes: {name: extend(name, spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}

@@ -11,6 +11,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures.base.host import warn_of_lost_state
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
@@ -100,7 +101,9 @@ async def train_locally(
     size = min(batch_size, len(data))
     samples = epochs * len(data) if steps is None else len(steps) * size
     train = training(model, params, data, epochs=epochs, steps=steps, batch_size=batch_size, **settings)
-    return await role.compute(train, cost=rc.Batches(samples, size))
+    found = await role.compute(train, cost=rc.Batches(samples, size))
+    warn_of_lost_state(role, found.memory or getattr(role, "has_personal_model", False))
+    return found
 
 
 async def compute_gradient(
@@ -122,6 +125,7 @@ async def compute_gradient(
     memory = role.objective_state.kept
     call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=memory, received=role.training_start)
     found = await role.compute(partial(gradient, objective=call), model, params, data, cost=rc.Batches(size, size))
+    warn_of_lost_state(role, call.memory)
     if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
         role.objective_state = ObjectiveState(kept=call.memory or None)
     return found

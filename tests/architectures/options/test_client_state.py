@@ -1,0 +1,97 @@
+"""Clients that keep state between rounds: when they lose it, and when the server misses one of their updates."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import ditto, fedavg, feddyn, fedsgd, ifca, local_only
+from rolecall.errors import ConfigError
+from rolecall.learn import ClipNorm, Median, Objective, TorchModel, Transform
+from rolecall.learn.privacy import SecureSum
+
+X = torch.linspace(-1, 1, 8).reshape(8, 1)
+SITES = [TensorDataset(X + shift, slope * X + shift) for shift, slope in ((-0.5, 3.0), (0.0, -1.0), (0.5, 1.0))]
+
+
+class Counting(Objective):
+    def on_end(self, net, context):
+        context.state["count"] = context.state.get("count", 0) + 1
+
+
+class LosingOnce(Transform):
+    def on_client(self, change, context):
+        if (context.client, context.round) == ("client1", 2):
+            raise OSError("the update is lost")
+        return change
+
+
+def build(builder, local=(), **options):
+    net = nn.Linear(1, 1)
+    nn.init.zeros_(net.weight), nn.init.zeros_(net.bias)
+    model = TorchModel(net, loss="mse", local=local)
+    return builder.app(model, SITES, **{"rounds": 5, "lr": 0.25, "devices": [1] * 3, "test_every": 100, **options})
+
+
+def run(app, *, restart):
+    async def main():
+        async with rc.simulation(app) as sim:
+            await sim.until(lambda: any(each.values.get("round") == 3 for each in sim.metrics))
+            if restart:
+                sim.at(sim.time_s).crash("client1", for_s=0.001, how="reset")
+            return await sim.finished()
+
+    return rc.simulate(main, seed=1)
+
+
+@pytest.mark.parametrize(
+    ("restart", "options"),
+    [(True, {}), (False, {"transforms": [LosingOnce()]}), (True, {"secure": SecureSum(threshold=2)})],
+    ids=["restart", "lost update", "secure"],
+)
+def test_feddyn_reaches_the_optimum_after_a_loss(restart, options):
+    x, y = (torch.cat(each) for each in zip(*(site.tensors for site in SITES), strict=True))
+    best = torch.linalg.lstsq(torch.cat([x, torch.ones_like(x)], 1), y).solution.flatten()
+    app = build(feddyn, test=SITES[0], rounds=22, epochs=3, alpha=1.0, **options)
+    found = run(app, restart=restart).final.torch()
+    assert [found["weight"].item(), found["bias"].item()] == pytest.approx(best.tolist(), abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("builder", "options", "policy", "warnings"),
+    [
+        (fedavg, {"objective": Counting()}, "continue", 1),
+        (fedsgd, {"objective": Counting()}, "continue", 1),
+        (fedavg, {"local": "bias"}, "continue", 1),
+        (ditto, {}, "continue", 1),
+        (fedavg, {"objective": Counting()}, "rerun", 0),
+        (fedavg, {}, "continue", 0),
+    ],
+)
+def test_a_client_that_returns_without_its_state_warns_once(builder, options, policy, warnings, caplog):
+    run(rc.with_policy(build(builder, rounds=7, **options), policy, "client*/*"), restart=True)
+    assert sum('on_failure="rerun"' in each.message for each in caplog.records) == warnings
+
+
+@pytest.mark.parametrize(
+    ("options", "hint"),
+    [
+        ({"upload": "topk(0.5)"}, "ef(...)"),
+        ({"transforms": [ClipNorm(0.5)]}, "transforms="),
+        ({"rule": Median()}, "rule="),
+        ({"upload": "ef(topk(0.5))"}, None),
+        ({"upload": "lossless"}, None),
+    ],
+)
+def test_feddyn_warns_of_what_alters_updates(options, hint, caplog):
+    build(feddyn, **options)
+    assert [hint in each.message for each in caplog.records if "feddyn" in each.message] == [True] * bool(hint)
+
+
+@pytest.mark.parametrize(("builder", "base"), [(local_only, "LocalOnlyTrainer"), (ifca, "ClusterTrainer")])
+def test_a_plain_trainer_is_refused_when_built(builder, base):
+    with pytest.raises(ConfigError, match=f"Derive it from .*{base}"):
+        build(builder, trainer=fedavg.Trainer)
