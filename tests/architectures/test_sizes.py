@@ -14,7 +14,8 @@ from rolecall import architectures
 HERE = Path(architectures.__file__).parent
 TABLE = Path(__file__).parents[2] / "docs" / "algorithms" / "README.md"
 SIZES = TABLE.parents[1] / "coming-from" / "roleml.md"
-BUILDERS = {"app", "peers_app", "tree", "divided", "_organize", "Common"}
+BUILDERS = {"app", "assemble_variant", "_assemble", "tree", "_make_cluster", "_require_plain_clusters"}
+BUILDERS |= {"AllReduceKind", "Layers", "_Graph"}  # their settings
 
 
 def lines_of_roles(path: Path) -> int:
@@ -67,4 +68,5 @@ def test_a_serial_reference_imports_numpy_and_torch_alone(reference: Path) -> No
             imported |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             imported.add("." * node.level + (node.module or "").partition(".")[0])
-    assert {"numpy", "torch"} >= imported - set(sys.stdlib_module_names) - {"__future__", ".serial"}
+    others = {f".{path.stem}" for path in reference.parent.glob("*.py")}  # each is checked itself
+    assert {"numpy", "torch"} >= imported - set(sys.stdlib_module_names) - {"__future__", *others}

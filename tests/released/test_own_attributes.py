@@ -7,6 +7,7 @@ from importlib import import_module
 import pytest
 
 import rolecall as rc
+from rolecall.architectures import fedavg
 from rolecall.learn import FedAvgM, Median
 from tests.architectures.small import MODEL, SEED, shares
 
@@ -32,6 +33,20 @@ def with_attributes(app, place, **values):
             vars(self).update(values)
 
     return rc.replace(app, place, Own)
+
+
+def test_an_attribute_of_the_class_or_from_before_the_constructor_stays_the_subclasses_own():
+    class InClass(fedavg.Trainer):
+        local_steps = 3
+
+    class Early(fedavg.Trainer):
+        def __init__(self, batch_size=32):
+            self.local_steps = 3
+            super().__init__(batch_size=batch_size)
+
+    for trainer in InClass, Early:
+        assert trainer().local_steps == 3
+        assert run(build("fedavg", trainer=trainer)) == run(build("fedavg"))
 
 
 @pytest.mark.sample(3)

@@ -41,7 +41,7 @@ from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, TreeKeeper, wait_for_heads
 from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
-from rolecall.core.options import Configurable, with_default
+from rolecall.core.options import Configurable, added_later, with_default
 from rolecall.core.tensors import Tensors
 
 __all__ = ("Adopted", "Cluster", "ETreeCoordinator", "LayerStages", "Relocated", "Reorganized", "app", "tree")
@@ -62,7 +62,7 @@ class Cluster(LayeredCollectiveAggregator):
     """
 
     adopted = rc.State(Adopted)
-    fraction: float = options.FRACTION
+    fraction: float = added_later(options.FRACTION)
 
     @rc.service
     async def adopt(self, children: list[rc.RoleId]) -> None:

@@ -32,7 +32,7 @@ from rolecall.architectures.base.rounds.compression import (
 from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, HeadReport, TreeHead, TreeKeeper, wait_for_heads
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, Sent
 from rolecall.core.errors import ConfigError
-from rolecall.core.options import Configurable
+from rolecall.core.options import Configurable, added_later
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, LearningRate, Update, WeightedMean, lr_at
 from rolecall.learn.metrics import mean_metrics
@@ -55,7 +55,7 @@ class Cell(Learner, TreeHead, GradientStepper):
     lr: LearningRate = options.LR
     quorum: int | float = options.QUORUM
     deadline_s: float | None = options.DEADLINE_S
-    fraction: float = options.FRACTION
+    fraction: float = added_later(options.FRACTION)
 
     @rc.task
     async def train(self, params: Tensors, round: int) -> Update:

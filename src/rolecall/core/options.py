@@ -32,6 +32,7 @@ class Option(msgspec.Struct, frozen=True):
     valid: Callable[[Any], bool] | None = None
     hint: str = ""
     owner: type | None = None
+    is_late: bool = False
 
     def check(self, who: object, name: str, value: Any) -> None:
         """Raise `ConfigError` for a value that is out of range; `who` is a name, or the object that has the option.
@@ -103,6 +104,15 @@ def option(
 def with_default(declared: Option, default: Any, doc: str = "") -> Any:
     """Return a declaration that several roles share with another default, and optionally another description."""
     return msgspec.structs.replace(declared, default=default, doc=doc or declared.doc)
+
+
+def added_later(declared: Option) -> Any:
+    """Return the declaration of an option that a class has gained after its release.
+
+    Subclasses may use its name for an attribute of their own. So the class reads the value from `_given_NAME`, and a
+    plain attribute of a subclass is neither replaced nor taken for a default.
+    """
+    return msgspec.structs.replace(declared, is_late=True)
 
 
 def check_values(who: object, declared: Option, **values: Any) -> None:
@@ -231,7 +241,7 @@ def _collect_options(cls: type) -> None:
                 delattr(cls, name)
             else:
                 setattr(cls, name, value.default)
-        elif name in inherited and not hasattr(value, "__get__"):
+        elif name in inherited and not inherited[name].is_late and not hasattr(value, "__get__"):
             own[name] = with_default(inherited[name], value)
     if unknown := [name for name in own if name.startswith("_")]:
         raise DeclarationError(f"{type_name(cls)}.{unknown[0]}", "the name of an option must be public")
@@ -266,7 +276,10 @@ def _add_constructor(cls: type) -> None:
             is_given = name in bound.arguments
             value = bound.arguments.pop(name) if is_given else _copy_default(type(self), name, declared)
             declared.check(self, name, value)
-            setattr(self, name, value)
+            if declared.is_late:
+                setattr(self, f"_given_{name}", value)
+            if not declared.is_late or value != declared.default:
+                setattr(self, name, value)
         if inner is not None:
             inner.__init__(*bound.args, **bound.kwargs)  # type: ignore[misc]
         if is_outermost:

@@ -56,11 +56,7 @@ class TreeHead(_TreeParent):
     """Base class of the inner nodes (heads) of a tree, which can adopt the children of a lost head."""
 
     _assigned: Sequence[rc.RoleId] | None = None  # no state: it is sent again in each round
-    _given_fraction = 1.0  # a subclass may use the attribute `fraction` for something else
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._given_fraction = vars(self).get("fraction", 1.0)
+    _given_fraction = 1.0
 
     @abstractmethod
     def describe_head(self) -> HeadReport:

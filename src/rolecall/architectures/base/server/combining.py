@@ -13,7 +13,7 @@ from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.transforming import transform_change
 from rolecall.core.errors import ConfigError, QuorumMissed
-from rolecall.core.options import with_default
+from rolecall.core.options import added_later, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
 from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated
@@ -24,13 +24,9 @@ class SamplingServer(ParameterServer):
     """Base class of servers that keep only a `fraction` of their workers busy, and draw the next one at random."""
 
     _warned_counts: frozenset[int] = frozenset()
-    _given_fraction = 1.0  # a subclass may use the attribute `fraction` for something else
+    _given_fraction = 1.0
 
-    fraction: float = with_default(options.FRACTION, 1.0, "the fraction of the clients that train at a time")
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._given_fraction = vars(self).get("fraction", 1.0)
+    fraction: float = added_later(with_default(options.FRACTION, 1.0, "the share of the clients that train at a time"))
 
     def candidates(self) -> Iterable[rc.RoleId]:
         limit = self._limit_busy_workers()

@@ -18,7 +18,7 @@ from rolecall.architectures.base.building.parameters import require_kept_optimiz
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
 from rolecall.architectures.base.training.releasing import ReleasingClient
-from rolecall.core.options import constructor_options
+from rolecall.core.options import added_later, constructor_options
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import computation, resolve_batch_size
@@ -156,17 +156,16 @@ class Trainer(Learner, LocalTester):
     """The number of steps in the last training call, or None if the model does not count them."""
     _layer_steps: Mapping[str, int] = {}
     _samples_read: int | None = None
-    _given_local_steps: int | None = None  # a subclass may use the attribute `local_steps` for something else
+    _given_local_steps: int | None = None
 
     epochs: int = options.EPOCHS
     batch_size: int = options.BATCH_SIZE
     lr: learn.LearningRate = options.LR
     keep_optimizer: bool = options.KEEP_OPTIMIZER
-    local_steps: int | None = options.LOCAL_STEPS
+    local_steps: int | None = added_later(options.LOCAL_STEPS)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._given_local_steps = vars(self).get("local_steps")
         self._require_one_length(self.epochs)
 
     def _require_one_length(self, epochs: int) -> None:
