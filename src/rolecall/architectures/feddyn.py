@@ -8,8 +8,8 @@ all clients to the mean model. All clients have the same weight, as in the paper
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Unpack
 
 import msgspec
@@ -30,7 +30,7 @@ from rolecall.learn.model import NO_TENSORS, STATE
 if TYPE_CHECKING:
     from torch import nn
 
-__all__ = ("DynamicCoordinator", "DynamicRegularizer", "app")
+__all__ = ("ConfirmingClient", "DynamicCoordinator", "DynamicRegularizer", "app")
 
 logger = logging.getLogger(__name__)
 
@@ -68,10 +68,12 @@ class ConfirmingClient(rc.Extension, Trainer):
     confirmed = rc.State(Changes)
     _has_trained = False
 
-    def busy(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def busy(self) -> Generator[None]:
         self.training.memory = self._select_memory(is_sum=False) | (self.confirmed.total or NO_TENSORS) or None
         self._has_trained = True
-        return super().busy()
+        with super().busy():
+            yield
 
     @rc.service
     async def confirm_change(self, round: int, earlier: int) -> bool:
@@ -125,7 +127,7 @@ class FedDynSettings(Configurable):
 
 
 def _assemble(build: Build) -> rc.App:
-    plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(value=WeightedMean("equal"))})
+    plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(WeightedMean, options={"weighting": "equal"})})
     text = "feddyn: if %s= alters updates, the model converges to a wrong point. %s."
     if not isinstance(make_codec(build["upload"]), ErrorFeedback | Lossless | Uncompressed | None):
         logger.warning(text, "upload", "Wrap a lossy codec in error feedback: ef(...)")

@@ -38,8 +38,8 @@ def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
     node = _get_host(role).node
     if role.id in node.reset_roles and has_state:
         node.reset_roles = tuple(other for other in node.reset_roles if other != role.id)
-        lost = "context.state, a personal model or layers, or an optimizer's state"
-        role.logger.warning('it has restarted without what it had kept (%s). Keep that with on_failure="rerun".', lost)
+        lost = "context.state, personal model or layers, or kept optimizer"
+        role.logger.warning('%s has restarted without its %s. Restore them with on_failure="rerun".', role.id, lost)
 
 
 def derive_data_seed(role: rc.Role) -> int:
