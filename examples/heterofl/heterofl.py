@@ -43,7 +43,7 @@ class CornerAggregator(fedavg.Aggregator):
     needs = ("other_shapes",)
 
     async def merged(self, updates: Mapping[rc.RoleId, Update], params: rc.Tensors) -> rc.Tensors:
-        merged = {}
+        merged: dict[str, NDArray[np.float32]] = {}
         for name, before in params.items():
             total, samples = np.zeros(before.shape), np.zeros(before.shape)
             for update in updates.values():
@@ -55,8 +55,17 @@ class CornerAggregator(fedavg.Aggregator):
 
 def build(rounds: int = 20) -> rc.App:
     model = rc.ElementSpec(factory=make_model)
-    options = {"clients": 9, "rounds": rounds, "epochs": 2, "lr": 0.2, "seed": 1}
-    app = fedavg.app(model, "digits", trainer=NarrowTrainer, aggregator=CornerAggregator, **options)
+    app = fedavg.app(
+        model,
+        "digits",
+        trainer=NarrowTrainer,
+        aggregator=CornerAggregator,
+        clients=9,
+        rounds=rounds,
+        epochs=2,
+        lr=0.2,
+        seed=1,
+    )
     for clients, width in ("client[1-3]", 16), ("client[4-6]", 32):
         app = rc.replace(app, f"{clients}/trainer", model=rc.ElementSpec(factory=make_model, options={"width": width}))
     return app

@@ -1,6 +1,10 @@
 """Vertical learning: parties hold different columns of the same samples, and only the server holds the labels."""
 
+# pyright: reportUnknownMemberType=false
+
 from __future__ import annotations
+
+from typing import Literal
 
 import numpy as np
 import torch
@@ -14,7 +18,7 @@ PARTIES, WIDTH, BATCH_SIZE = 4, 16, 64
 Values = NDArray[np.float32]
 
 
-def read_columns(party: int, split: str) -> torch.Tensor:
+def read_columns(party: int, split: Literal["train", "test"]) -> torch.Tensor:
     """Return two rows of pixels of every digit. All parties have the samples in the same order."""
     images = learn.load("digits", split).x
     return torch.tensor(learn.as_float(images)).flatten(1).chunk(PARTIES, dim=1)[party]

@@ -54,7 +54,8 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
     """Gossips in each round, and averages with all workers every `period` rounds; logs each adapted `period`."""
 
     state = rc.State(PGAState)
-    transform_stages: ClassVar = ("on_client",)  # in a global average, no node receives single models
+    # In a global average, no node receives single models.
+    transform_stages: ClassVar[tuple[str, ...]] = ("on_client",)
 
     period: int = rc.option(6, "H, the rounds between two global averages; with `adaptive`, its first value", minimum=1)
     adaptive: bool = rc.option(False, "let the period grow as the training loss falls")

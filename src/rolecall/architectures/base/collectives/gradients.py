@@ -39,7 +39,7 @@ class SharedStepPeer(CatchUpPeer):
 
     state = rc.State(SharedStepState)
     shares_optimizer = True
-    transform_stages: ClassVar = ("on_client", "on_result")
+    transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_result")
 
     @abstractmethod
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:

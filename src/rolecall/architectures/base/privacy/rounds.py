@@ -162,12 +162,12 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         parts = {name: getattr(self, f"{name}_codec", None) for name in ("upload", "download")}
         parts |= {"transforms": getattr(self, "update_transforms", None), "secure": self.secure}
         check_combination(coordinator=self, privacy=self.privacy, **parts)
-        before, self._mean_vote = self._protected_rounds, None
+        before = self._protected_rounds
         params = await super()._run_round(round, params)
         if self._protected_rounds == before:
             self._refuse_bypass()
         if self.privacy is not None:
-            bound, vote = float(self.clipping.get_bound(self.privacy)), self._mean_vote
+            bound, vote, self._mean_vote = float(self.clipping.get_bound(self.privacy)), self._mean_vote, None
             self.clipping.bound = bound if vote is None else self.privacy.adapt_bound(bound, vote)
         return params
 

@@ -46,7 +46,7 @@ class _WatchedElement(Element):
 
     def __get__(self, obj: Any, owner: type) -> Any:
         if obj is not None:
-            vars(obj).setdefault("_read_elements", set()).add(self.name)
+            obj._read_elements |= {self.name}
         return super().__get__(obj, owner)
 
 
@@ -55,13 +55,14 @@ class _Combiner(rc.Role):
 
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_result",)
     _round = 0
+    _read_elements: frozenset[str] = frozenset()
     _warned_tolerances: frozenset[int] = frozenset()
 
     @rc.service
     async def begin_round(self, round: int, model: str = "") -> None:
         """Tell the transforms of the result which round it is, and which model if there are several."""
         self._round, self._transformed_models = round, {None: model}
-        self._read_elements = set[str]()
+        self._read_elements = frozenset()
 
     @rc.service
     async def end_round(self) -> None:

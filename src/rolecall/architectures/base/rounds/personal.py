@@ -11,7 +11,6 @@ import rolecall as rc
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.coordinators import Coordinator
 from rolecall.architectures.base.training.local import train_locally
-from rolecall.architectures.base.training.testers import Tester
 from rolecall.architectures.base.training.trainers import Trainer
 from rolecall.core.records import Loggable
 from rolecall.core.tensors import Tensors
@@ -77,6 +76,6 @@ class PersonalCoordinator(Coordinator):
 
     def log(self, **values: Loggable) -> None:
         super().log(**values)
-        if isinstance(self, Tester) and "client_loss" in values:
+        if hasattr(self, "test_data") and "client_loss" in values:
             scores = {f"personal_{name}": values.get(f"client_{name}") for name in ("accuracy", "loss")}
             self.log(**{name: score for name, score in scores.items() if score is not None}, round=values["round"])
