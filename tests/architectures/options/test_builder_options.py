@@ -409,6 +409,7 @@ def test_every_packaged_role_has_a_case():
     of_options |= {base.PrivateRounds, base.PrivateTraining, base.SecretSampling, base.SecureTraining}
     of_options |= {base.BackgroundClientTester, base.ShardClient, base.ShardCoordinator} & packaged
     of_options |= {base.MinimumGuard, base.LeafMinimumGuard}  # added by `min_clients`
+    of_options |= {base.Minimizing, base.Transforming}  # added by `objective` and `transforms`
     assert packaged - covered == bases | of_options
 
 
