@@ -26,7 +26,7 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build, role_class
 from rolecall.architectures.base.building.useless_options import warn_of_long_period
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, Workload, has_personal_layers
+from rolecall.architectures.base.families.elements import AnyData, AnyModel, WorkloadElements, has_personal_layers
 from rolecall.architectures.base.families.peers import connect_peers, fill_defaults, finish_peers, prepare_peers
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, name_members
 from rolecall.architectures.base.peers.peer import Peer
@@ -127,7 +127,7 @@ def _assemble(build: Build) -> rc.App:
 
 def assemble_weighted(
     build: Build,
-    workload: Workload,
+    workload: WorkloadElements,
     weights: object,
     variables: Mapping[str, rc.RoleSpec],
     neighbours: Mapping[str, Any],

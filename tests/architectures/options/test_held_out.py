@@ -18,6 +18,7 @@ from .test_builder_options import BUILDERS, DATA, MODEL, PEERS, TEST, samples
 HELD_OUT = [samples(9, 3), None, samples(21, 4), samples(5, 5)]
 SITES = [ArrayDataset(DATA.x[at::4], DATA.y[at::4], held_out=held_out) for at, held_out in enumerate(HELD_OUT)]
 ALL_HELD_OUT = ArrayDataset(*(np.concatenate([getattr(d, key) for d in HELD_OUT if d]) for key in "xy"))
+PERSONAL = ("ditto", "fedrep", "ifca", "local_only")  # their clients test models of their own: see test_personal.py
 
 
 def read(index):
@@ -29,9 +30,9 @@ def run(name, data, **options):
     return rc.run_sync(BUILDERS[name](MODEL, data, rounds=2, **count, **options), engine="sim", seed=1)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("data", [SITES, read, "whole"], ids=["list", "function", "whole"])
-@pytest.mark.parametrize("name", [name for name in BUILDERS if name not in PEERS])
+@pytest.mark.parametrize("name", [name for name in BUILDERS if name not in (*PEERS, *PERSONAL)])
 def test_clients_validate_beside_the_test_of_the_server(name, data):
     history = run(name, ArrayDataset(DATA.x, DATA.y, held_out=ALL_HELD_OUT) if data == "whole" else data, test=TEST)
     assert history.last("loss") == pytest.approx(MODEL.evaluate(history.final, TEST).loss)

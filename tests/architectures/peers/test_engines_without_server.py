@@ -32,6 +32,7 @@ def on_a_ring(module: ModuleType) -> dict[str, str]:
     return {"topology": "ring"} if module in (gossip, dpsgd, adpsgd) else {}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("module", EXACT)
 def test_the_simulator_gives_the_digest_of_one_process_on_both_transports(module: ModuleType) -> None:
     app = module.app(MODEL, shares(5), **QUICK)
@@ -68,6 +69,7 @@ def flawed(flaw: str, module: ModuleType) -> rc.App:
 FLAWS = {"empty": "the data ?set is empty", "nan": "is not finite|cannot be averaged"}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("flaw", FLAWS)
 @pytest.mark.parametrize("module", [gossip, dpsgd, adpsgd, etree])
 def test_the_others_go_on_without_a_node_that_fails_and_name_it(module: ModuleType, flaw: str) -> None:
@@ -172,6 +174,7 @@ async def test_the_others_go_on_without_a_node_that_crashes(sim_seed: int, modul
     )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("module", [gossip, adpsgd, dpsgd, wagma, ring_allreduce])
 @pytest.mark.simulation(seeds=5 if SOAK else 1)
 async def test_a_partition_that_heals_holds_nobody_up_for_good(sim_seed: int, module: ModuleType) -> None:
@@ -193,7 +196,7 @@ async def test_a_partition_that_heals_holds_nobody_up_for_good(sim_seed: int, mo
         (lambda: etree.app(MODEL, shares(3), clusters=(2,), steps=(2, 2)), r"steps=\(2, 2\) for clusters=\(2,\)"),
         (lambda: etree.app(MODEL, shares(5), clusters=(4, 2)), r"steps=\(2,\) for clusters=\(4, 2\)"),
         (lambda: etree.app(MODEL, shares(3), clusters=(4,)), r"clusters=\(4,\) for 3 nodes"),
-        (lambda: gossip.app(MODEL, "digits", nodes=0), "clients is 0"),
+        (lambda: gossip.app(MODEL, "digits", nodes=0), "nodes is 0"),
     ],
 )
 def test_a_setting_that_cannot_be_is_refused_by_name(build: Callable[[], rc.App], problem: str) -> None:

@@ -17,11 +17,6 @@ pytestmark = pytest.mark.simulation
 BYTES_PER_S = 4_000
 
 
-@pytest.fixture(autouse=True)
-def _forget():
-    SEEN.clear()
-
-
 class MoveKeeper(OffloadPolicy):
     def plan(self, cluster):
         yield PlannedMove("a/keeper", "b", "planned")
@@ -34,6 +29,7 @@ def slow(node):
 
 
 def keeping(start=None, *, limits=Limits(), **options):  # noqa: B008
+    SEEN.clear()  # here, since a test may be run twice
     return rc.App(
         name="keeping",
         nodes={name: rc.NodeSpec() for name in "abc"},
@@ -46,6 +42,7 @@ def keeping(start=None, *, limits=Limits(), **options):  # noqa: B008
 
 
 def restarting(size, *, is_stuck=False):
+    SEEN.clear()
     roles = {"a": {"restarter": rc.RoleSpec(Restarter, {"size": size, "is_stuck": is_stuck})}}
     relationships = {}
     if is_stuck:

@@ -142,7 +142,7 @@ def test_element(data: AnyData, test: AnyTest | None) -> rc.ElementSpec | None:
     return rc.ElementSpec(factory=make_test_sets, options={"names": list(named), "datasets": list(named.values())})
 
 
-class Workload(NamedTuple):
+class WorkloadElements(NamedTuple):
     """The elements for the model, the data of a client and the test data, and the number of clients."""
 
     model: rc.ElementSpec
@@ -167,7 +167,7 @@ def has_personal_layers(model: AnyModel) -> bool:
     return getattr(model, "has_personal_layers", False) is True
 
 
-def prepare_workload(build: Build, *, has_server: bool = True) -> Workload:
+def prepare_workload(build: Build, *, has_server: bool = True) -> WorkloadElements:
     """Return the workload of a call, and adapt its default batch size to the data.
 
     If a server has no test data, or lacks the model's personal layers, every client holds out a part of its own. So
@@ -188,7 +188,9 @@ def prepare_workload(build: Build, *, has_server: bool = True) -> Workload:
     if has_own or (has_server and test is None):
         share = structs.replace(share, initialize=hold_out)
     _adapt_batch_size(build, share)
-    return Workload(model_element(build.model), share, None if tests_own else test, count, test if tests_own else None)
+    return WorkloadElements(
+        model_element(build.model), share, None if tests_own else test, count, test if tests_own else None
+    )
 
 
 def _refer_to_partition(build: Build, share: rc.ElementSpec, test: rc.ElementSpec | None) -> rc.ElementSpec:

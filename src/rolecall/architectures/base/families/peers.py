@@ -14,7 +14,13 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Architecture, Build, role_class
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, Workload, may_hold_out, prepare_workload
+from rolecall.architectures.base.families.elements import (
+    AnyData,
+    AnyModel,
+    WorkloadElements,
+    may_hold_out,
+    prepare_workload,
+)
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import LocalTraining, Replica, check_local_training
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
@@ -67,7 +73,7 @@ def fill_defaults(build: Build, **defaults: Any) -> None:
             build.defaults[name] = default
 
 
-def prepare_peers(build: Build) -> Workload:
+def prepare_peers(build: Build) -> WorkloadElements:
     """Return the workload of a call. The defaults of a user's worker count, unless the architecture has its own."""
     for name, own in constructor_options(build.role_class("trainer")).items():
         if name in _OF_WORKERS and name in build.defaults.keys() - build.architecture.defaults.keys():
@@ -82,7 +88,7 @@ def connect_peers(
     beside: Mapping[str, rc.RoleSpec] | None = None,
     *,
     extensions: Sequence[type[rc.Role]] = (),
-    workload: Workload | None = None,
+    workload: WorkloadElements | None = None,
     without: Collection[str] = (),
     **worker_options: Any,
 ) -> rc.App:

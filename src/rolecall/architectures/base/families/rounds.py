@@ -13,7 +13,7 @@ from rolecall.architectures.base.building.architecture import Architecture, Buil
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import (
-    Workload,
+    WorkloadElements,
     has_personal_layers,
     instance,
     known_data,
@@ -68,7 +68,7 @@ def aggregation_elements(build: Build, kind: str = "aggregator") -> dict[str, rc
 
 def make_coordinator(
     build: Build,
-    workload: Workload,
+    workload: WorkloadElements,
     elements: Mapping[str, rc.ElementSpec] | None = None,
     extensions: Sequence[type[rc.Role]] = (),
     *,
@@ -91,7 +91,7 @@ def make_coordinator(
     return with_early_stopping(build, role, EarlyStopper)
 
 
-def make_trainer(build: Build, workload: Workload, coordinator: rc.RoleSpec, **options: Any) -> rc.RoleSpec:
+def make_trainer(build: Build, workload: WorkloadElements, coordinator: rc.RoleSpec, **options: Any) -> rc.RoleSpec:
     """Return the role of a client, which can test a model if its coordinator asks for that."""
     if build.get("keep_optimizer"):
         require_kept_optimizer(build.model)

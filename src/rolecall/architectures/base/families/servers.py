@@ -14,7 +14,7 @@ from rolecall.architectures.base.families.common import CommonSettings
 from rolecall.architectures.base.families.elements import (
     AnyData,
     AnyModel,
-    Workload,
+    WorkloadElements,
     has_personal_layers,
     prepare_workload,
 )
@@ -49,7 +49,7 @@ class Sharding(Configurable):
 
 def make_roles(
     build: Build, server_options: Mapping[str, Any] | None = None, worker_options: Mapping[str, Any] | None = None
-) -> tuple[rc.RoleSpec, rc.RoleSpec, Workload]:
+) -> tuple[rc.RoleSpec, rc.RoleSpec, WorkloadElements]:
     """Return the server's role, the workers' role, and the workload of a call."""
     if build.architecture.fixed.get("pushes") == "gradient" and has_personal_layers(build.model):
         hint = "Use an architecture whose workers train locally, such as fedavg or fedasync, or remove local="
@@ -74,7 +74,7 @@ def _require_updates_for_rule(build: Build, clients: int) -> None:
 
 
 def connect_workers(
-    build: Build, server: rc.RoleSpec, worker: rc.RoleSpec, workload: Workload, **beside: rc.RoleSpec
+    build: Build, server: rc.RoleSpec, worker: rc.RoleSpec, workload: WorkloadElements, **beside: rc.RoleSpec
 ) -> rc.App:
     """Return the application of the roles `server/coordinator` and `client*/trainer`, and those `beside` the first."""
     app = connect_clients(build, {"coordinator": server, **beside}, worker, workload.clients)
