@@ -93,6 +93,7 @@ def application(topology: str, workers: int, *, steps: int, lr: float, role_clas
     )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("topology", "workers"), [("complete", 2), ("ring", 5), ("regular(3)", 8)])
 async def test_exchanges_keep_the_mean_and_end(topology: str, workers: int) -> None:
     history = await rc.run(application(topology, workers, steps=60, lr=0.0), engine="sim", verify_messages=True)

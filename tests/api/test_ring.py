@@ -92,6 +92,7 @@ def application(role_class: type[RingWorker], workers: int) -> rc.App:
     )
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("role_class", [RingWorker, Hurried])
 @pytest.mark.parametrize("workers", [1, 2, 5, 9])
 async def test_all_workers_hold_the_serial_sum(role_class: type[RingWorker], workers: int) -> None:

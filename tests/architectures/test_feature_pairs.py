@@ -253,19 +253,19 @@ def check_against_reference(name, features, directory):
         assert np.abs(compute_reference(name, changing - {feature}, jobs) - expected).max() > 1e-4, feature
 
 
-@pytest.mark.sample(61)
+@pytest.mark.sample(183)
 @pytest.mark.parametrize(("name", "features"), PAIRS, ids=name_case)
 def test_a_pair_equals_the_serial_reference(name, features, tmp_path):
     check_against_reference(name, features, tmp_path)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(("name", "features"), LARGEST, ids=name_case)
 def test_all_features_that_combine_equal_the_serial_reference_together(name, features, tmp_path):
     check_against_reference(name, [feature for feature in features if feature != "resume"], tmp_path)
 
 
-@pytest.mark.sample(8)
+@pytest.mark.sample(16)
 @pytest.mark.parametrize(("name", "features"), LARGEST, ids=name_case)
 def test_all_features_that_combine_resume_together(name, features, tmp_path):
     check_against_reference(name, features, tmp_path)

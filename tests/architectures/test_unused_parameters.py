@@ -45,6 +45,7 @@ def test_a_step_along_the_mean_decays_what_any_worker_has_used(options, dtype):
     assert somebody["rare"].sum().item() == pytest.approx(1.5, abs=0.01)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("architecture", "options"),
     [

@@ -111,6 +111,7 @@ def test_ctrl_c_keeps_what_is_done(tmp_path: Path) -> None:
     assert last["terminal"] and last["status"] == "stopped" and last["runs"] == len(results(tmp_path)) >= 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

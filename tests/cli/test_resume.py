@@ -101,6 +101,7 @@ def test_a_simulated_run_without_checkpoints_has_its_best_model(run):
     assert rc.Tensors.load(directory / "best-model.safetensors") == rc.Tensors.load(directory / "model.safetensors")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("command", [["run", "--resume"], ["replay"]])
 @pytest.mark.parametrize(
     ("content", "message"),

@@ -66,6 +66,7 @@ def test_another_number_of_clients() -> None:
     assert list(expand(packaged("gossip", nodes=5), seed=7).nodes)[-1] == "node5"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("count", [2, 7, 20])
 @pytest.mark.parametrize("name", ["hfl", "etree"])
 def test_every_client_trains_whatever_their_number(name: str, count: int) -> None:

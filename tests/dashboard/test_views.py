@@ -131,6 +131,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_a_damaged_file_is_named_and_the_rest_is_shown(simulated, tmp_path, damage):
     for name in ("metrics.jsonl", "trace.jsonl", "summary.json"):

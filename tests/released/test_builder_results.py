@@ -9,7 +9,7 @@ from .builder_results import find_differences, read, run_case, run_demo, summari
 RESULTS, DEMOS = read("results"), read("demos")
 
 
-@pytest.mark.sample(13)
+@pytest.mark.sample(39)
 @pytest.mark.parametrize("case", RESULTS)
 def test_short_run(case):
     differences = find_differences(summarize(run_case(case)), RESULTS[case])

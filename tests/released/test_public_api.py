@@ -88,6 +88,7 @@ def read_data(index):
     raise NotImplementedError
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("module", sorted(ARCHITECTURES))
 def test_a_saved_application_loads_and_has_public_paths(module, tmp_path):
     builder = importlib.import_module(module).app

@@ -46,6 +46,7 @@ def logged(history, name):
     return [(one.role.home, one.values["round"], one.values[name]) for one in history.metrics if name in one.values]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", AVERAGING)
 def test_a_peer_that_is_always_late_ends_with_the_model_of_the_group_and_soon_after_it(name):
     history = run(build(name, {"node1": 5.0}, deadline_s=0.5))
@@ -65,7 +66,7 @@ def test_with_a_slow_worker_the_others_agree_on_each_global_average():
     assert len({state.schedule for state in history.states.values()}) == 1
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("name", "options"),

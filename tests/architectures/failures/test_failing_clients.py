@@ -90,7 +90,7 @@ def left_out(history: rc.History) -> list[tuple[int, str]]:
     return [(m.values["round"], m.values["left_out"]) for m in history.metrics if "left_out" in m.values]  # type: ignore[misc]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("name", BUILDS)
 def test_a_client_that_fails_is_left_out_of_the_round(name: str, how: str, net: Any, shards: Any) -> None:

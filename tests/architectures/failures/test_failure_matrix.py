@@ -39,6 +39,7 @@ def list_cells():
                     yield pytest.param(name, fault, seed, id=f"{family}-{name}-{fault.replace(' ', '_')}-{seed}")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("name", "fault", "seed"), list(list_cells()))
 def test_a_run_recovers(name, fault, seed):
     check_cell(name, CASES[name], fault, seed)
@@ -55,6 +56,7 @@ def list_broken_links():
                     )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "link", "heartbeat_timeout_s", "seed"), list(list_broken_links()))
 def test_a_run_recovers_from_a_broken_link(name, link, heartbeat_timeout_s, seed):
     check_broken_link(name, CASES[name], link, heartbeat_timeout_s, seed)

@@ -35,6 +35,7 @@ async def wander(sim: Simulation, role: rc.RoleId, seed: int, moved: list[rc.Rol
         at = to
 
 
+@pytest.mark.soak
 @pytest.mark.simulation(seeds=SEEDS)
 async def test_a_tree_whose_roles_move_learns_the_same(sim_seed: int) -> None:
     async with rc.simulation(tree()) as sim:
@@ -73,6 +74,7 @@ class Restless(rc.Role):
                     assert "It is on node" in str(error)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize("build", [fedsgd.app, wagma.app])
 async def test_roles_that_move_about_learn_the_same(build: Callable[..., rc.App]) -> None:

@@ -73,6 +73,7 @@ def list_cells():
                 )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "network", "seed"), list(list_cells()))
 def test_a_run_ends_on_a_slow_network(name, network, seed):
     app = build(name, network, seed)

@@ -80,7 +80,7 @@ def sample(rows, columns):
     ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("name", "fault"), sample(PEERS, FAULTS))
 def test_only_the_peer_that_was_away_catches_up_and_it_ends_with_the_others(name, fault):
     app = build_peers(name)
@@ -210,6 +210,7 @@ def check_against_serial_loop(history, rounds=ROUNDS):
     return [members[step] for step in range(rounds)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("fault", "kind"), sample(STEP_FAULTS, KINDS))
 @pytest.mark.parametrize("seed", range(2 if SOAK else 1))
 def test_an_allreduce_that_reforms_equals_a_serial_loop(fault, kind, seed):

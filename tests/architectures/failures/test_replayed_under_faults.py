@@ -105,6 +105,7 @@ async def test_a_partition(sim_seed: int, name: str) -> None:
         assert_replayed(name, await sim.finished())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["gossip", "adpsgd"])
 @pytest.mark.simulation(seeds=SEEDS)
 async def test_a_crash(sim_seed: int, name: str) -> None:

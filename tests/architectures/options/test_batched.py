@@ -116,6 +116,7 @@ def saved_passes(app: Callable[[bool], rc.App]) -> float:
     return passes[0] / passes[1]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("architecture", [fedavg, fedprox, fednova, scaffold, etree, dpsgd])
 def test_architectures_learn_the_same_in_fewer_passes(architecture: Any) -> None:
     data = shares(*[50] * 12)
@@ -135,7 +136,7 @@ BROUGHT: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", BROUGHT)
 def test_what_users_bring_is_stacked(name: str, caplog: pytest.LogCaptureFixture) -> None:
     def app(batched: bool) -> rc.App:

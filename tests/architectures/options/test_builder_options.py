@@ -265,6 +265,7 @@ def test_every_option_has_a_case(name):
     assert {*families.CHANGED.get(name, ()), *families.FIXED.get(name, ())} <= architecture.keywords.keys()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_takes_effect(name):
@@ -306,7 +307,7 @@ def test_a_misspelt_keyword_gets_a_suggestion(name):
             build(name, **{misspelt: 1})
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(14)
 @pytest.mark.parametrize("kind", ROLE_KINDS)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_role_is_used_or_refused(name, kind):
@@ -377,7 +378,7 @@ def classes_of(roles):
     return [each for spec in specs for each in (spec.class_, *spec.extensions)]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     ("name", "roles", "options", "refused"),
     ROLES,
@@ -509,7 +510,7 @@ def test_a_value_out_of_range_is_refused_by_the_builder(name):
                 build(name, **{option: value})
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_value_out_of_range_is_refused_through_set_before_anything_is_trained(name):
     app, records = build(name), []
@@ -568,7 +569,7 @@ def batch_sizes(app, overrides=()):
     return Counts.sizes - {1, 2}  # a model is tried on a sample or two before it trains
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_the_batch_size_is_the_one_given_or_else_the_loaders(name):
     count = {"clients": 2, "rounds": 1, "test": TEST} | families.NEEDS.get((name, "loader"), {})

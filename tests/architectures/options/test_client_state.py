@@ -47,6 +47,7 @@ def run(app, *, restart):
     return rc.simulate(main, seed=1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("restart", "options"),
     [(True, {}), (False, {"transforms": [LosingOnce()]}), (True, {"secure": SecureSum(threshold=2)})],

@@ -76,7 +76,7 @@ def last_rounds(history):
     return {metric.role: metric.values["round"] for metric in history.metrics if "f1" in metric.values}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", IN_STEP)
 def test_a_run_ends_with_the_model_of_the_round_in_which_the_patience_ran_out(name):
     history = rc.run_sync(build(name), engine="sim", verify_messages=True)
@@ -136,7 +136,7 @@ def test_a_run_without_early_stopping_resumes_with_it(tmp_path):
     assert {state.round for state in history.states.values()} == {5}
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("lost", ["node1", "node3"])
 @pytest.mark.parametrize("name", ["dpsgd", "gossip"])
 def test_the_others_stop_together_whenever_a_node_is_lost(name, lost):
@@ -179,6 +179,7 @@ def test_the_judge_may_move():
     assert set(last_rounds(rc.simulate(main)).values()) == {7}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [*IN_STEP, *ASYNCHRONOUS])
 def test_a_metric_that_is_not_logged_is_an_error(name):
     with pytest.raises(ApplicationFailed, match=r"the metric 'val_loss' was not logged in round .*client_loss, .*f1"):

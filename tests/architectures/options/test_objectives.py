@@ -79,7 +79,7 @@ class Counting(Objective):
 CALLS = {}
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(18)
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_objective_and_its_state_work_in_every_architecture(name):
     demo = CATALOGUE[name]
@@ -317,6 +317,7 @@ def test_text_is_no_weight(kind):
         kind("0.5")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "options", "kind", "is_idle"),
     [

@@ -40,6 +40,7 @@ def final(app: rc.App, role: str = "worker") -> rc.Tensors:
     return next(states[who].params for who in sorted(states) if who.endswith(f"/{role}"))  # type: ignore[no-any-return]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("module", [gossip, dpsgd, adpsgd, wagma, ring_allreduce, butterfly_allreduce, tree_allreduce])
 @pytest.mark.parametrize("options", [{"optimizer": "adamw"}, {"momentum": 0.9, "weight_decay": 0.01}])
 def test_a_node_alone_trains_as_one_loop_does(module: ModuleType, options: dict[str, Any]) -> None:

@@ -23,6 +23,7 @@ def run(name: str, overrides: Any = (), **options: Any) -> None:
     rc.run_sync(app, engine="sim", overrides=overrides)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("name", "options", "repair", "says"),
     [

@@ -86,6 +86,7 @@ def test_a_federation_that_fails_leaves_the_model_of_its_last_round(extension: t
         assert history.final.spec == regression().parameters().spec
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("module", [fedavg, hfl, etree, dpsgd, gossip, ring_allreduce])
 def test_the_best_model_scores_what_the_best_round_logged(module: ModuleType) -> None:
     test, every = shares(4)[0], {"test_every": 1} if module in PEERS else {}

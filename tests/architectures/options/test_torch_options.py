@@ -44,6 +44,7 @@ def run(module: ModuleType, model: TorchModel, **options: Any) -> rc.History:
     return rc.run_sync(app, engine="sim", verify_messages=True)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("module", [*BY_MODELS, *BY_GRADIENTS])
 def test_adapters_travel_and_the_whole_model_is_saved(module: ModuleType) -> None:
     brought = Adapted()
@@ -83,7 +84,7 @@ def test_gradients_are_no_way_to_train_personal_layers(module: ModuleType) -> No
         run(module, TorchModel(Adapted(), local="head.*"))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("module", [*BY_MODELS, *BY_GRADIENTS])
 def test_a_training_function_of_ones_own_does_the_same_everywhere(module: ModuleType) -> None:
     brought = Adapted()

@@ -59,6 +59,7 @@ def summing(kind: str, members: int, size: int, *, odd: int = 0) -> rc.App:
     )
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("members", "size"), [(1, 5), (2, 1), (3, 7), (4, 3), (5, 2), (6, 40), (7, 0), (8, 64), (11, 9)]

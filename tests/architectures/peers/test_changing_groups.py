@@ -192,6 +192,7 @@ def test_a_dedloc_worker_that_is_behind_downloads_the_model_and_the_optimizers_s
     assert_all_hold(history, serial_groups.dedloc(start(), reference, used, LR, momentum=0.9), list(reference))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize("node", ["node1", "node3"])
 async def test_a_dedloc_node_that_restarts_without_its_state_catches_up(node):
@@ -365,6 +366,7 @@ def test_invalid_options_are_refused_by_name(builder, options):
         builder.app(MODEL, shares(4), **options)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_killed_run_resumes(name, tmp_path):
     def copy_in_round_7(record):
@@ -382,6 +384,7 @@ def test_a_killed_run_resumes(name, tmp_path):
         assert len({vector.tobytes() for vector in models(again).values()}) == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=3 if SOAK else 1)
 @pytest.mark.parametrize("name", ["moshpit", "dedloc", "rna"])
 async def test_workers_migrate_while_they_train(name, sim_seed):

@@ -43,6 +43,7 @@ def test_both_orders_of_dpsgd_equal_the_serial_reference(method, adapt_first):
     assert_same(found, dict(zip(reference, expected, strict=True)))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", BUILDS)
 def test_a_method_that_sends_everything_gives_the_models_of_full_sharing(name):
     found = models(rc.run_sync(build(name, sharing="topk(1.0)"), engine="sim", verify_messages=True))

@@ -199,6 +199,7 @@ def rotation(worker, chunks):
 WHOLE = ArrayDataset(*(np.concatenate([getattr(part, name) for part in DATA]) for name in "xy"), serial.CLASSES)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("form", ["list", "one data set", "train=", *(["function"] if SOAK else [])])
 def test_selsync_equals_the_reference_on_rotated_chunks(form):
     model, data, chunks = MODEL, DATA, DATA

@@ -24,6 +24,7 @@ def build(sharing, rounds=6):
     return dpsgd.app(MODEL, shares(3), sharing=sharing, rounds=rounds, seed=SEED, **options)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("sharing", STATEFUL)
 def test_a_resumed_run_ends_with_the_same_digest(sharing, tmp_path):
     whole = rc.run_sync(build(sharing), engine="sim")

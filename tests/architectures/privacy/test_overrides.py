@@ -72,7 +72,7 @@ def override(role, hook):
     return type("Own", (role,), {hook: made})
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("protection", PROTECTIONS)
 @pytest.mark.parametrize(("kind", "hook"), [(kind, hook) for kind, role in ROLES.items() for hook in list_hooks(role)])
 def test_an_override_keeps_the_protected_result_or_is_refused_when_built(kind, hook, protection, protected):
@@ -113,6 +113,7 @@ class AsksAgain(fedavg.Coordinator):
         await self.ask(list(self.clients), round, params)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("protection", PROTECTIONS)
 @pytest.mark.parametrize("coordinator", [OwnRound, DirectRound, OwnRun, AsksAgain, AveragesAgain])
 def test_a_round_that_bypasses_the_mechanism_fails(coordinator, protection):

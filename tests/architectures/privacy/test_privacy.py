@@ -405,6 +405,7 @@ def test_a_limit_on_rounds_that_is_never_reached_does_not_refuse_a_poisson_sampl
     assert found.runs[0].points[-1].round == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=10 if SOAK else 1)
 @pytest.mark.parametrize("options", SEEDED)
 async def test_roles_that_migrate_learn_the_same(options, sim_seed):

@@ -68,6 +68,7 @@ def test_it_equals_the_reference():
     assert logged(run(), "allocated") == ["client4/trainer"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("switch", SWITCHES)
 def test_each_part_can_be_switched_off(switch):
     history = run(**{switch: False})

@@ -85,6 +85,7 @@ def test_bsp_steps_along_the_mean_gradient():
     assert_close(run("ps").final, serial.allreduce(small.start(), list(NODES.values()), 6, LR))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "shards"), [("asp", 1), ("ssp", 1), ("ebsp", 1), ("asp", 2)])
 def test_a_replay_of_the_arrivals_gives_the_model(name, shards):
     rate = LR if name == "asp" else LR / 4
@@ -313,6 +314,7 @@ def run_with_faults(app, schedule):
     return rc.simulate(main, seed=small.SEED)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "shards"), [*((name, 1) for name in BUILDERS), ("ssp", 2)])
 def test_a_dead_worker_is_excluded_by_name(name, shards):
     app = build(name, shards=shards, batch_s=[2, 2.5, 3, 3.5])

@@ -94,6 +94,7 @@ class Double(Transform):
         return change * 0.5
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_resumed_run_with_half_of_the_clients_equals_the_reference(name, tmp_path):
     first = run(build(name, fraction=0.5, rounds=2), checkpoints=tmp_path)

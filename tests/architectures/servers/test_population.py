@@ -80,6 +80,7 @@ MODELS = {
 # ------------------------------------------------------------------------------------------------------------- models
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("engine", ["local", "sim"])
 @pytest.mark.parametrize("given", MODELS)
 def test_clients_share_one_model(given, engine):

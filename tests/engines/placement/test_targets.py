@@ -53,6 +53,7 @@ async def drain(sim, role, source, to):
     await sim.proxy(f"{source}/node", rc.NodeRole).move(rc.RoleId(role), to)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("options", "targets", "expected"),
     [
@@ -105,6 +106,7 @@ async def test_reassign_avoids_the_node_that_the_planner_has_evacuated():
         assert await crash_after_a_round(sim, "spare") == {("rerun", "spare")}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("options", "offload", "targets", "expected"),
     [
@@ -162,7 +164,7 @@ async def steer(app, act):
     return results[0], [each.text for each in records if isinstance(each, LogLine) and each.level == "warning"]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("protection", [{}, PRIVATE, {"secure": "secagg"}], ids=["none", "privacy", "secure"])
 @pytest.mark.parametrize("how", ["reassign", "planner", "drain", "offload", "move"])
 @pytest.mark.simulation

@@ -33,6 +33,7 @@ def carrying(
     )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.may_block("simulated nodes import on the loop of the simulation")
 @pytest.mark.parametrize("engine", ["local", "sim", "processes"])
 @pytest.mark.parametrize("carrier", ["Carrier", "Tuner", "Explorer"])

@@ -62,6 +62,7 @@ def ledger_app(route: Sequence[str] = (), count: int = 0, ticks: int = 50, start
     )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.may_block("simulated nodes import on the loop of the simulation")
 @pytest.mark.parametrize("checked", [False, True])
 @pytest.mark.parametrize("engine", ENGINES)
@@ -107,6 +108,7 @@ async def test_answers_that_came_too_late_for_a_group_call_follow_its_caller(eng
     assert {role: answer.question for role, answer in late.items()} == {"c/slow2": 1, "c/slow3": 1}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=SEEDS)
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 async def test_whatever_the_order_of_events(sim_seed: int, conductor: Any) -> None:
@@ -195,7 +197,7 @@ STEPS = (
 )
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(6)
 @pytest.mark.simulation
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("victim", ["a", "b", "conductor"])

@@ -307,6 +307,7 @@ async def spend(app, crash_in=None):
         return (await finished(sim)).last("epsilon")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize(("failing", "lost"), [({2, 3}, 3), ({1, 2, 3}, 3), ({2}, 1)])
 async def test_all_rounds_since_the_last_snapshot_are_charged(failing, lost, monkeypatch):
@@ -345,6 +346,7 @@ def rounds_of(history, node):
     return [m.values["round"] for m in history.metrics if m.role.home == node and "trained" in m.values]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("fault", "policy"),

@@ -124,6 +124,7 @@ def federated(addresses: dict[str, str | None], rounds: int = 3, later: tuple[st
     )  # fmt: skip
 
 
+@pytest.mark.sample(2)
 @pytest.mark.may_block("nodes in this process read their secret, which is a small file")
 @pytest.mark.parametrize("hidden", [*((name,) for name in NAMES), ("server", "client2"), NAMES], ids="+".join)
 async def test_nodes_that_nobody_can_dial_take_every_part(hidden: tuple[str, ...]) -> None:
@@ -167,6 +168,7 @@ class Watched:
                 await self._news.wait()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.may_block("nodes in this process read their secret, which is a small file")
 @pytest.mark.parametrize("hidden", [(), ("client2",)], ids=["found", "joins"])
 async def test_a_node_that_somebody_starts_later_is_selected_and_again_when_it_is_restarted(

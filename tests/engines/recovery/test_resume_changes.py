@@ -41,6 +41,7 @@ def train(model, rounds, builder=fedavg, **options):
     return rc.run_sync(builder.app(model, [DATA, DATA], test=DATA, rounds=rounds, seed=1), **options)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("kind", "builder", "engine"),
     [*((kind, fedavg, "local") for kind in MODELS), ("module", dpsgd, "sim"), ("module", fedavg, "processes")],
@@ -87,6 +88,7 @@ def test_the_best_model_follows_a_new_mode(name, tmp_path):
         assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == 4
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("before", "after"), [("accuracy", None), ("loss", None), ("accuracy", "loss"), (None, "loss"), ("loss", 50)]
 )

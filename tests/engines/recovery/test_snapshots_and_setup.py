@@ -27,6 +27,7 @@ def complaints(app, **options):
     return seen(history), "\n".join(line.text for line in lines if "element" in line.text)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["Normalizing", "Initializing", "Wrapping", "Scheduling", "Replaying"])
 def test_setup_takes_effect_once_and_its_attributes_stay_bound(name, tmp_path):
     expected = seen(run(scripted(name))), ""

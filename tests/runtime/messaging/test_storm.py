@@ -151,6 +151,7 @@ def check(storms: list[Storm], server: Server) -> None:
     assert not +server.running
 
 
+@pytest.mark.sample(2)
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", range(12))
 async def test_the_contract_holds_in_a_storm(world, settle, seed) -> None:

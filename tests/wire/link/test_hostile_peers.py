@@ -129,6 +129,7 @@ async def test_who_asks_and_does_not_say_what_is_answered(linked: Any, monkeypat
         await still_serves(net, node)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 async def test_mutated_handshakes_are_refused(linked: Any, seed: int) -> None:
     chance = random.Random(seed)
@@ -147,6 +148,7 @@ async def test_mutated_handshakes_are_refused(linked: Any, seed: int) -> None:
         await still_serves(net, node)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 async def test_a_friend_that_goes_mad_is_lost_and_others_are_not(linked: Any, seed: int) -> None:
     chance = random.Random(seed)

@@ -169,6 +169,7 @@ async def test_a_connection_that_is_dead_unnoticed_is_replaced(linked: Any) -> N
         assert proxy.connections == 2 and a.lost == b.lost == []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("shared_memory", "reason"),
     [(SharedMemoryLimits(), "its event loop does not"), (None, "its machine answers, but the node does not")],

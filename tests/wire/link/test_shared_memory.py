@@ -332,6 +332,7 @@ async def test_cut_connections_lose_double_and_reorder_nothing(linked: Any, seed
     assert all(payload[1] == bytes([i]) * len(payload[1]) for i, (_, payload) in enumerate(b.received))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("side", ["writer", "reader"])
 @pytest.mark.parametrize("segments", [64, 2])
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 5, 8, 12, 20])
@@ -379,6 +380,7 @@ async def test_a_link_that_has_ended_holds_no_memory_by_what_it_would_have_sent(
         assert link.ended and lane.lost
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 async def test_whatever_happens_all_arrives_once_in_order_and_stays_what_it_is(linked: Any, seed: int) -> None:
     chance = random.Random(seed)
