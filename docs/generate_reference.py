@@ -56,6 +56,9 @@ def render_module(name: str, documented: dict[tuple[str, int], str]) -> str:
         path = documented.setdefault((export, id(value)), f"{name}.{export}")
         if path == f"{name}.{export}":
             sections.append(f"::: {path}\n    options: {{show_if_no_docstring: true}}")
+            if architecture := getattr(value, "architecture", None):  # its source shows only `**given`
+                keywords = ", ".join(f"`{keyword}`" for keyword in architecture.keywords)
+                sections.append(f"[Keywords](../builders.md#{name.rpartition('.')[2]}): {keywords}.")
         else:
             elsewhere.append(f"[`{export}`][{path}]")
     if elsewhere:

@@ -45,7 +45,7 @@ class Party(rc.Role):
     @rc.service
     async def embed(self, split: str, samples: list[int]) -> Values:
         self.embedding = self.layer(self.columns[split][samples]).relu()
-        return self.embedding.detach().numpy()
+        return np.asarray(self.embedding.detach())
 
     @rc.service
     async def learn_from(self, gradient: Values) -> None:
@@ -71,12 +71,14 @@ class LabelHolder(rc.Role):
                 batch = order[start : start + BATCH_SIZE]
                 embeddings, scores = await self.classify("train", batch)
                 optimizer.zero_grad()
-                nn.functional.cross_entropy(scores, labels["train"][batch]).backward()
+                torch.autograd.backward(nn.functional.cross_entropy(scores, labels["train"][batch]))
                 optimizer.step()
-                gradients = {who: np.asarray(embedding.grad) for who, embedding in embeddings.items()}
-                await self.parties.call_each(lambda who, found=gradients: Party.learn_from.bind(found[who]))
+                await self.return_gradients(embeddings)
             _, scores = await self.classify("test", list(range(len(labels["test"]))))
             self.log(round=round, accuracy=(scores.argmax(1) == labels["test"]).float().mean())
+
+    async def return_gradients(self, embeddings: dict[rc.RoleId, torch.Tensor]) -> None:
+        await self.parties.call_each(lambda who: Party.learn_from.bind(np.asarray(embeddings[who].grad)))
 
     async def classify(self, split: str, samples: list[int]) -> tuple[dict[rc.RoleId, torch.Tensor], torch.Tensor]:
         replies = await self.parties.call(Party.embed, split, samples)
