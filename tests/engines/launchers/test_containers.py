@@ -34,6 +34,7 @@ from rolecall.wire import load_value
 from rolecall.wire.transport.certificates import create_authority, issue
 from tests.docs.test_code_blocks import run_page
 from tests.engines.recovery.test_moving import WRITERS, ledger_app
+from tests.ports import choose_port
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[2] / "docs" / "deployment" / "containers.md"
@@ -351,8 +352,7 @@ def test_one_run_has_nodes_in_processes_in_containers_and_where_somebody_started
     certs = tmp_path / "certs"
     create_authority(certs)
     issue(certs, "w2")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = choose_port()
     monkeypatch.setenv("ROLECALL_CERTS", str(certs))
     monkeypatch.setenv("ROLECALL_LISTEN", f"0.0.0.0:{port}")
     monkeypatch.setenv("PYTHONPATH", f"{HERE}:{os.environ.get('PYTHONPATH', '')}")

@@ -6,7 +6,6 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -28,6 +27,7 @@ from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.transport.certificates import create_authority, issue
 from rolecall.wire.transport.identity import NodeIdentity, TlsFiles, Unreachable
+from tests.ports import choose_port
 
 pytestmark = pytest.mark.integration
 
@@ -283,9 +283,7 @@ async def test_another_conductor_waits_its_turn(nodes: Any, conduct: Any, certs:
 @pytest.fixture
 def joining(certs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str | None]]:
     """Return a node that does not listen, and says so."""
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        at = f"127.0.0.1:{found.getsockname()[1]}"
+    at = f"127.0.0.1:{choose_port()}"
     monkeypatch.setenv("ROLECALL_LISTEN", at)
     with started(tmp_path, ("lone", "--join", at, "--certs", str(certs), "--allow", "standing_roles")) as addresses:
         yield addresses

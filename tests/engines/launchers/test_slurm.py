@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.ports import choose_port
+
 EXAMPLES = Path(__file__).parents[3] / "examples"
 SETTINGS = """
 ClusterName=tests
@@ -48,9 +50,7 @@ def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Start a controller and two `slurmd`, which the commands of Slurm then use."""
     directory = tmp_path / "slurm"
     directory.mkdir(mode=0o755)
-    with ExitStack() as stack:
-        free = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-        ports = [one.getsockname()[1] for one in free]
+    ports = [choose_port() for _ in range(3)]
     settings = SETTINGS.format(host=socket.gethostname(), ports=ports, directory=directory)
     (directory / "slurm.conf").write_text(settings)
     (directory / "key").write_bytes(os.urandom(128))

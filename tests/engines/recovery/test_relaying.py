@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from rolecall.engines.node.relaying import RelayedFrames, Relays
 from rolecall.engines.node.server import NodeServer, NodeServerConfig
 from rolecall.wire.link.frames import CancelFrame, GoodbyeFrame, decode_frame, encode_frame
 from rolecall.wire.serialization.limits import LimitExceeded, LinkOverflow, Malformed
+from tests.ports import choose_port
 
 HERE = Path(__file__).parent
 NAMES = ("server", "chooser", "adder", "client1", "client2")
@@ -35,9 +35,7 @@ def surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[st
     secret = tmp_path / "secret"
     secret.touch(0o600)
     secret.write_text("what all nodes of this test know")
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        at = f"127.0.0.1:{found.getsockname()[1]}"
+    at = f"127.0.0.1:{choose_port()}"
     monkeypatch.setenv("ROLECALL_SECRET_FILE", str(secret))
     monkeypatch.setenv("ROLECALL_LISTEN", at)
     yield at
@@ -237,11 +235,7 @@ async def test_a_node_outlives_what_it_refuses_and_a_run_that_never_began(unused
 
 @pytest.fixture
 def unused_port() -> int:
-    """Return a port of this process, below those that the system gives to whoever asks for any."""
-    for port in range(20_000 + os.getpid() * 7 % 10_000, 32_000):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
-    raise AssertionError("all ports are taken")
+    return choose_port()
 
 
 # ---------------------------------------------------------------------------------------------- by themselves
