@@ -21,7 +21,7 @@ torch.set_num_threads(1)
 
 ONLY_ON_CPU = {
     "the device has no sparse tensors": ["sparse_embeddings", "sparse_adam", "sparse_gradients"],
-    "the device has no autocast": ["test_mixed_precision_computes_in_bfloat16"],
+    "the device has no autocast": ["test_mixed_precision_computes_in_bfloat16", "test_penalty_runs_under_autocast"],
     "an optimization of the CPU": ["test_torch_layout.py", "test_a_slow_test_has_several_threads"],
 }
 """Why tests are skipped, with parts of their ids."""

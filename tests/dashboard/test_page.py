@@ -48,13 +48,19 @@ def browser():
 def open_page(browser, url, **options):
     """Yield the drawn page; it must raise no error, break no content policy and ask no other server."""
     with browser.new_context(viewport={"width": 1440, "height": 900}, **options) as context:
-        page, errors, asked = context.new_page(), [], []
+        page, errors, asked, failures = context.new_page(), [], [], []
         page.set_default_timeout(60_000)
         page.on("pageerror", lambda error: errors.append(error))
         page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
         page.on("request", lambda request: asked.append(request.url))
+        page.on("requestfailed", lambda request: failures.append(request.failure))
         page.goto(url)
-        expect(page.locator("body")).to_have_attribute("data-ready", "true")
+        # Chromium aborts its requests when an interface appears, as in the tests of containers that run meanwhile.
+        for _ in range(3):
+            if "net::ERR_NETWORK_CHANGED" in failures:
+                failures.clear()
+                page.reload()
+        expect(page.locator("body"), f"failed requests: {failures}").to_have_attribute("data-ready", "true")
         yield page
     assert not errors
     assert all(address.startswith(url.partition("#")[0]) for address in asked)

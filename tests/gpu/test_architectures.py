@@ -32,9 +32,12 @@ def run_on_both(build, **options):
         model = TorchModel(network, device=device, seed=0, channels_last=False, **options)
         history = rc.run_sync(build(model), engine="sim", seed=1)
         assert bool(emulated_gpu.counts["bytes to device"]) == (device == "auto")
-        found.append((history.final, history.last("loss"), history.last("accuracy")))
+        found.append((history.final, dict(history.models), history.last("loss"), history.last("accuracy")))
     assert found[0] == found[1]
-    assert not np.array_equal(history.final["2.weight"], model.parameters()["2.weight"])
+    heads = [
+        each["2.weight"] for each in (history.final, *history.models.values())
+    ]  # only clients train a personal one
+    assert not all(np.array_equal(head, model.parameters()["2.weight"]) for head in heads)
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
