@@ -217,7 +217,10 @@ def check_option(name, option, seen, **roles):
     app = build_or_complain(name, option, **roles, **{option: value})
     if isinstance(app, str):
         assert option in app
-        assert_no_parameter(plain, option)
+        if option in plain.parameters:  # it was given as "none", so the run must refuse it
+            assert f"ConfigError: {option}: " in observe(plain, [format_override(option, value)])
+        else:
+            assert_no_parameter(plain, option)
         return app
     setting = repr(choose_setting(name, option)), option in FAILING and option
     if setting not in seen:
@@ -387,6 +390,7 @@ def classes_of(roles):
 def test_options_take_effect_with_packaged_roles(name, roles, options, refused):
     if SOAK:
         chosen_by_role = ["adapt_first"]  # see `test_adapt_first_is_the_worker_adapt_then_combine`
+        chosen_by_role += ["fraction"] if "Median" in repr(roles) else []  # it refuses the two updates that are left
         options = [*options, *(each for each in list_options(name) if each not in (*options, *chosen_by_role))]
     found = list_refused(name, options, **roles)
     assert set(refused) <= set(found) if SOAK else found == refused
