@@ -316,6 +316,8 @@ def test_a_repeated_round_costs_privacy():
 
 @pytest.mark.parametrize("name", [name for name in CASES if name in CATALOGUE] if SOAK else ["hfl", "asp"])
 def test_min_clients_ends_a_run_that_loses_its_clients_one_by_one(name):
+    if name == "fedrep":
+        pytest.skip("it refuses this model of one layer")
     prefix = CASES[name].worker[:-1]
     options = {"local_steps": 1} if name == "diloco" else {}
     app = build(find_contender(name, name).builder, rounds=8, min_clients=5, devices=[0.01], **options)

@@ -52,8 +52,9 @@ def logged(history):
     )
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in SAMPLE else pytest.mark.soak) for name in CATALOGUE]
+@pytest.mark.parametrize(  # fedrep refuses this model of one layer; test_personal.py resumes it
+    "name",
+    [pytest.param(name, marks=() if name in SAMPLE else pytest.mark.soak) for name in CATALOGUE if name != "fedrep"],
 )
 def test_resumed_architecture_logs_and_learns_the_same(name, run_and_resume):
     contender = find_contender(name, name)

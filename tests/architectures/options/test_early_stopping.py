@@ -37,7 +37,8 @@ SAMPLE = (
     "easgd",
     "dedloc",
 )
-IN_STEP = [name for name in (BUILDERS if SOAK else SAMPLE) if name not in ASYNCHRONOUS]
+TESTED = [name for name in BUILDERS if name != "fedrep"]  # it refuses this model of one layer
+IN_STEP = [name for name in (TESTED if SOAK else SAMPLE) if name not in ASYNCHRONOUS]
 F1 = [0.1, 0.5, 0.4, 0.7, 0.7, 0.6, 0.65, 0.9, 0.8, 0.8, 0.8, 0.8, 0.8]
 """With a patience of 3, round 4 is the best and round 7 the last. With 4, these are rounds 8 and 12."""
 UPDATING_EACH_ROUND = {

@@ -66,7 +66,9 @@ CASES = [
     ("dpsgd", {"topology": "ring", "sharing": "topk(0.5)"}),
     ("prsgd", {}),
 ]
-ALL = [pytest.param(name, {}, marks=pytest.mark.soak) for name in sorted({demo.module for demo in CATALOGUE.values()})]
+# moon refuses the `train=` that unfreezes the layer, and local_only has no shared model.
+MODULES = sorted({demo.module for demo in CATALOGUE.values()} - {"moon", "local_only"})
+ALL = [pytest.param(name, {}, marks=pytest.mark.soak) for name in MODULES]
 
 
 @pytest.mark.sample(2)
