@@ -28,7 +28,7 @@ from rolecall.learn import (
     Update,
 )
 from rolecall.learn.privacy import SecureSum
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.notices import forget_warnings
 from tests.architectures.conftest import small_net, small_shards
 from tests.architectures.families import MATRIX
 from tests.architectures.references import serial_objectives as serial
@@ -331,7 +331,7 @@ def test_text_is_no_weight(kind):
     ],
 )
 def test_objective_warns_once_if_a_training_is_too_short_for_it(builder, options, kind, is_idle, caplog):
-    warn_once.cache_clear()
+    forget_warnings()
     found, plain = (run(build(builder, objective=each, rounds=2, seed=1, **options)) for each in (kind(1.0), None))
     assert (found.final == plain.final) == is_idle
     assert caplog.text.count(f"{kind.__name__} has no effect") == is_idle

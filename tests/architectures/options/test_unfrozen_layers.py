@@ -16,7 +16,7 @@ import rolecall as rc
 from rolecall.architectures import CATALOGUE, fedavg, fedbuff, fedsgd
 from rolecall.learn import ArrayDataset, FedAdam, TorchModel, Update, train
 from rolecall.learn.privacy import CentralDP
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.notices import forget_warnings
 from tests.architectures.conftest import small_net, small_shards
 
 DATA = [ArrayDataset(x, y) for x, y in small_shards((8, 12, 10, 6))]
@@ -196,7 +196,7 @@ def transferred_net(kind: type = nn.Sequential, **options: Any) -> nn.Module:
 
 def count_warnings(caplog: Any, model: TorchModel, builder: Any = fedavg) -> tuple[int, bool]:
     """Return the number of warnings about statistics in a run, and whether the statistics have changed."""
-    warn_once.cache_clear()
+    forget_warnings()
     final = rc.run_sync(builder.app(model, [DATA[0], DATA[0]], test=DATA[0], rounds=2, seed=1)).final
     return caplog.text.count("frozen and in evaluation mode"), bool(final["0.1.running_mean"].any())
 

@@ -115,7 +115,7 @@ def test_opacus_noise_from_the_seed_of_the_run_gets_a_warning(by_function, has_g
     import torch
 
     from rolecall.learn import TorchModel
-    from rolecall.learn.pytorch.notices import warn_once
+    from rolecall.learn.pytorch.notices import forget_warnings
 
     def make_optimizer(parameters, lr):
         generator = torch.Generator().manual_seed(secrets.randbits(63)) if has_generator else None
@@ -128,7 +128,7 @@ def test_opacus_noise_from_the_seed_of_the_run_gets_a_warning(by_function, has_g
             torch.nn.functional.cross_entropy(module(x), y).backward()
             optimizer.step()
 
-    warn_once.cache_clear()
+    forget_warnings()
     options = {"train": train} if by_function else {"optimizer": make_optimizer}
     model = TorchModel(opacus.GradSampleModule(torch.nn.Linear(2, 2)), **options)
     data = torch.utils.data.TensorDataset(torch.ones(4, 2), torch.arange(4) % 2)

@@ -16,7 +16,7 @@ from rolecall.app.portable import packed, unpacked
 from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd
 from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.notices import forget_warnings
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -275,7 +275,7 @@ def test_a_module_that_changes_its_own_parameters_has_no_gradient_to_exchange(li
 
 @pytest.mark.filterwarnings("ignore")
 def test_a_group_that_a_callback_adds_keeps_its_state_between_rounds(lit, caplog):
-    warn_once.cache_clear()
+    forget_warnings()
     net = lit.Finetuned()
     app = fedavg.app(TorchModel(net, exchange="*"), [LOADER], test=LOADER, rounds=3, epochs=2, keep_optimizer=True)
     found = rc.run_sync(app).final
@@ -307,7 +307,7 @@ def test_the_state_of_an_added_group_belongs_to_its_parameters_not_its_position(
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("epoch", "options"), [(1, {}), (2, {"epochs": 2}), (1, {"steps": range(2)})])
 def test_a_finetuning_callback_whose_epoch_is_never_reached_is_reported(lit, caplog, epoch, options):
-    warn_once.cache_clear()
+    forget_warnings()
     model = TorchModel(lit.FinetunedByStep(epoch))
     found = model.train(model.parameters(), LOADER, **options).update.params
     assert (found["backbone.weight"] == model.parameters()["backbone.weight"]).all()
@@ -317,7 +317,7 @@ def test_a_finetuning_callback_whose_epoch_is_never_reached_is_reported(lit, cap
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("epoch", [0, 1])
 def test_a_finetuning_callback_is_reported_where_gradients_are_exchanged(lit, caplog, epoch):
-    warn_once.cache_clear()
+    forget_warnings()
     model = TorchModel(lit.FinetunedByStep(epoch))
     model.gradient(model.parameters(), LOADER)
     assert "BackboneFinetuning cannot add layers" in caplog.text and "fedavg" in caplog.text

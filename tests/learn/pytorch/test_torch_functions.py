@@ -366,9 +366,9 @@ def test_an_optimizer_whose_state_is_lost_after_each_step_is_reported(caplog: An
             nn.functional.cross_entropy(module(x), y).backward()
         torch.optim.SGD(module.parameters(), context.lr, momentum=0.9).step()
 
-    from rolecall.learn.pytorch.notices import warn_once
+    from rolecall.learn.pytorch.notices import forget_warnings
 
-    warn_once.cache_clear()
+    forget_warnings()
     for function, steps, is_reported in (
         (loop, range(1), False),
         (with_momentum, None, False),

@@ -65,7 +65,7 @@ def test_images_are_scaled_also_when_they_are_flattened_or_dark(shape, most):
     [((300,), 200, "divided by 255"), ((9,), 90, "not scaled"), ((5, 7), 1, "divided by 255"), ((5, 7), 200, None)],
 )
 def test_a_warning_says_how_bytes_are_read_that_may_be_a_table(shape, most, reading, caplog):
-    notices.warn_once.cache_clear()
+    notices.forget_warnings()
     x = np.full((40, *shape), most, np.uint8)
     fitted(nn.Sequential(nn.Flatten(), nn.Linear(x[0].size, 2)), x)
     assert [reading in text and "astype" in text for text in caplog.messages] == ([True] if reading else [])
