@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -207,14 +207,14 @@ def declared_options(cls: type) -> dict[str, Option]:
     ordering = next((base for base in cls.__mro__ if _TAKES in vars(base)), None)
     if ordering is None:
         return found
-    inherited = {name for base in ordering.__mro__[1:] for name in vars(base).get(_OWN, ())}
+    inherited = _merge_options(ordering.__mro__[1:])
     names = [*vars(ordering)[_TAKES], *(name for name in found if name not in inherited)]
     return {name: found[name] for name in names if name in found}
 
 
 def constructor_options(cls: type) -> dict[str, Option]:
     """Return what the constructor of a class takes by name, also if it is written by hand."""
-    declared = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).get(_OWN, {}).items()}
+    declared = _merge_options(cls.__mro__)
     named = (p for p in signature_of(cls).parameters.values() if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY))
     current = (p for p in named if p.default is not msgspec.UNSET)  # the others are deprecated
     return {p.name: with_default(declared.get(p.name, Option()), p.default) for p in current}
@@ -222,7 +222,7 @@ def constructor_options(cls: type) -> dict[str, Option]:
 
 def list_own_defaults(cls: type) -> dict[str, Any]:
     """Return the defaults that the user's classes among the bases of a class have declared or changed."""
-    own = {name for base in cls.__mro__ if not is_packaged(base) for name in vars(base).get(_OWN, ())}
+    own = _merge_options([base for base in cls.__mro__ if not is_packaged(base)])
     return {
         name: each.default
         for name, each in declared_options(cls).items()
@@ -230,9 +230,14 @@ def list_own_defaults(cls: type) -> dict[str, Any]:
     }
 
 
+def _merge_options(bases: Sequence[type]) -> dict[str, Option]:
+    """Return the options in the bodies of these classes; of several with one name, that of the first."""
+    return {name: each for base in reversed(bases) for name, each in vars(base).get(_OWN, {}).items()}
+
+
 def _collect_options(cls: type) -> None:
     """Record the options in the body of a class, and leave their defaults as its attributes."""
-    inherited = {name: each for base in cls.__mro__[:0:-1] for name, each in vars(base).get(_OWN, {}).items()}
+    inherited = _merge_options(cls.__mro__[1:])
     own: dict[str, Option] = {}
     for name, value in list(vars(cls).items()):
         if isinstance(value, Option):
@@ -253,10 +258,7 @@ def _add_constructor(cls: type) -> None:
     inner = _find_written_constructor(cls)
     options = declared_options(cls)
     if inner is not None:  # it decides about the options of its own class
-        taken = {
-            *signature_of(inner).parameters,
-            *(name for base in inner.__mro__ for name in vars(base).get(_OWN, ())),
-        }
+        taken = {*signature_of(inner).parameters, *_merge_options(inner.__mro__)}
         options = {name: each for name, each in options.items() if name not in taken}
     inherited = inspect.getattr_static(cls, "__init__")
     wanted = inner, list(options.items())

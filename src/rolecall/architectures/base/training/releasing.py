@@ -1,4 +1,4 @@
-"""The one exit of a client's results: whichever channel returns an update, it passes `Worker._release` first.
+"""The one exit of a client's results: whichever channel returns an update, it passes `_release` first.
 
 So no override of a trainer or of its coordinator can omit the client's transforms, its noise or its masks.
 """
@@ -13,7 +13,6 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.transforming import Sent, Transforming, transform_result
-from rolecall.core.annotations import signature_of
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -44,7 +43,8 @@ class ReleasingClient(rc.Role):
             result = await handler(*args, **kwargs)
             if not isinstance(result, Update | Gradient):
                 return self._require_no_tensors(channel.name, result)
-            given = signature_of(handler).bind(*args, **kwargs).arguments
+            names = [parameter.name for parameter in channel.signature(type(self)).parameters]
+            given = dict(zip(names, args, strict=False)) | {name: kwargs[name] for name in names if name in kwargs}
             params = next((value for value in given.values() if isinstance(value, Tensors)), None)
             round = given.get("round", next((value for value in given.values() if type(value) is int), None))
             if params is None or round is None:
