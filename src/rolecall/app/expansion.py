@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET
 
 from rolecall.app import importing, structure
-from rolecall.app.conversion import app_of, is_numbers, shown, tree_of
+from rolecall.app.conversion import app_of, is_numbers, is_packed, shown, tree_of
 from rolecall.app.files import merged
 from rolecall.app.population import LARGE, Population
 from rolecall.app.spec import (
@@ -72,6 +72,13 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
         problem = f"found {size}, expected at least {LEAST_MESSAGE_BYTES} (1 MiB)"
         raise result.source.error(("limits", "message_bytes"), problem)
     return result
+
+
+def unfold_population(app: App) -> App:
+    """Return the application that `fold_population` has folded; its nodes get their roles on demand."""
+    expansion = _Expansion(app, app.seed or 0, app)
+    nodes = expansion.nodes()
+    return with_fields(app, nodes=nodes, roles=expansion.roles(nodes))
 
 
 def override_limits(app: App, overrides: Iterable[str]) -> tuple[App, list[str]]:
@@ -249,7 +256,8 @@ class _Expansion:
         varying = {key for key, specs in self.written.roles.items() if _varies(tree_of(specs))}
         first: dict[tuple[str, ...], str] = {}
         samples = {node: first.setdefault(of, node) if varying.isdisjoint(of) else node for node, of in keys.items()}
-        population = Population(samples, lambda node: self.roles_of(node, keys), self.origin)
+        template = None if _has_form(tree_of(self.written.roles)) else self.written
+        population = Population(samples, lambda node: self.roles_of(node, keys), self.origin, template)
         for node in dict.fromkeys(samples.values()):
             _ = population[node]  # raises what is wrong with any of them
         return population
@@ -389,6 +397,13 @@ def _varies(value: Any) -> bool:
         is_plain = (item is None or isinstance(item, str | int | float | list | tuple | dict) for item in cycle)
         return any(is_plain) or any(hasattr(item, "for_run") for item in cycle)
     return not value.keys().isdisjoint(("$cycle", "$random", "$range")) or any(map(_varies, value.values()))
+
+
+def _has_form(value: Any) -> bool:
+    """Return whether roles have a value that is drawn or dealt for each node."""
+    if isinstance(value, dict) and not is_packed(value):
+        return not value.keys().isdisjoint(("$cycle", "$random", "$range")) or any(map(_has_form, value.values()))
+    return isinstance(value, list) and not is_numbers(value) and any(map(_has_form, value))
 
 
 def _reference(value: Any) -> Any:

@@ -48,12 +48,19 @@ class Population(OnDemand[Mapping[str, RoleSpec]]):
         samples: for each node, the first node whose roles are equal but for `$ordinal`, `$node`, `$role` and the
             objects of a `$cycle`. Checking that one checks them all.
         origin: the application before it was expanded, with the parameters that were used.
+        template: an application whose `nodes` and `roles` expand to these without parameters or presets; None if
+            some values differ from node to node in other ways than by `$ordinal`, `$node` and `$role`.
     """
 
     def __init__(
-        self, samples: Mapping[str, str], compute: Callable[[str], Mapping[str, RoleSpec]], origin: App
+        self,
+        samples: Mapping[str, str],
+        compute: Callable[[str], Mapping[str, RoleSpec]],
+        origin: App,
+        template: App | None = None,
     ) -> None:
         super().__init__(samples, compute)
+        self.template = template
         self.origin = origin
         self.samples = samples
 
@@ -66,6 +73,16 @@ def samples_of(app: App) -> Mapping[str, str]:
 def sample_roles(app: App) -> dict[str, Mapping[str, RoleSpec]]:
     """Return the roles of the nodes that stand for all others."""
     return {node: app.roles[node] for node in dict.fromkeys(samples_of(app).values())}
+
+
+def fold_population(app: App) -> App:
+    """Return an expanded application with the ranges and patterns of its template, if it has one; else itself.
+
+    `unfold_population` is the opposite.
+    """
+    if not isinstance(app.roles, Population) or (template := app.roles.template) is None:
+        return app
+    return with_fields(app, nodes=template.nodes, roles=template.roles)
 
 
 def compact(app: App) -> App:

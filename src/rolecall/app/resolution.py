@@ -57,8 +57,10 @@ class Deployment(msgspec.Struct, frozen=True):
         return {RoleId(f"{node}/{name}") for node, sample in alike for name in names.get(sample, ())}
 
 
-def deployment(app: App, nodes: Iterable[str] | None = None) -> Deployment:
+def deployment(app: App, nodes: Iterable[str] | None = None, *, on_demand: bool = False) -> Deployment:
     """Import and resolve an expanded application, or the part of it on some nodes.
+
+    With `on_demand`, nothing is imported or resolved for a node until it is asked for.
 
     Raises:
         ConfigError: a class or factory cannot be imported.
@@ -72,9 +74,10 @@ def deployment(app: App, nodes: Iterable[str] | None = None) -> Deployment:
     def relationships(node: str) -> dict[str, dict[str, Target]]:
         return {name: configured.resolved(f"{node}/{name}") for name in (*app.roles.get(node, {}), NATIVE)}
 
-    if nodes is None and isinstance(app.roles, Population):
+    if on_demand or (nodes is None and isinstance(app.roles, Population)):
         deployed = Deployment(app, OnDemand(app.nodes, hostings), OnDemand(app.nodes, relationships))
-        deployed.samples()  # raises what cannot be imported
+        if not on_demand:
+            deployed.samples()  # raises what cannot be imported
         return deployed
     names = list(app.nodes if nodes is None else nodes)
     return Deployment(app, {node: hostings(node) for node in names}, {node: relationships(node) for node in names})

@@ -45,5 +45,8 @@ def replace_elements(app: App, replace: Callable[[str, ElementSpec], ElementSpec
 
     roles = {node: replace_in_node(node) for node in sample_roles(app)}
     if isinstance(app.roles, Population):
-        return with_fields(app, roles=Population(app.roles.samples, replace_in_node, app.roles.origin))
+        if (template := app.roles.template) is not None:
+            keys = {key: {n: replace_in_role(spec) for n, spec in of.items()} for key, of in template.roles.items()}
+            template = with_fields(template, roles=keys)
+        return with_fields(app, roles=Population(app.roles.samples, replace_in_node, app.roles.origin, template))
     return with_fields(app, roles=roles)

@@ -20,6 +20,7 @@ from rolecall.app.changing import with_policy
 from rolecall.app.expansion import expand
 from rolecall.app.files import load, written
 from rolecall.app.importing import modules, require_guarded, require_no_import, script, script_line
+from rolecall.app.population import fold_population
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App, OnFailure, with_fields
@@ -332,5 +333,5 @@ def prepare(
 
 def _require_importable(app: App, engine: str, line: int) -> None:
     """Raise `ConfigError` if other processes would start this run, in that line of a script, by importing its roles."""
-    if script() in modules(written(app)):
+    if script() in modules(written(fold_population(app))):
         require_guarded(line, engine)
