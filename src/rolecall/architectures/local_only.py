@@ -49,7 +49,7 @@ class LocalOnlyCoordinator(PersonalCoordinator):
 
 _UNUSED = ("upload", "download", "rule", "optimizer", "aggregator", "secure", "privacy", "transforms")
 LOCAL_ONLY = FEDAVG.variant(
-    "local_only",
+    "local-only",
     coordinator=LocalOnlyCoordinator,
     trainer=LocalOnlyTrainer,
     refuses=dict.fromkeys(_UNUSED, "no model or update is sent. Remove it"),

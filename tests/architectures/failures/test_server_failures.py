@@ -44,7 +44,8 @@ def run(app, faults=None, records=None, delay_s=0.002):
         async with rc.simulation(app, observers=[] if records is None else [records.append]) as sim:
 
             def inject(record):
-                if isinstance(record, Metric) and record.role.name == "coordinator" and "accuracy" in record.values:
+                is_test = isinstance(record, Metric) and {"accuracy", "client_accuracy"} & record.values.keys()
+                if is_test and record.role.name == "coordinator":
                     for fault in waiting.pop(record.values["round"], ()):
                         sim.world.loop.at(sim.world.loop.now_s() + delay_s, None, sim.now, fault)
 
