@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 class DynamicRegularizer(Objective):
     """The client's part of FedDyn: adds `alpha * (w - w_received + the sum of its earlier changes)` to gradients."""
 
-    alpha: float = rc.option(0.01, above=0)
+    alpha: float = rc.option(0.1, above=0)
     least_steps = 1
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
@@ -123,7 +123,7 @@ class DynamicCoordinator(Coordinator):
 class FedDynSettings(Configurable):
     """The keywords of the objective."""
 
-    alpha: float = rc.option(0.01, "the weight of the regularizer", above=0)
+    alpha: float = rc.option(0.1, "the weight of the regularizer", above=0)
 
 
 def _assemble(build: Build) -> rc.App:

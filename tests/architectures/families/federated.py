@@ -10,7 +10,7 @@ MATRIX = {
     "fedsgd": {"rounds": 20},
     "hfl": {"rounds": 5},
     "moon": {"rounds": 4},
-    "feddyn": {"rounds": 4},
+    "feddyn": {"rounds": 4, "alpha": 0.5},  # five local steps need a strong regularizer
 }
 CHANGED = {"etree": {"clusters": (3,), "organize_every": 1, "steps": (3,)}, "moon": {"head": "1"}}
 FIXED = {"etree": {"clusters", "organize_every", "relocate", "steps"}, "hfl": {"cells"}}
