@@ -13,6 +13,7 @@ from math import inf
 from typing import Any, Final, NoReturn, TypeVar
 
 import anyio
+import anyio.from_thread
 
 from rolecall.core.errors import ConfigError
 
@@ -73,6 +74,20 @@ def list_tasks(scope: Any, end_s: float) -> Iterator[tuple[Any, float]]:
     yield from ((task, end_s) for task in scope._tasks)
     for child in scope._child_scopes:
         yield from list_tasks(child, end_s)
+
+
+def find_cancel_scope() -> object | None:
+    """Return the current task's cancel scope for `run_in_scope`; None if it has none, or in an unknown release."""
+    if _states is None or not hasattr(_eventloop, "threadlocals"):
+        return None
+    return getattr(_states.get(asyncio.current_task()), "cancel_scope", None)
+
+
+def run_in_scope(scope: object, function: Callable[..., T], args: tuple[Any, ...]) -> T:
+    """In a worker thread, call a function for another task than the one that has the thread, unless it is cancelled."""
+    _eventloop.threadlocals.current_cancel_scope = scope  # anyio removes it with the thread's own work
+    anyio.from_thread.check_cancelled()
+    return function(*args)
 
 
 # --------------------------------------------------------------------------------------------------------- simulations

@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 import rolecall as rc
-from rolecall.core.context import Computation
-from rolecall.runtime.hosting import computing
+from rolecall.core.context import HERE, Computation, stop_if_cancelled
+from rolecall.runtime.hosting import computing, short_calls
 from rolecall.runtime.hosting.computing import Threads, usable_cores
 from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.elements import ElementSource
@@ -217,3 +217,106 @@ async def test_threads_are_limited_however_many_functions_wait(monkeypatch: pyte
             assert await anyio.to_thread.run_sync(begun.acquire, True, 20)
         assert not await anyio.to_thread.run_sync(begun.acquire, True, 0.05), "several more looks add none"
         go_on.set()
+
+
+# ----------------------------------------------------------------------------------------------------- short functions
+
+
+@pytest.fixture
+async def taught(monkeypatch: pytest.MonkeyPatch) -> Threads:
+    """Threads that have learned that `call` is short, whatever the clock says."""
+    for name in ("SHORT_S", "LONG_S", "SLICE_S", "STUCK_S"):
+        monkeypatch.setattr(short_calls, name, 60.0)
+    threads = Threads(2)
+    await threads.run(ROLE, call, (int,), 1.0)
+    return threads
+
+
+def call(function: Callable[[], Any]) -> Any:
+    return function()
+
+
+async def run_all(threads: Threads, functions: list[Callable[[], Any]]) -> list[Any]:
+    """Run a function for each of many roles at once; the first has a thread of its own, since it comes alone."""
+    results: list[Any] = [None] * len(functions)
+
+    async def run(at: int) -> None:
+        HERE.set(f"client{at}")
+        try:
+            results[at] = await threads.run(rc.RoleId(f"client{at}/trainer"), call, (functions[at],), 1.0)
+        except Exception as error:
+            results[at] = type(error)
+
+    async with anyio.create_task_group() as tasks:
+        for at in range(len(functions)):
+            tasks.start_soon(run, at)
+    return results
+
+
+@pytest.fixture
+def handovers(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    found, run_sync = list[object](), anyio.to_thread.run_sync
+    monkeypatch.setattr(anyio.to_thread, "run_sync", lambda *args, **named: found.append(0) or run_sync(*args, **named))
+    return found
+
+
+async def test_short_functions_of_many_roles_share_one_handover(taught: Threads, handovers: list[object]) -> None:
+    results = await run_all(taught, [lambda: (HERE.get(), threading.get_ident())] * 50)
+    assert [node for node, _ in results] == [f"client{at}" for at in range(50)]
+    assert threading.get_ident() not in {thread for _, thread in results}
+    assert len(handovers) == 2
+
+
+async def test_error_of_a_short_function_reaches_only_its_caller(taught: Threads) -> None:
+    assert await run_all(taught, [int, int, lambda: 1 // 0, int]) == [0, 0, ZeroDivisionError, 0]
+
+
+async def test_short_functions_that_begin_to_wait_for_each_other_get_threads(
+    taught: Threads, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(short_calls, "STUCK_S", 0.01)
+    meeting = threading.Barrier(2, timeout=20)
+    assert sorted(await run_all(taught, [int, meeting.wait, meeting.wait])) == [0, 0, 1]
+
+
+async def test_functions_that_are_no_longer_short_get_threads(
+    taught: Threads, handovers: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(short_calls, "SHORT_S", -1.0)
+    assert await run_all(taught, [int] * 20) == [0] * 20
+    handovers.clear()
+    assert await run_all(taught, [int] * 20) == [0] * 20
+    assert len(handovers) == 20
+
+
+async def test_cancelled_short_function_stops_or_never_begins_and_others_run(taught: Threads) -> None:
+    events, begun, cancelled, scope = list[str](), anyio.Event(), threading.Event(), anyio.CancelScope()
+
+    def running() -> None:
+        anyio.from_thread.run_sync(begun.set)
+        cancelled.wait(20)
+        try:
+            stop_if_cancelled()
+        except BaseException:
+            events.append("stopped")
+            raise
+
+    async def run_and_be_cancelled() -> None:
+        with scope:
+            await run_all(taught, [running, lambda: events.append("begun after its cancellation")])
+        events.append("returned")
+
+    async def run_behind_them() -> None:
+        await begun.wait()
+        await taught.run(ROLE, call, (lambda: stop_if_cancelled() or events.append("other"),), 1.0)
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(taught.run, ROLE, cancelled.wait, (20,), None)  # so that no call comes alone
+        tasks.start_soon(run_and_be_cancelled)
+        tasks.start_soon(run_behind_them)
+        await begun.wait()
+        scope.cancel()
+        await anyio.wait_all_tasks_blocked()
+        assert not events
+        cancelled.set()
+    assert events == ["stopped", "other", "returned"]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from math import inf
+from math import frexp, inf
 from time import monotonic, process_time, thread_time
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -18,14 +18,11 @@ import anyio.to_thread
 
 from rolecall.core.context import PRIORITY, Batchable, Computation, Priority
 from rolecall.core.ids import RoleId
+from rolecall.runtime.hosting.short_calls import LONG_S, NOT_RUN, SHORT_S, ShortCalls
 from rolecall.runtime.hosting.thread_queue import FRONT, ThreadQueue, take_place
 from rolecall.runtime.messaging.failures import contained
 from rolecall.runtime.messaging.tracing import COMPUTE_TIMES
 
-SHORT_S: Final = 0.003
-"""Processor time up to which a computation runs on the event loop: handing it to a thread would cost as much."""
-LONG_S: Final = 4 * SHORT_S
-"""Processor time above which a computation leaves the event loop at once."""
 THREADS_MAX: Final = 256
 """Worker threads of a process, where the application does not say how many, however many functions wait."""
 PROBATION: Final = 4
@@ -70,7 +67,7 @@ class Threads:
 
     More threads than cores only take the interpreter's lock from each other. So the default is one for each core, and
     more, up to `THREADS_MAX`, only while functions wait for a thread and those that have one do not compute: they may
-    wait for each other.
+    wait for each other. Short functions of all roles share one of the threads; see `ShortCalls`.
 
     Only a `Computation` ever runs without a thread. Where it has taken a role less than `SHORT_S`, it runs on the event
     loop from then on, one for each turn of the loop.
@@ -89,6 +86,7 @@ class Threads:
         self._computed_s = 0.0
         self._trust: dict[_Key, tuple[float | None, int]] = {}  # by function: a cost, and the trust it has at that
         self._turn = asyncio.Lock()
+        self._short = ShortCalls()
         self._gathering: dict[object, _CallBatch] = {}
         self._batch_turn = asyncio.Lock()
 
@@ -97,18 +95,20 @@ class Threads:
         computation = getattr(function, "__wrapped__", function)  # as `contained` has it
         if isinstance(computation, Batchable) and (result := await self._batched(computation)) is not None:
             return result
+        kind = _kind_of(computation, cost)
         if not isinstance(computation, Computation):
-            return await self._in_thread(function, args)
+            return await self._off_loop(kind, function, args)
         key = (role, *_identity(computation))
         if self._trust_in(key, cost) > 0:
             return await self._on_loop(key, cost, function, args)
-        return await self._in_thread(self._measured, (key, cost, function, args))
+        return await self._off_loop(kind, self._measured, (key, cost, function, args))
 
     async def load(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
         """Run the function in a worker thread, unless it is a `Computation`: such a one only copies references."""
         if isinstance(function, Computation):
             return function(*args)
-        return await self._in_thread(function, args, FRONT)  # the call that waits for it keeps its place
+        kind = _kind_of(getattr(function, "__wrapped__", function), None)
+        return await self._off_loop(kind, function, args, FRONT)  # the call that waits for it keeps its place
 
     async def save(self, role: RoleId, function: Callable[..., None], args: tuple[Any, ...]) -> None:
         """Run the function in a worker thread beyond those for other work."""
@@ -169,6 +169,16 @@ class Threads:
             self._trust[key] = cost, trust
 
     # ------------------------------------------------------------------------------------------ threads
+
+    async def _off_loop(
+        self, kind: Hashable, function: Callable[..., Any], args: tuple[Any, ...], place: int | None = None
+    ) -> Any:
+        is_alone = not self._in_threads and not self._short.is_busy
+        if not is_alone and self._short.takes(kind) and PRIORITY.get() is Priority.NORMAL:
+            result = await self._short.run(kind, _run_timed, (function, args), self._in_thread)
+            if result is not NOT_RUN:
+                return result
+        return await self._in_thread(self._short.measure, (kind, function, args), place)
 
     async def _in_thread(self, function: Callable[..., Any], args: tuple[Any, ...], place: int | None = None) -> Any:
         if (priority := PRIORITY.get()) is not Priority.NORMAL:
@@ -251,6 +261,14 @@ def _has_runnable_thread() -> bool:
 def usable_cores() -> int:
     """Return how many cores this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def _kind_of(function: Callable[..., Any], cost: float | None) -> Hashable:
+    """Return what calls of any role have in common that take about equally long; it keeps none of their data alive."""
+    while isinstance(function, partial):
+        function = function.func
+    code = getattr(function, "__code__", None) or getattr(function, "__qualname__", None) or type(function)
+    return code, frexp(cost)[1] if isinstance(cost, int | float) else None
 
 
 def _identity(function: Callable[..., Any]) -> tuple[int, object]:

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from functools import lru_cache, partial
+from functools import lru_cache, partial, update_wrapper
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, TypeAlias
@@ -357,7 +357,8 @@ class _Builder:
         load = partial(self._instance.node.computing.load, self._instance.id)
         if (replica := self._replica()) is not None:
             return await load(Computation(lambda: replica), ())  # a simulated device counts its memory
-        return await load(self._make, (seed, {**self._source.options, **options}))
+        make = update_wrapper(partial(self._make), self._source.make, (), ())  # whose duration the backend learns
+        return await load(make, (seed, {**self._source.options, **options}))
 
     def _replica(self) -> Any | None:
         """Return a replica of an equal element of another role, if this process has one."""

@@ -8,6 +8,7 @@ reach the wakeup descriptor of the parent's event loop.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import sys
@@ -77,6 +78,7 @@ if hasattr(os, "register_at_fork"):
 
 _BEGIN_S = 1.0
 """How long a thread may take to begin."""
+_PYTHON_THRESHOLD: Final = 10
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -90,9 +92,27 @@ def run_on_loop(function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         results.append(await function(*args))  # a task keeps its result, and reference cycles keep the task
 
     open_standard_streams()
-    with of_a_task():
+    with of_a_task(), _collecting_less():
         anyio.run(main, backend_options={"use_uvloop": has_uvloop()})
     return results.pop()
+
+
+@contextmanager
+def _collecting_less() -> Iterator[None]:
+    """Make full garbage collections rarer, unless the program has set their threshold; young objects are unaffected.
+
+    Each visits all objects of torch and of every open node, which takes as long as hundreds of small jobs.
+    """
+    young, middle, old = gc.get_threshold()
+    if old != _PYTHON_THRESHOLD:
+        yield
+        return
+    gc.set_threshold(young, middle, 10 * old)
+    try:
+        yield
+    finally:
+        if gc.get_threshold() == (young, middle, 10 * old):
+            gc.set_threshold(young, middle, old)
 
 
 def is_virtual_time() -> bool:
