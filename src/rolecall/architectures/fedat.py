@@ -84,7 +84,11 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         self._warn_of_silent_tiers()
 
     def candidates(self) -> Iterator[rc.RoleId]:
-        for client in [client for client in self.clocks.idle if client not in self.tiering.latencies_s]:
+        timed = self.tiering.latencies_s
+        # Search the idle clients only if there is one to find. An override of `may_start` may have held one back.
+        timing = len(self._timed_since_s) if type(self).may_start is FedATServer.may_start else 0
+        has_untimed = len(self.progress.clocks) > len(timed) + timing
+        for client in [client for client in self.clocks.idle if client not in timed] if has_untimed else ():
             self._timed_since_s[client] = anyio.current_time()
             yield client
         for number, tier in enumerate(self.tiering.tiers):

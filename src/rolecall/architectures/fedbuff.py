@@ -7,6 +7,7 @@ buffer. It never divides by the sum of the discounts, which would undo them.
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Unpack
 
 import msgspec
@@ -79,7 +80,8 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
             self.buffer = await merging(self, self.params, self._add, self.buffer, worker, update, weight)
 
     async def after_job(self) -> None:
-        is_stuck = self.distinct and not any(self.may_start(worker, self.clocks) for worker in self.clocks)
+        workers = chain(self.clocks.busy, self.clocks.idle)  # iterating over `clocks` would copy them all
+        is_stuck = self.distinct and not any(self.may_start(worker, self.clocks) for worker in workers)
         if len(self.buffer.senders) >= self.buffer_size or is_stuck:
             await self.flush()
 
@@ -97,7 +99,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
         """Take a step with the updates in the buffer, and empty it."""
         buffer, params, count = self.buffer, self.params, len(self.buffer.senders)
         self.buffer = UpdateBuffer(optimizer=buffer.optimizer)
-        size = self.count_combined(len({*self.clocks, *buffer.senders}))
+        size = self.count_combined(len(self.clocks) + len({who for who in buffer.senders if who not in self.clocks}))
         total, statistics = buffer.total, buffer.statistics
         if self.update_rule is not None:
             expected = self.count_combined(len(self.progress.clocks))

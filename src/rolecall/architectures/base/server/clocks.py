@@ -27,6 +27,9 @@ class Clocks(Mapping[rc.RoleId, int]):
             raise KeyError(worker)
         return self._counts[worker]
 
+    def __contains__(self, worker: object) -> bool:
+        return worker in self._idle or worker in self._busy
+
     def __iter__(self) -> Iterator[rc.RoleId]:
         return iter((*self._busy, *self._idle))
 

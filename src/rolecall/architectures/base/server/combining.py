@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
-from typing import ClassVar
+from typing import ClassVar, Final
+
+import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
@@ -18,6 +20,9 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
 from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated
 from rolecall.learn.transforms import Stage
+
+_SHUFFLED: Final = 1_000
+"""Up to this many workers, shuffling all is as fast as drawing a few."""
 
 
 class SamplingServer(ParameterServer):
@@ -33,8 +38,8 @@ class SamplingServer(ParameterServer):
         if limit is None:
             return super().candidates()
         workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
-        order = self.rng(f"select {self.jobs_done}", self.state.round).permutation(len(workers))
-        return takewhile(lambda _: len(self.clocks.busy) < limit, [workers[int(index)] for index in order])
+        order = _draw_order(self.rng(f"select {self.jobs_done}", self.state.round), len(workers))
+        return takewhile(lambda _: len(self.clocks.busy) < limit, (workers[index] for index in order))
 
     def _limit_busy_workers(self) -> int | None:
         return None if self._given_fraction == 1 else count_share(self._given_fraction, len(self.clocks))
@@ -63,6 +68,16 @@ class SamplingServer(ParameterServer):
         if adapted is None:
             return None
         return (await self.compute(adapted, updates)).of_spec(updates[0].params.spec, f"the result of {name}")
+
+
+def _draw_order(rng: np.random.Generator, count: int) -> Iterator[int]:
+    """Yield the numbers below `count` in random order. If there are many, only those that are read cost time."""
+    drawn: set[int] = set()
+    while count > _SHUFFLED and len(drawn) < count // 8:
+        if (index := int(rng.integers(count))) not in drawn:
+            drawn.add(index)
+            yield index
+    yield from (index for index in map(int, rng.permutation(count)) if index not in drawn)
 
 
 def require_updates(rule: Rule, count: int, server: str) -> None:
