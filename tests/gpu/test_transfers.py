@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.wire import encode
 from tests import emulated_gpu
 
 WIDTH = 256
@@ -124,7 +125,7 @@ def test_only_results_come_back_and_waits_do_not_grow_with_the_tensors(kind, cal
         model = MODELS[kind](deep(layers))
         params = model.parameters()
         function(model, params)  # with the trial passes
-        counts, _ = measure(lambda: function(model, params))  # noqa: B023
+        counts, _ = measure(lambda: encode(function(model, params)))  # noqa: B023
         assert counts["bytes to host"] / params.nbytes == pytest.approx(results, abs=0.05)
         waits.append(counts["waits"])
     assert waits[0] == waits[1]

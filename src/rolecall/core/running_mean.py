@@ -8,7 +8,7 @@ import numpy as np
 
 from rolecall.core.errors import CallerError
 from rolecall.core.tensor_buffers import DTYPES, Array, Layout, chunks, layout_of, narrow, widen
-from rolecall.core.tensors import Tensors
+from rolecall.core.tensors import DeviceMean, Tensors
 
 __all__ = ("RunningMean",)
 
@@ -26,6 +26,7 @@ class RunningMean:
         self._layout: Layout | None = None
         self._sums: list[Array] = []
         self._copied: list[list[tuple[slice, Array]]] = []  # frozen tensors and counters, which are not summed
+        self._on_device: DeviceMean | None = None  # instead of those two
         self._total = 0.0
         self._count = 0
         self._common_weight: float | None = None  # while all weights are equal, the sums leave the factor out
@@ -44,11 +45,18 @@ class RunningMean:
             tensors.require_spec(self._layout.spec, "RunningMean.add")
         if weight == 0:
             return
-        buffers = [np.frombuffer(raw, DTYPES[dtype]) for dtype, raw in tensors.buffers()]
         if self._layout is None:
-            self._begin(layout_of(tensors.spec), buffers, weight)
+            self._layout, self._common_weight = layout_of(tensors.spec), weight
+            self._on_device = None if tensors._resident is None else tensors._resident.start_mean(tensors)
+        rescale = None
+        if weight != self._common_weight:
+            rescale, self._common_weight = self._common_weight, None
+        if self._on_device is not None:
+            self._on_device.add(tensors, weight, weight if self._common_weight is None else None, rescale)
+        elif self._count:
+            self._accumulate(self._layout, tensors._buffers, weight, rescale)
         else:
-            self._accumulate(self._layout, buffers, weight)
+            self._begin(self._layout, tensors._buffers)
         self._total += weight
         self._count += 1
 
@@ -58,6 +66,8 @@ class RunningMean:
         if layout is None:
             raise CallerError("RunningMean.result: there is nothing to average. Add a model with a weight above 0.")
         divisor = self._total if self._common_weight is None else self._count
+        if self._on_device is not None:
+            return self._on_device.result(divisor)
         buffers = []
         for dtype, summed, copied in zip(layout.sizes, self._sums, self._copied, strict=True):
             mean = np.empty(summed.size, DTYPES[dtype])
@@ -68,9 +78,7 @@ class RunningMean:
             buffers.append((dtype, mean.view(np.uint8).data))
         return Tensors.from_buffers(layout.spec, buffers)
 
-    def _begin(self, layout: Layout, buffers: list[Array], weight: float) -> None:
-        self._layout = layout
-        self._common_weight = weight
+    def _begin(self, layout: Layout, buffers: tuple[Array, ...]) -> None:
         runs = zip(layout.runs(("counter",)), layout.runs(("frozen",)), strict=True)
         for dtype, buffer, (counters, frozen) in zip(layout.sizes, buffers, runs, strict=True):
             summed = widen(dtype, buffer).astype(np.float64)
@@ -80,11 +88,10 @@ class RunningMean:
             self._sums.append(summed)
             self._copied.append(copied)
 
-    def _accumulate(self, layout: Layout, buffers: list[Array], weight: float) -> None:
-        if self._common_weight is not None and weight != self._common_weight:
+    def _accumulate(self, layout: Layout, buffers: tuple[Array, ...], weight: float, rescale: float | None) -> None:
+        if rescale is not None:
             for summed in self._sums:
-                summed *= self._common_weight
-            self._common_weight = None
+                summed *= rescale
         for at, (dtype, buffer) in enumerate(zip(layout.sizes, buffers, strict=True)):
             for run in layout.runs(("trained", "statistics"))[at]:
                 self._add_run(self._sums[at][run], widen(dtype, buffer[run]), weight)

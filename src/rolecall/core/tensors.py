@@ -11,8 +11,9 @@ import math
 import operator
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import repeat
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, SupportsFloat, cast
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, SupportsFloat, cast
 
 import msgspec
 import numpy as np
@@ -48,6 +49,42 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 
+class DeviceMean(Protocol):
+    """The sums of a `RunningMean` on a GPU."""
+
+    def add(self, tensors: Tensors, weight: float, factor: float | None, rescale: float | None) -> None:
+        """Multiply the sums by `rescale`, and add `factor * tensors`; None stands for 1."""
+        ...
+
+    def result(self, divisor: float) -> Tensors: ...
+
+
+class DeviceValues(Protocol):
+    """The values of `Tensors` on a GPU. A method returns None to leave its work to the host."""
+
+    def download(self) -> tuple[Array, ...]:
+        """Return the buffers on the host, where they are copied once."""
+        ...
+
+    def isfinite(self) -> bool | None: ...
+
+    def gather(self, layout: Layout, sources: Sequence[Tensors], names: Mapping[str, str] | None) -> Tensors | None:
+        """Return each tensor of a layout from the last source that has it, under the name that `names` gives."""
+        ...
+
+    def combine(
+        self, operands: Sequence[Tensors], op: Callable[[Any, Any], Any], number: float | None
+    ) -> Tensors | None:
+        """Return `op` of two operands, or of one and a number."""
+        ...
+
+    def add_difference(self, operands: Sequence[Tensors]) -> Tensors | None: ...
+
+    def mean(self, operands: Sequence[Tensors], weights: Sequence[float], dtype: str) -> Tensors | None: ...
+
+    def start_mean(self, first: Tensors) -> DeviceMean | None: ...
+
+
 class Tensors(Mapping[str, Array]):
     """An immutable, ordered set of named arrays.
 
@@ -61,13 +98,16 @@ class Tensors(Mapping[str, Array]):
 
     `==` compares names, dtypes, shapes and values, so NaN differs from itself; `digest()` compares bits. The hash is by
     identity.
+
+    The results of a model on a GPU stay there until their values are read.
     """
 
-    __slots__ = ("__weakref__", "_buffers", "_finite", "_layout", "_views")
+    __slots__ = ("__weakref__", "_finite", "_host", "_layout", "_resident", "_views")
     __array_ufunc__ = None  # numpy scalars on the left leave arithmetic to __radd__ and its kin
 
     _layout: Layout
-    _buffers: tuple[Array, ...]
+    _host: tuple[Array, ...] | None
+    _resident: DeviceValues | None
     _views: dict[str, Array] | None
     _finite: bool | None
 
@@ -128,7 +168,9 @@ class Tensors(Mapping[str, Array]):
         items = cls._of_one_spec(tensors, "Tensors.mean", "average")
         factors, layout = checked_weights(weights, len(items)), items[0]._layout
         if len(items) == 1:
-            return cls._of(layout, items[0]._buffers)
+            return cls._of(layout, items[0]._host, items[0]._resident)
+        if (device := _find_device(items)) and (found := device.mean(items, factors, dtype)) is not None:
+            return cast("Self", found)
         columns = zip(layout.sizes, *(item._buffers for item in items), strict=True)
         means = tuple(mean_of(layout, kind, arrays, factors, dtype) for kind, *arrays in columns)
         return cls._of(layout, means)
@@ -153,16 +195,25 @@ class Tensors(Mapping[str, Array]):
         return cls._of(*read_tensors(Path(path)))
 
     @classmethod
-    def _of(cls, layout: Layout, buffers: tuple[Array, ...]) -> Self:
+    def _of(cls, layout: Layout, buffers: tuple[Array, ...] | None, resident: DeviceValues | None = None) -> Self:
         made = cls.__new__(cls)
-        made._adopt(layout, buffers)
+        made._adopt(layout, buffers, resident)
         return made
 
-    def _adopt(self, layout: Layout, buffers: tuple[Array, ...]) -> None:
+    def _adopt(self, layout: Layout, buffers: tuple[Array, ...] | None, resident: DeviceValues | None = None) -> None:
         """Take ownership of `buffers` (one flat array per dtype of the layout) and freeze them."""
-        for buffer in buffers:
+        for buffer in buffers or ():
             buffer.flags.writeable = False
-        self._layout, self._buffers, self._views, self._finite = layout, buffers, None, None
+        self._layout, self._host, self._resident, self._views, self._finite = layout, buffers, resident, None, None
+
+    @property
+    def _buffers(self) -> tuple[Array, ...]:
+        return cast("DeviceValues", self._resident).download() if self._host is None else self._host
+
+    def _gather(self, layout: Layout, *others: Tensors, names: Mapping[str, str] | None = None) -> Self | None:
+        sources: tuple[Tensors, ...] = (self, *others)
+        device = _find_device(sources)
+        return cast("Self | None", device and device.gather(layout, sources, names))
 
     @staticmethod
     def _of_one_spec(tensors: Iterable[Tensors], where: str, purpose: str) -> list[Tensors]:
@@ -205,7 +256,7 @@ class Tensors(Mapping[str, Array]):
     @property
     def nbytes(self) -> int:
         """The number of bytes in all tensors."""
-        return sum(buffer.nbytes for buffer in self._buffers)
+        return sum(size * DTYPES[dtype].itemsize for dtype, size in self._layout.sizes.items())
 
     @property
     def flat(self) -> Array:
@@ -227,6 +278,8 @@ class Tensors(Mapping[str, Array]):
         layout = self._layout.only(parts)
         if layout is self._layout:
             return self
+        if (found := self._gather(layout)) is not None:
+            return found
         triples = zip(self._layout.sizes, self._buffers, self._layout.runs(parts), strict=True)
         kept = {dtype: np.concatenate([buffer[run] for run in runs]) for dtype, buffer, runs in triples if runs}
         return self._of(layout, tuple(kept[dtype] for dtype in layout.sizes))
@@ -239,12 +292,14 @@ class Tensors(Mapping[str, Array]):
         if not len(other):
             return self
         if other._layout.signature == self._layout.signature:
-            return self._of(self._layout, other._buffers)
+            return self._of(self._layout, other._host, other._resident)
         mine = {entry.name: entry for entry in self.spec}
         for entry in other.spec:
             if entry.name not in mine or entry.signature != mine[entry.name].signature:
                 expected = f"{entry.name!r} {mine[entry.name]}" if entry.name in mine else "an existing tensor"
                 raise WrongType("Tensors.replace", expected, f"{entry.name!r} {entry}")
+        if (found := self._gather(self._layout, other)) is not None:
+            return found
         touched = other._layout.sizes
         pairs = zip(self._layout.sizes, self._buffers, strict=True)
         buffers = tuple(buffer.copy() if dtype in touched else buffer for dtype, buffer in pairs)
@@ -257,6 +312,8 @@ class Tensors(Mapping[str, Array]):
         """Return copies of the tensors named by the keys of `names`, renamed to its values."""
         chosen = (entry for entry in self.spec if entry.name in names)
         layout = layout_of(tuple(msgspec.structs.replace(entry, name=names[entry.name]) for entry in chosen))
+        if (found := self._gather(layout, names={new: old for old, new in names.items() if old in self})) is not None:
+            return found
         return self._of(layout, layout.filled({new: self[old] for old, new in names.items() if old in self}))
 
     def __or__(self, other: Tensors) -> Self:
@@ -264,6 +321,8 @@ class Tensors(Mapping[str, Array]):
         if not len(other):
             return self
         layout = layout_of(tuple({entry.name: entry for entry in (*self.spec, *other.spec)}.values()))
+        if (found := self._gather(layout, other)) is not None:
+            return found
         return self._of(layout, layout.filled({**self, **other}))
 
     def of_spec(self, spec: Spec, where: str) -> Self:
@@ -272,7 +331,7 @@ class Tensors(Mapping[str, Array]):
         Raises `WrongType`, with `where` and the first difference, if names, dtypes or shapes differ.
         """
         self.require_spec(spec, where)
-        return self if self.spec == spec else self._of(layout_of(spec), self._buffers)
+        return self if self.spec == spec else self._of(layout_of(spec), self._host, self._resident)
 
     def buffers(self) -> list[tuple[str, memoryview]]:
         """Return the raw bytes of each dtype, read-only and without a copy (see `from_buffers`)."""
@@ -328,14 +387,17 @@ class Tensors(Mapping[str, Array]):
         return self._combine(-1, operator.mul, "*")
 
     def _combine(self, other: Tensors | SupportsFloat, op: Callable[[Any, Any], Any], symbol: str) -> Self:
+        operands: list[Tensors]
         if isinstance(other, Tensors):
             self._require_equal_spec(other, f"Tensors {symbol} Tensors")
-            right: Iterable[Any] = map(widen, self._layout.sizes, other._buffers)
+            operands, number = [self, other], None
+        elif (number := _number(other)) is None:
+            return cast("Self", NotImplemented)
         else:
-            number = _number(other)
-            if number is None:
-                return cast("Self", NotImplemented)
-            right = [number] * len(self._buffers)
+            operands = [self]
+        if (device := _find_device(operands)) and (found := device.combine(operands, op, number)) is not None:
+            return cast("Self", found)
+        right = map(widen, self._layout.sizes, operands[1]._buffers) if number is None else repeat(number)
         left = map(widen, self._layout.sizes, self._buffers)
         results = map(narrow, self._layout.sizes, map(op, left, right))
         return self._of(self._layout, tuple(results))
@@ -344,6 +406,9 @@ class Tensors(Mapping[str, Array]):
         """Return `self + (after - before)`, bit for bit, without the memory for the difference."""
         self._require_equal_spec(after, "Tensors.add_difference")
         self._require_equal_spec(before, "Tensors.add_difference")
+        operands = (self, after, before)
+        if (device := _find_device(operands)) and (found := device.add_difference(operands)) is not None:
+            return cast("Self", found)
         buffers = map(add_difference, self._layout.sizes, self._buffers, after._buffers, before._buffers)
         return self._of(self._layout, tuple(buffers))
 
@@ -360,6 +425,8 @@ class Tensors(Mapping[str, Array]):
 
     def isfinite(self) -> bool:
         """Return whether no value is infinite or NaN; the answer is cached."""
+        if self._finite is None and self._resident is not None:
+            self._finite = self._resident.isfinite()
         if self._finite is None:
             self._finite = all(map(is_finite, self._layout.sizes, self._buffers))
         return self._finite
@@ -404,6 +471,9 @@ class Tensors(Mapping[str, Array]):
     def __deepcopy__(self, memo: object) -> Self:
         return self
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._of, (self._layout, self._buffers)  # without what is on a GPU
+
     def __repr__(self) -> str:
         arrays = f"{len(self)} array{'' if len(self) == 1 else 's'}"
         dtypes = "+".join(self._layout.sizes) or "empty"
@@ -411,6 +481,13 @@ class Tensors(Mapping[str, Array]):
 
 
 # ------------------------------------------------------------------------------------------------------------- sources
+
+
+def _find_device(operands: Iterable[Tensors]) -> DeviceValues | None:
+    for each in operands:
+        if each._resident is not None:
+            return each._resident
+    return None
 
 
 def _name(name: object) -> str:

@@ -54,6 +54,15 @@ def device_here(choice: Device) -> torch.device:
     return CPU if found is None else torch.device(found.type, _number(HERE.get() or "") % there)
 
 
+def choose_optimizer_device(choice: Device) -> torch.device:
+    """Return the device for a step along a received gradient; a server needs no GPU, although its workers have one."""
+    try:
+        device = device_here(choice)
+    except ConfigError:
+        return CPU
+    return CPU if device.type == "mps" else device  # nothing stays there between steps
+
+
 def exclusive(device: torch.device) -> AbstractContextManager[None]:
     """Return a context to compute on a device in; Apple's GPUs take one thread at a time (torch's MPS back end).
 

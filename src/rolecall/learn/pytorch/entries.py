@@ -14,6 +14,7 @@ from rolecall.core.tensor_buffers import Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, NO_TENSORS
 from rolecall.learn.pytorch.internals import NormBase
+from rolecall.learn.pytorch.residence import capture
 
 Patterns: TypeAlias = str | Sequence[str]
 _SHOWN = 6
@@ -42,7 +43,7 @@ class Entries(NamedTuple):
         """Return a copy of what travels of the module's state, or of the entries that `parts` names."""
         values = module.state_dict(keep_vars=True)  # they are copied, so detaching each would be in vain
         parts = self.shared if parts is None else parts
-        return Tensors(values if len(parts) == len(values) else {name: values[name] for name in parts}, parts)
+        return capture(values if len(parts) == len(values) else {name: values[name] for name in parts}, parts)
 
     def personal(self, module: nn.Module) -> Tensors:
         """Return a copy of the module's personal layers, under their names in the memory of a client."""

@@ -607,6 +607,7 @@ class TorchModel:
     ) -> Trained:
         """Make one step of the optimizer along a gradient, such as the mean of several."""
         from rolecall.learn.pytorch import lightning, training
+        from rolecall.learn.pytorch.devices import choose_optimizer_device
         from rolecall.learn.pytorch.optimizers import Resumed, Stepper
 
         self._checked(params, "params")
@@ -619,7 +620,8 @@ class TorchModel:
             gradient.buffers.require_spec(known, f"{self!r}: the gradient's buffers")
         if params.spec == self._spec and (found := self._step_tensors(params, gradient, lr, memory)) is not None:
             return found
-        with self._copies.borrowed(params, reuse=not self._has_own_optimizer) as module:
+        device = choose_optimizer_device(self._device)
+        with self._copies.borrowed(params, device, reuse=not self._has_own_optimizer) as module:
             training.put_gradients(module, gradient.values)
             self._technique.clip(module)
             if self._has_own_optimizer:
@@ -640,11 +642,13 @@ class TorchModel:
         return None if is_overridden else self._step_tensors(part, gradient, lr, memory)
 
     def _step_tensors(self, params: Tensors, gradient: Gradient, lr: float, memory: Tensors | None) -> Trained | None:
+        from rolecall.learn.pytorch.devices import choose_optimizer_device
         from rolecall.learn.pytorch.stepping import step_tensors
 
         if self._has_own_optimizer or self.clip_norm is not None:
             return None
-        return step_tensors(self._module, self._optimizer, params, gradient, lr, memory)
+        device = choose_optimizer_device(self._device)
+        return step_tensors(self._module, self._optimizer, params, gradient, lr, memory, device)
 
     def evaluate(self, params: Tensors, data: AnyDataset) -> Score:
         """Test `params` on all of `data`, in evaluation mode."""

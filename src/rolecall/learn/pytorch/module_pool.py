@@ -25,6 +25,7 @@ from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_c
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import Inputs, run
+from rolecall.learn.pytorch.residence import copy_values
 
 logger = logging.getLogger(__name__)
 
@@ -179,7 +180,7 @@ class _Copy:
             if part.training != training:  # assigning to a module takes its time
                 part.training = training
         if not self._writable:
-            self.module.to(self._device).load_state_dict(values.torch(), strict=False)
+            self.module.to(self._device).load_state_dict(copy_values(values, self._device), strict=False)
             return
         if not self._places or not all(place.is_current() for place in self._places):
             self.module.to(self._device)  # a function of the user's may have moved it

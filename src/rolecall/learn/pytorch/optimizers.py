@@ -25,6 +25,7 @@ from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import count_writes
 from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, warn_of_seeded_noise
+from rolecall.learn.pytorch.residence import capture, copy_values
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
 _MEMORY, _GROUP, _ADDED = "optimizer.", "group ", "added "
@@ -176,7 +177,7 @@ class Steering:
             control.require_spec(tuple(TensorSpec(*kind) for kind in kinds), "control")
         self._module = module
         self.minimization = minimization
-        self._added = {name: value.to(known[name]) for name, value in (control.torch() if control else {}).items()}
+        self._added = {name: value.to(known[name]) for name, value in (copy_values(control) if control else {}).items()}
         self._totals = {name: _zeros_to_sum(value) for name, value in self._added.items()}
         self._made, self._summed = Counter[str](), Counter[str]()
         self._within: list[tuple[torch.optim.Optimizer, set[torch.Tensor]]] = []
@@ -363,7 +364,7 @@ class Resumed:
         self._added: dict[str, str] = {}  # for a position in an added group, its name in the memory
         self._waiting: dict[str, torch.Tensor] = {}  # the state of groups that have not been added again
         if memory:
-            own = ((name, value) for name, value in memory.torch().items() if name.startswith(self._prefix))
+            own = ((name, value) for name, value in copy_values(memory).items() if name.startswith(self._prefix))
             self._waiting = {name.removeprefix(self._prefix): value for name, value in own}
             self._restore()
 
@@ -424,4 +425,4 @@ class Resumed:
             changed = {key: value for key, value in group.items() if key != "lr" and isinstance(value, int | float)}
             owner = self._added.get(f"{_GROUP}{at}", f"{_GROUP}{at}")
             found |= {f"{owner}.{key}=": value for key, value in changed.items() if value != before.get(key)}
-        return Tensors({f"{self._prefix}{name}": value for name, value in found.items()}) if found else NO_TENSORS
+        return capture({f"{self._prefix}{name}": value for name, value in found.items()}) if found else NO_TENSORS

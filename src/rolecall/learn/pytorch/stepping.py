@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from types import SimpleNamespace
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 from torch import nn
 
-from rolecall.core.tensor_buffers import DTYPES, Array, layout_of
+from rolecall.core.tensor_buffers import layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import Gradient, Trained, Update
+from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.optimizers import SGD, Resumed, Stepper
-from rolecall.learn.pytorch.training import is_unused
+from rolecall.learn.pytorch.residence import capture, copy_values, view_as_torch
+from rolecall.learn.pytorch.training import drop_unused
+
+_Opened: TypeAlias = tuple[dict[str, torch.Tensor], Callable[[Tensors], Tensors]]
+"""A writable copy of a model, and a function that returns it as `Tensors`, with new running statistics."""
 
 
 def step_tensors(
@@ -24,6 +28,7 @@ def step_tensors(
     gradient: Gradient,
     lr: float,
     memory: Tensors | None,
+    device: torch.device = CPU,
 ) -> Trained | None:
     """Return `params` after a step, with one copy of them; None if the module or the optimizer needs the real module.
 
@@ -35,42 +40,47 @@ def step_tensors(
     trained = {entry.name for entry in params.spec if entry.part == "trained"}  # a worker may have unfrozen some
     if not is_plain or not trained <= known.keys():
         return None
-    buffers = {dtype: np.frombuffer(raw, DTYPES[dtype]).copy() for dtype, raw in params.buffers()}
-    views = layout_of(params.spec).views([*buffers.values()])
+    values, finish = _open_on_host(params) if device.type == "cpu" else _open_on_device(params, device)
     parameters = {
-        name: nn.Parameter(
-            _as_torch(views[name], value) if name in views else value.data, value.requires_grad or name in trained
-        )
+        name: nn.Parameter(values.get(name, value.data), value.requires_grad or name in trained)
         for name, value in known.items()
     }
     optimizer = make_optimizer([*parameters.values()], lr)
     stepper = Stepper(optimizer, module, [*parameters.values()])
     if stepper.is_custom:
         return None
-    _set_gradients(parameters, gradient.values, copy=type(optimizer) is not SGD)
+    _set_gradients(parameters, gradient.values, copy=type(optimizer) is not SGD or device.type != "cpu")
     resumed = Resumed(optimizer, memory)
     stepper.step()
-    for name, values in gradient.buffers.items():
-        np.copyto(views[name], values)
-    moved = Tensors.from_buffers(params.spec, [(dtype, array.view(np.uint8).data) for dtype, array in buffers.items()])
-    return Trained(Update(moved, gradient.samples, gradient.loss), resumed.state())
+    return Trained(Update(finish(gradient.buffers), gradient.samples, gradient.loss), resumed.state())
+
+
+def _open_on_host(params: Tensors) -> _Opened:
+    layout = layout_of(params.spec)
+    buffers = tuple(buffer.copy() for buffer in params._buffers)
+    views = layout.views(buffers)
+
+    def finish(statistics: Tensors) -> Tensors:
+        for name, array in statistics.items():
+            np.copyto(views[name], array)
+        return Tensors._of(layout, buffers)
+
+    return {
+        each.name: torch.from_numpy(views[each.name]).view(getattr(torch, each.dtype)) for each in layout.spec
+    }, finish
+
+
+def _open_on_device(params: Tensors, device: torch.device) -> _Opened:
+    values = {name: value.to(device) for name, value in copy_values(params, device).items()}
+    parts = {entry.name: entry.part for entry in params.spec}
+    return values, lambda statistics: capture(values, parts).replace(statistics)
 
 
 def _set_gradients(parameters: Mapping[str, nn.Parameter], values: Tensors, *, copy: bool) -> None:
     """Give the parameters their gradients; without `copy`, the optimizer must not write to those."""
-    for name, parameter in parameters.items():
-        if parameter.requires_grad and name in values:
-            gradient = _as_torch(values[name].copy() if copy else _unlock(values[name]), parameter)
-            parameter.grad = None if is_unused(gradient) else gradient
-
-
-def _as_torch(array: Array, like: torch.Tensor) -> torch.Tensor:
-    return torch.from_numpy(array).view(like.dtype)  # numpy has bfloat16 as its bits
-
-
-def _unlock(array: Array) -> Array:
-    """Return a view that is not marked read-only, which torch would warn of."""
-    interface = array.__array_interface__
-    return np.asarray(
-        SimpleNamespace(owner=array, __array_interface__=interface | {"data": (interface["data"][0], False)})
+    stepped = {name: each for name, each in parameters.items() if each.requires_grad and name in values}
+    found = (
+        copy_values(values) if copy else {name: view_as_torch(values[name], stepped[name].dtype) for name in stepped}
     )
+    for name, gradient in drop_unused({name: found[name] for name in stepped}).items():
+        stepped[name].grad = gradient.to(stepped[name].device)

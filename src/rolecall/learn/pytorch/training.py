@@ -23,7 +23,6 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
-from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.internals import BatchNorm
 from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
 from rolecall.learn.pytorch.losses import Criterion, scores
@@ -32,6 +31,7 @@ from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import DrawStream, memories
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
+from rolecall.learn.pytorch.residence import capture, copy_values
 from rolecall.learn.pytorch.technique import Technique
 from rolecall.runtime.hosting.computing import usable_cores
 
@@ -74,7 +74,7 @@ def give_back_threads() -> None:
 def buffers(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
     """Return a copy of the module's persistent buffers."""
     kept = {name: part for name, part in parts.items() if part in ("statistics", "counter")}
-    return Tensors({name: value for name, value in module.state_dict().items() if name in kept} if kept else {}, kept)
+    return capture({name: value for name, value in module.state_dict().items() if name in kept} if kept else {}, kept)
 
 
 def has_batch_norm(module: nn.Module) -> bool:
@@ -177,7 +177,7 @@ def read_gradients(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
     found = dict(module.named_parameters(remove_duplicate=False))
     found = {name: parameter for name, parameter in found.items() if parts.get(name) == "trained"}
     values = {name: _gradient_of(found.get(name), like) for name, like in module.state_dict().items() if name in parts}
-    return Tensors(values, parts)
+    return capture(values, parts)
 
 
 def is_unused(gradient: torch.Tensor) -> bool:
@@ -192,15 +192,30 @@ def is_unused(gradient: torch.Tensor) -> bool:
     return first == 0 and math.copysign(1, first) < 0 and bool(gradient.signbit().all()) and not gradient.any()
 
 
+def _is_unused_on_device(gradient: torch.Tensor) -> torch.Tensor:
+    """Return `is_unused` as a tensor, without waiting for the device."""
+    return (gradient.signbit() & (gradient == 0)).all()
+
+
+def drop_unused(gradients: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Return the gradients that do not stand for None; a GPU is waited for once."""
+    unused = {name: is_unused(value) for name, value in gradients.items() if value.is_cpu or not value.numel()}
+    if others := [name for name in gradients if name not in unused]:
+        unused |= zip(
+            others, torch.stack([_is_unused_on_device(gradients[name]) for name in others]).tolist(), strict=True
+        )
+    return {name: value for name, value in gradients.items() if not unused[name]}
+
+
 def put_gradients(module: nn.Module, values: Tensors) -> None:
     """Make `values` the gradients of what is trained, as if the module had been run backwards."""
-    found = values.torch()
+    found = drop_unused(copy_values(values))
     trained = {entry.name for entry in values.spec if entry.part == "trained"}
     for name, parameter in module.named_parameters():
         parameter.grad = None
         if name in trained:
             parameter.requires_grad_(True)  # a worker may have unfrozen it
-        if parameter.requires_grad and name in found and not is_unused(found[name]):
+        if parameter.requires_grad and name in found:
             value = found[name]  # already a copy, which needs another only for a different device or layout
             fits = all(getattr(value, key) == getattr(parameter, key) for key in ("dtype", "device", "shape"))
             is_usable = fits and value.stride() == parameter.stride()
@@ -406,10 +421,12 @@ def in_order(samples: int, batch_size: int) -> list[Indices]:
 
 
 def _gradient_of(parameter: nn.Parameter | None, like: torch.Tensor) -> torch.Tensor:
-    """Return a gradient on the CPU, where looking at its values does not wait for a GPU."""
+    """Return a parameter's gradient as a dense tensor."""
     if parameter is None:
-        return torch.zeros_like(like, device=CPU)
+        return torch.zeros_like(like)
     if parameter.grad is None:
-        return torch.full_like(like, -0.0, device=CPU)  # see `is_unused`
-    gradient = parameter.grad.cpu().to_dense()  # nn.Embedding(sparse=True)
+        return torch.full_like(like, -0.0)  # see `is_unused`
+    gradient = parameter.grad.to_dense()  # nn.Embedding(sparse=True)
+    if not gradient.is_cpu:
+        return gradient.masked_fill(_is_unused_on_device(gradient), 0.0)
     return torch.zeros_like(gradient) if is_unused(gradient) else gradient
