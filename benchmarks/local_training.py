@@ -8,7 +8,11 @@
 loop makes the same steps and the same means in torch, with a module for each node. `peers-batched`: the same with
 `batched=True`.
 
-`peers-memory`: the same ring with an MLP 64-3300-3300-10 (45 MB), which each node tests in each round. The result is
+`ring-16` and `ring-1024`: D-PSGD with default settings and the user's own module, a perceptron 64-48-48-10 (14 kB). A
+round is one step on a node's 20 samples, and every tenth ends with a test of each node on 200. Ten rounds are timed
+together, on both sides.
+
+`peers-memory`: a ring of 16 with an MLP 64-3300-3300-10 (45 MB), which each node tests in each round. The result is
 the peak resident memory above that of the process with torch, the data and the user's module, in models for each node.
 
 `batched`: federated averaging, 128 clients, an MLP 64-64-10, 40 steps of batch 8 a round, with `batched=True`. Its
@@ -24,8 +28,10 @@ machines are not equally fast all the time. Where others compute beside it, trus
 from __future__ import annotations
 
 import argparse
+import copy
 import itertools
 import json
+import math
 import resource
 import statistics
 import subprocess
@@ -35,13 +41,14 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from rich.console import Console
 
 NODES, HIDDEN, BATCH_SIZE, LR = 16, 1000, 8, 0.1
 CLIENTS, FRACTION, CLIENT_BATCH_SIZE = 100, 0.5, 32
 LARGE_WIDTH, MEMORY_ROUNDS, MODELS_PER_NODE_MAX = 3300, 5, 3
+RING_SAMPLES, RING_TEST_SAMPLES, RING_TEST_EVERY = 20, 200, 10
 MEMORY = "peers-memory"
 SEED = 1
 
@@ -50,19 +57,19 @@ Body: TypeAlias = Callable[[int, Callable[[], None]], None]
 
 @dataclass(frozen=True)
 class Workload:
-    """What is measured: the loop and rolecall run so many rounds, and call a function at the end of each."""
+    """What is measured: the loop and rolecall run so many rounds, and call a function after every `span` of them."""
 
     loop: Body
     rolecall: Body
     rounds: int
     ratio_max: float
+    span: int = 1
 
 
 def peers(rounds: int, ended: Callable[[], None], batched: bool = False) -> None:
     """Run D-PSGD; a round ends when the last node has reported it."""
     import rolecall as rc
     from rolecall.architectures import dpsgd
-    from rolecall.core.records import Metric
     from rolecall.learn import shard
     from rolecall.learn.models import MLP
 
@@ -71,21 +78,25 @@ def peers(rounds: int, ended: Callable[[], None], batched: bool = False) -> None
         rc.ElementSpec(class_=MLP, options={"hidden": HIDDEN, "batched": batched}), shares,
         topology="ring", rounds=rounds, batch_size=BATCH_SIZE, lr=LR, test_every=1, seed=SEED,
     )  # fmt: skip
+    rc.run_sync(app, observers=[after_all(NODES, "trained", ended)])
+
+
+def after_all(nodes: int, metric: str, ended: Callable[[], None]) -> Callable[[object], None]:
+    """Return an observer that ends a round when all nodes have logged a metric for it."""
     reports: Counter[object] = Counter()
 
     def observe(record: object) -> None:
-        if isinstance(record, Metric) and "trained" in record.values:
-            reports[record.values["round"]] += 1
-            if reports[record.values["round"]] == NODES:
+        if metric in (values := getattr(record, "values", {})):
+            reports[values["round"]] += 1
+            if reports[values["round"]] == nodes:
                 ended()
 
-    rc.run_sync(app, observers=[observe])
+    return observe
 
 
 def peers_loop(rounds: int, ended: Callable[[], None]) -> None:
     """Make the same steps and means."""
     import torch
-    import torch.nn.functional as F
 
     from rolecall.learn import shard
     from rolecall.learn.models import MLP
@@ -97,17 +108,71 @@ def peers_loop(rounds: int, ended: Callable[[], None]) -> None:
     for round in range(rounds):
         first = round * BATCH_SIZE % (len(data[0][1]) - BATCH_SIZE)
         batch = slice(first, first + BATCH_SIZE)
-        gradients = [
-            torch.autograd.grad(F.cross_entropy(module(x[batch]), y[batch]), list(module.parameters()))
-            for module, (x, y) in zip(modules, data, strict=True)
-        ]
-        with torch.no_grad():
-            before = [[parameter.data for parameter in module.parameters()] for module in modules]
-            for at, module in enumerate(modules):
-                parts = zip(module.parameters(), before[at - 1], before[(at + 1) % NODES], gradients[at], strict=True)
-                for parameter, left, right, gradient in parts:
-                    parameter.data = (parameter.data + left).add_(right).div_(3).add_(gradient, alpha=-LR)
+        step_ring(modules, [(x[batch], y[batch]) for x, y in data])
         ended()
+
+
+def step_ring(modules: list[Any], batches: list[tuple[Any, Any]]) -> None:
+    """Make a round of D-PSGD in plain torch."""
+    import torch
+    import torch.nn.functional as F
+
+    gradients = [
+        torch.autograd.grad(F.cross_entropy(module(x), y), list(module.parameters()))
+        for module, (x, y) in zip(modules, batches, strict=True)
+    ]
+    with torch.no_grad():
+        before = [[parameter.data for parameter in module.parameters()] for module in modules]
+        for at, module in enumerate(modules):
+            neighbours = before[at - 1], before[(at + 1) % len(modules)]
+            for parameter, left, right, gradient in zip(module.parameters(), *neighbours, gradients[at], strict=True):
+                parameter.data = (parameter.data + left).add_(right).div_(3).add_(gradient, alpha=-LR)
+
+
+def make_ring_work(nodes: int) -> tuple[Any, Any, Any]:
+    """Return the module, and the samples and labels of all nodes; the first 200 are also the test set."""
+    import numpy as np
+    import torch
+    from torch import nn
+
+    torch.manual_seed(SEED)
+    x = np.random.default_rng(SEED).standard_normal((nodes * RING_SAMPLES, 64), dtype=np.float32)
+    module = nn.Sequential(nn.Linear(64, 48), nn.ReLU(), nn.Linear(48, 48), nn.ReLU(), nn.Linear(48, 10))
+    return module, x, x[:, :10].argmax(1)
+
+
+def ring(nodes: int, rounds: int, ended: Callable[[], None]) -> None:
+    """Run D-PSGD with a small module of the user's; ten rounds end when the last node has been tested."""
+    import rolecall as rc
+    from rolecall.architectures import dpsgd
+    from rolecall.learn import ArrayDataset
+
+    module, x, y = make_ring_work(nodes)
+    test = ArrayDataset(x[:RING_TEST_SAMPLES], y[:RING_TEST_SAMPLES])
+    options = {"rounds": rounds, "batch_size": RING_SAMPLES, "lr": LR, "seed": SEED}
+    app = dpsgd.app(module, ArrayDataset(x, y), test=test, nodes=nodes, topology="ring", **options)
+    rc.run_sync(app, observers=[after_all(nodes, "accuracy", ended)])
+
+
+def ring_loop(nodes: int, rounds: int, ended: Callable[[], None]) -> None:
+    """Make the same steps, means and tests."""
+    import torch
+    import torch.nn.functional as F
+
+    torch.set_num_threads(1)
+    module, *arrays = make_ring_work(nodes)
+    x, y = map(torch.from_numpy, arrays)
+    modules = [copy.deepcopy(module) for _ in range(nodes)]
+    batches = list(zip(x.split(RING_SAMPLES), y.split(RING_SAMPLES), strict=True))
+    x, y = x[:RING_TEST_SAMPLES], y[:RING_TEST_SAMPLES]
+    for round in range(1, rounds + 1):
+        step_ring(modules, batches)
+        if round % RING_TEST_EVERY == 0:
+            with torch.no_grad():
+                for scores in (module(x) for module in modules):
+                    F.cross_entropy(scores, y).item()
+                    (scores.argmax(1) == y).float().mean().item()
+            ended()
 
 
 def peers_memory(rounds: int) -> dict[str, float]:
@@ -188,6 +253,8 @@ def after_test(ended: Callable[[], None], record: object) -> None:
 WORKLOADS = {
     "peers": Workload(peers_loop, peers, rounds=100, ratio_max=1.5),
     "peers-batched": Workload(peers_loop, partial(peers, batched=True), rounds=100, ratio_max=1.5),
+    "ring-16": Workload(partial(ring_loop, 16), partial(ring, 16), 1000, ratio_max=2, span=RING_TEST_EVERY),
+    "ring-1024": Workload(partial(ring_loop, 1024), partial(ring, 1024), 30, ratio_max=2, span=RING_TEST_EVERY),
     "batched": Workload(small_clients, partial(small_clients, batched=True), rounds=10, ratio_max=0.25),
     "clients": Workload(clients_loop, clients, rounds=2, ratio_max=0.75),
 }
@@ -216,17 +283,17 @@ def main() -> None:
         workload = WORKLOADS[name]
         rounds = options.rounds or (max(workload.rounds // 10, 1) if options.quick else workload.rounds)
         if options.take_turn:
-            take_turn(getattr(workload, options.take_turn), rounds)
+            take_turn(getattr(workload, options.take_turn), rounds, workload.span)
         else:
             compare(name, workload.ratio_max, rounds, turns, options.beside)
 
 
-def take_turn(body: Body, rounds: int) -> None:
-    """Run so many rounds after a first one; write the median seconds of a round, and of the processor in one."""
+def take_turn(body: Body, rounds: int, span: int) -> None:
+    """Run so many rounds after a first span; write the median seconds of a round, and of the processor in one."""
     clocks: list[tuple[float, float]] = []
-    body(rounds + 1, lambda: clocks.append((time.perf_counter(), time.process_time())))
+    body((math.ceil(rounds / span) + 1) * span, lambda: clocks.append((time.perf_counter(), time.process_time())))
     pairs = list(itertools.pairwise(clocks))
-    spent_s = [statistics.median(end[clock] - begin[clock] for begin, end in pairs) for clock in (0, 1)]
+    spent_s = [statistics.median(end[clock] - begin[clock] for begin, end in pairs) / span for clock in (0, 1)]
     json.dump(spent_s, sys.stdout)
 
 
