@@ -67,8 +67,8 @@ def is_lost(role: rc.Role, who: rc.RoleId) -> bool:
 def measure_silence(role: rc.Role, who: rc.RoleId) -> float:
     """Return for how many seconds nothing has been heard from the node of another role; infinite without a link."""
     network = _get_host(role).node.network
-    remote = None if network is None else network.roles.get(who)
-    return 0.0 if network is None or remote is None else float(network.silent_s(remote.home))
+    home = None if network is None else network.home_of(who)
+    return 0.0 if network is None or home is None else float(network.silent_s(home))
 
 
 def find_last_transfer(role: rc.Role, others: Iterable[rc.RoleId]) -> float:
@@ -80,7 +80,7 @@ def find_last_transfer(role: rc.Role, others: Iterable[rc.RoleId]) -> float:
 def may_return(role: rc.Role, who: rc.RoleId) -> bool:
     """Return whether the node of a role is trying to reconnect to a lost one."""
     network = _get_host(role).node.network
-    return network is not None and who in network.awaited
+    return network is not None and network.may_return(who)
 
 
 def tolerates_losses(role: rc.Role) -> bool:

@@ -26,11 +26,11 @@ def start_tracing(node: Node, request: DeployRequest, conductor: RoleId, report:
         node.tracer = None
         return
     buffer = node.cache.trace = node.cache.trace or TraceBuffer(request.trace)
-    has_links = node.network is not None
+    linked = () if node.network is None else node.network.roles
     tracer = node.tracer = NodeTracer(
-        node.name, buffer, lambda: node.loop.time() - node.began_s, has_links, conductor.home
+        node.name, buffer, lambda: node.loop.time() - node.began_s, linked, conductor.home
     )
-    if has_links and isinstance(node.computing, Threads):  # which a simulated node does not have
+    if node.network is not None and isinstance(node.computing, Threads):  # which a simulated node does not have
         tracer.time_links()
     node.computing = _TracedComputing(node, tracer, node.computing)
     node.waits.on_ended = tracer.add_wait

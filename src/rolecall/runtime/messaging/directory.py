@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from bisect import bisect_left
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from rolecall.core.channels import Channel, Inbox
 from rolecall.core.declarations import Declarations
 from rolecall.core.errors import ConfigError, NotAChannel, RoleLost, RoleMoved, UnknownRole
-from rolecall.core.ids import RoleId, is_pattern, matches, select
+from rolecall.core.ids import RoleId, is_pattern, matches, natural_key, select
 from rolecall.core.signatures import Signature
 from rolecall.core.topics import Topic
 from rolecall.runtime.messaging.invocation import CallTarget, Invocation, NodeServices, RoleServices
@@ -20,6 +22,8 @@ from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.topics import InboxTarget, LocalInbox, LocalTopic, TopicSource
 
 NATIVE = "node"
+PATCHES_MAX: Final = 16
+"""After more changes than this, the roles that match a pattern are selected again rather than patched."""
 
 
 class LocalNode(NodeServices, Protocol):
@@ -76,6 +80,8 @@ class RemoteBinding(Protocol):
     id: RoleId
     home: str
     """The node that the role is bound to."""
+    host: str
+    """The host of that node."""
     next: str | None
     """The node that it has moved to, while messages are under way to where it was."""
     former: str | None
@@ -91,6 +97,26 @@ class RemoteBinding(Protocol):
 
     def inbox(self, inbox: Inbox[Any]) -> InboxTarget:
         """Return an inbox of the role."""
+
+
+class NamedRoles(Protocol):
+    """Roles on other hosts that are known by name only; a binding, an instance or an end here takes precedence."""
+
+    @property
+    def bind(self) -> Callable[[RoleId], object]:
+        """What binds one of them at its first use."""
+
+    def __contains__(self, role: RoleId) -> bool:
+        """Return whether a role is one of them, and its node is not lost."""
+
+    def ids(self, *, native: bool) -> Iterator[RoleId]:
+        """Yield the roles of the nodes that are not lost; native roles only if `native` is set."""
+
+    def loss(self, role: RoleId) -> RoleLost | None:
+        """Return the error for one of them whose node is lost."""
+
+    def lost_ids(self) -> Iterator[RoleId]:
+        """Yield the roles of lost nodes, the last to be lost first."""
 
 
 class DormantNodes(msgspec.Struct):
@@ -116,17 +142,24 @@ class DormantNodes(msgspec.Struct):
 class Directory:
     """The bindings of role ids: to the roles of this process, and to those on other nodes."""
 
-    __slots__ = ("_arriving", "_bulk", "_gone", "_instances", "_opening", "_remotes", "_selected", "closing", "dormant")
+    __slots__ = (
+        "_arriving", "_bulk", "_gone", "_instances", "_opening", "_remotes", "_selected", "closing", "dormant", "named",
+        "unlisted",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self._instances: dict[RoleId, LocalRole] = {}
         self._arriving: dict[RoleId, LocalRole] = {}
         self._remotes: dict[RoleId, RemoteBinding] = {}
         self._gone: dict[RoleId, RoleLost] = {}
-        self._selected: dict[str, tuple[RoleId, ...]] = {}
+        self._selected: dict[str, tuple[tuple[RoleId, ...], list[RoleId]]] = {}
+        """For each pattern, the roles that matched, and those that have come or gone since."""
         self._bulk = 0
         self._opening = False
         self.dormant: DormantNodes | None = None
+        self.named: NamedRoles | None = None
+        self.unlisted: tuple[RoleId, ...] = ()
+        """Roles of this process that patterns do not match; set it before they are added."""
         self.closing = False
         """Whether all roles end together, so that none needs to know of the others."""
 
@@ -146,7 +179,7 @@ class Directory:
             raise ConfigError(str(instance.id), problem, hint="Choose another name")
         self._instances[instance.id] = instance
         self._gone.pop(instance.id, None)
-        self._changed()
+        self.changed((instance.id,))
 
     def remove(self, instance: LocalRole) -> None:
         """Remove the binding of a role that has ended; later callers get its error."""
@@ -154,23 +187,27 @@ class Directory:
             del self._instances[instance.id]
             self._gone.pop(instance.id, None)  # so that the last to go comes last
             self._gone[instance.id] = instance.lost_error("none")
-            self._changed()
+            self.changed((instance.id,))
             if not self.closing:
-                self._source_lost(instance.id, instance.lost_error("none"))
+                self._source_lost(instance.id, instance.lost_error("none"), self)
 
     def arrive(self, instance: LocalRole) -> None:
         """Bind a role that moves to this node, at once or when it leaves another that shares this directory."""
+        self._bind_named(instance.id)  # until it has left, its callers here must reach it where it is
         (self._arriving if instance.id in self._instances else self._instances)[instance.id] = instance
+        self._outdate((instance.id,))
 
     def abort_arrival(self, instance: LocalRole) -> None:
         """Remove the binding of a role that does not move to this node after all."""
         for bound in (self._arriving, self._instances):
             if bound.get(instance.id) is instance:
                 del bound[instance.id]
+        self._outdate((instance.id,))
 
     def leave(self, instance: LocalRole, to: str) -> None:
         """Remove the binding of a role that goes on on the node `to`."""
         del self._instances[instance.id]
+        self._outdate((instance.id,))
         if instance.id in self._arriving:
             self._instances[instance.id] = self._arriving.pop(instance.id)
 
@@ -183,6 +220,11 @@ class Directory:
         if role not in self._instances and self._is_dormant(role):
             self.open_node(RoleId(role).home)
         return self._instances.get(role)
+
+    def node_of(self, role: RoleId) -> LocalNode | None:
+        """Return the open node of a role of this process, or else the one that it was created on."""
+        instance = self._instances.get(role) or self._instances.get(RoleId(f"{RoleId(role).home}/{NATIVE}"))
+        return None if instance is None else instance.node
 
     def open_node(self, node: str) -> None:
         """Open a node if it is dormant. Patterns match its roles before and after, so no relationship changes."""
@@ -211,9 +253,8 @@ class Directory:
             raise RoleLost(role, "it has stopped", "none")
         if self.remote(role) is not None:
             raise RoleMoved(role, "it is on another node now", "none")
-        gone = self._gone.get(role)
-        if gone is not None:
-            raise gone.copied()
+        if (loss := self.loss(role)) is not None:
+            raise loss
         raise UnknownRole(role, self.roles)
 
     @property
@@ -223,29 +264,63 @@ class Directory:
 
     def _living(self, *, native: bool) -> list[RoleId]:
         remotes = (role for role, remote in self._remotes.items() if remote.listed and role not in self._instances)
-        found = [role for role in (*self._instances, *remotes) if native or role.name != NATIVE]
-        return found if self.dormant is None else [*found, *self.dormant.ids(native=native)]
+        local = (role for role in self._instances if role not in self.unlisted)
+        found = [role for role in (*local, *remotes) if native or role.name != NATIVE]
+        if self.dormant is not None:
+            found += self.dormant.ids(native=native)
+        if self.named is not None:
+            known = {*self._instances, *self._remotes, *self._gone}
+            found += [role for role in self.named.ids(native=native) if role not in known]
+        return found
 
     def remote(self, role: RoleId) -> RemoteBinding | None:
         """Return the binding of a role on another node, None for any other."""
-        return self._remotes.get(role) if self._remotes else None
+        found = self._remotes.get(role) if self._remotes else None
+        return found if found is not None or self.named is None else self._bind_named(role)
+
+    def _bind_named(self, role: RoleId) -> RemoteBinding | None:
+        if self.named is None or not self.is_named_only(role):
+            return None
+        self.named.bind(RoleId(role))
+        return self._remotes[role]
+
+    def is_named_only(self, role: RoleId) -> bool:
+        """Return whether a role lives on another host, and has not been used here yet."""
+        if self.named is None or role in self._instances or role in self._remotes or role in self._gone:
+            return False
+        return RoleId(role) in self.named
 
     def add_remote(self, remote: RemoteBinding) -> None:
         """Bind a role on another node."""
+        is_known = remote.listed and self.is_named_only(remote.id)
         self._remotes[remote.id] = remote
-        self._gone.pop(remote.id, None)
-        self._changed()
+        if not is_known:
+            self._gone.pop(remote.id, None)
+            self.changed((remote.id,))
 
-    def remove_remote(self, remote: RemoteBinding, error: RoleLost) -> None:
-        """Remove the binding of a role on another node that has ended; later callers get the error."""
+    def remove_remote(self, remote: RemoteBinding, error: RoleLost, listeners: Iterable[LocalRole]) -> None:
+        """Remove the binding of a role on another node that has ended, and tell the `listeners` among the roles here.
+
+        Later callers get the error.
+        """
         if self._remotes.get(remote.id) is remote:
             del self._remotes[remote.id]
             self._gone[remote.id] = error
-            self._changed()
-            self._source_lost(remote.id, error)
+            self.changed((remote.id,))
+            self._source_lost(remote.id, error, listeners)
 
-    def _source_lost(self, role: RoleId, error: RoleLost) -> None:
-        for instance in self:
+    def end_named(self, role: RoleId, error: RoleLost) -> None:
+        """Note the end of a role on another host that was never used here."""
+        if role not in self._instances and self._gone.setdefault(role, error) is error:
+            self.changed((role,))
+
+    def revive_named(self, nodes: Container[str]) -> None:
+        """Forget the ends of the named roles of some nodes, which have been started again."""
+        for role in [role for role in self._gone if role.home in nodes and role in (self.named or ())]:
+            del self._gone[role]
+
+    def _source_lost(self, role: RoleId, error: RoleLost, listeners: Iterable[LocalRole]) -> None:
+        for instance in listeners:
             instance.source_lost(role, error)
 
     # ------------------------------------------------------------------------------------------ resolving
@@ -300,19 +375,22 @@ class Directory:
     def require_alive(self, roles: Iterable[RoleId]) -> None:
         """Raise `RoleLost` for the first role that has ended."""
         for role in roles:
+            self._bind_named(role)  # only the end of a bound role reaches those who wait for it
             if (loss := self.loss(role)) is not None:
                 raise loss
 
     def loss(self, role: RoleId) -> RoleLost | None:
         """Return the error for a role that has ended, None for one that lives or is not known."""
         gone = self._gone.get(role)
+        if gone is None and self.named is not None:
+            gone = self.named.loss(RoleId(role))
         return gone.copied() if gone is not None and not self._alive(role) else None
 
     def last_loss(self, patterns: Sequence[str]) -> RoleLost | None:
         """Return the error for the role that ended last among those that matched, None if there was none."""
-        for role in reversed(self._gone):
+        for role in chain(reversed(self._gone), () if self.named is None else self.named.lost_ids()):
             if not self._alive(role) and any(matches(pattern, role) for pattern in patterns):
-                return self._gone[role].copied()
+                return self.loss(role)
         return None
 
     def select(self, patterns: Sequence[str]) -> tuple[RoleId, ...]:
@@ -332,30 +410,57 @@ class Directory:
             yield
         finally:
             self._bulk -= 1
-            self._changed()
+            self.changed(())
 
     def _matching(self, pattern: str) -> tuple[RoleId, ...]:
         if not is_pattern(pattern):
             role = RoleId(pattern)
+            if self.is_named_only(role):
+                return (role,)
             known = self._instances.get(role) or self.remote(role)
             return (known.id,) if known is not None else (role,) if self._is_dormant(role) else ()
-        found = self._selected.get(pattern)
-        if found is None:
-            found = self._selected[pattern] = tuple(
-                select(pattern, self._living(native=pattern.endswith(f"/{NATIVE}")))
-            )
+        if pattern in self._selected:
+            found, changed = self._selected[pattern]
+            if not changed:
+                return found
+            for role in changed:
+                found = self._patched(found, role)
+        else:
+            found = tuple(select(pattern, self._living(native=pattern.endswith(f"/{NATIVE}"))))
+        self._selected[pattern] = found, []
         return found
 
-    def _alive(self, role: RoleId) -> bool:
-        return role in self._instances or role in self._remotes or self._is_dormant(role)
+    def _patched(self, found: tuple[RoleId, ...], role: RoleId) -> tuple[RoleId, ...]:
+        """Return roles in natural order, with or without one that may have come or gone."""
+        remote = self._remotes.get(role)
+        is_listed = role in self._instances or (self._alive(role) if remote is None else remote.listed)
+        is_listed = is_listed and role not in self.unlisted
+        at = bisect_left(found, natural_key(role), key=natural_key)
+        if is_listed == (found[at : at + 1] == (role,)):
+            return found
+        return (*found[:at], role, *found[at:]) if is_listed else found[:at] + found[at + 1 :]
 
-    def _changed(self) -> None:
+    def _alive(self, role: RoleId) -> bool:
+        return role in self._instances or role in self._remotes or self._is_dormant(role) or self.is_named_only(role)
+
+    def changed(self, roles: Iterable[RoleId]) -> None:
+        """Update patterns and relationships after some roles may have come or gone."""
         if self._opening:
             return
-        self._selected.clear()
+        self._outdate(roles)
         if not self._bulk and not self.closing:
             for instance in self:
                 instance.members_changed()
+
+    def _outdate(self, roles: Iterable[RoleId]) -> None:
+        for role in roles:
+            if not self._selected:
+                break
+            for pattern, (_, changed) in list(self._selected.items()):
+                if matches(pattern, role) and (role.name != NATIVE or pattern.endswith(f"/{NATIVE}")):
+                    changed.append(role)
+                    if len(changed) > PATCHES_MAX:
+                        del self._selected[pattern]
 
 
 def _not_declared(role: RoleId, declared: Declarations, name: str) -> NotAChannel:

@@ -104,6 +104,10 @@ class CallTarget:
         self.closed = False
         """Whether the role has ended."""
 
+    def node_for(self, caller: RoleId) -> NodeServices:
+        """Return the node that records what goes wrong with the messages of a caller."""
+        return self.node
+
     def require_allowed(self, caller: RoleId) -> None:
         """Raise `NotAllowed` unless a role may send messages to this channel."""
 
@@ -134,6 +138,10 @@ class Answer:
 
     def cancel(self) -> None:
         """Send that the call was cancelled."""
+        raise NotImplementedError
+
+    def follows(self) -> bool:
+        """Return whether the role has moved within this host, so that the call follows it."""
         raise NotImplementedError
 
     def move(self) -> None:
@@ -239,7 +247,7 @@ class Invocation:
             self._fail_caller(error)
         elif not isinstance(error, Refused | Superseded):
             kind = "event" if self.future is None and self.answer is None else self.target.kind
-            self.target.node.dead_letter(kind, self.target.role, self.target.name, error)
+            self.target.node_for(self.caller).dead_letter(kind, self.target.role, self.target.name, error)
 
     def mark_lost(self, why: str, error_class: type[RoleLost] = RoleLost) -> None:
         """End because the role or its node is gone."""
@@ -264,8 +272,8 @@ class Invocation:
             self._cancel_caller()
 
     def redirect(self, find: Callable[[], CallTarget]) -> None:
-        """Send a message that no handler has begun to where its role is now; the node of the caller does that."""
-        if self.answer is not None:
+        """Send a message that no handler has begun to where its role is now; the host of the caller does that."""
+        if self.answer is not None and not self.answer.follows():
             self._end()
             self.answer.move()
             return
@@ -312,7 +320,7 @@ class Invocation:
         passed = f"the deadline of its caller {self.caller} passed"
         running = self.state == RUNNING
         text = f"was cancelled: {passed} while it ran" if running else f"was not handled: {passed} while it waited"
-        self.target.node.log("warning", self.label, text)
+        self.target.node_for(self.caller).log("warning", self.label, text)
 
     # ------------------------------------------------------------------------------------------ cancelling
 
@@ -383,7 +391,7 @@ async def stopped(*invocations: Invocation) -> None:
     for invocation in left:
         if invocation.state != ENDED:
             text = f"has not stopped {CANCEL_WAIT_S:g} s after it was cancelled; the channel is busy until it has"
-            invocation.target.node.log("warning", invocation.label, text)
+            invocation.target.node_for(invocation.caller).log("warning", invocation.label, text)
 
 
 async def soon(condition: Callable[[], bool]) -> bool:

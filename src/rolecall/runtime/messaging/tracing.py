@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from itertools import repeat
@@ -135,17 +135,17 @@ class NodeTracer:
 
     Args:
         clock: returns the seconds since the run began.
-        has_links: False where nodes pass messages by reference, so that no link counts them.
+        linked: the roles on other hosts, whose messages the links count.
         conductor: the node of the conductor, whose messages are not traffic of the application.
     """
 
-    __slots__ = ("_conductor", "_followed", "_has_links", "_sending", "_waits", "buffer", "clock", "node")
+    __slots__ = ("_conductor", "_followed", "_linked", "_sending", "_waits", "buffer", "clock", "node")
 
     def __init__(
-        self, node: str, buffer: TraceBuffer, clock: Callable[[], float], has_links: bool, conductor: str
+        self, node: str, buffer: TraceBuffer, clock: Callable[[], float], linked: Container[RoleId], conductor: str
     ) -> None:
         self.node, self.buffer, self.clock = node, buffer, clock
-        self._has_links, self._conductor = has_links, conductor
+        self._linked, self._conductor = linked, conductor
         self._waits: dict[RoleId, AbstractContextManager[None]] = {}
         self._sending: Activity | None = None
         self._followed: dict[str, asyncio.Task[None]] = {}
@@ -171,7 +171,7 @@ class NodeTracer:
 
     def count_passed(self, sender: RoleId, receiver: RoleId, size: int) -> None:
         """Count a message between two roles, unless links count it."""
-        if not self._has_links:
+        if sender not in self._linked and receiver not in self._linked:
             places = self.buffer.places
             source, target = places.get(sender) or sender.home, places.get(receiver) or receiver.home
             if source != target:
@@ -179,7 +179,7 @@ class NodeTracer:
 
     def count_returned(self, sender: RoleId, receiver: RoleId, value: object) -> None:
         """Count a result or an item of a stream, unless links count it."""
-        if not self._has_links:
+        if receiver not in self._linked:
             self.count_passed(sender, receiver, size_bytes(value))
 
     def count_sent(self, peer: str, size: int, link: Any) -> None:

@@ -16,7 +16,7 @@ from rolecall.core.context import chain
 from rolecall.core.errors import DeadlineExceeded, NodeLost, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.failures import from_wire
-from rolecall.runtime.messaging.invocation import BLOCKED, ENDED, RUNNING, CallTarget, Invocation
+from rolecall.runtime.messaging.invocation import BLOCKED, ENDED, RUNNING, CallTarget, Invocation, NodeServices
 from rolecall.runtime.remote.inboxes import MOVED
 from rolecall.runtime.remote.sending import OrderedSender, PeerLinks
 from rolecall.wire import ArgsCodec, Codec, Segment, decode
@@ -33,7 +33,7 @@ class CalledRole(Protocol):
     """A role on another node, as its channels know it."""
 
     id: RoleId
-    home: str
+    host: str
     network: PeerLinks
 
     def line(self, caller: RoleId, name: str) -> OrderedSender[Any]:
@@ -68,6 +68,9 @@ class RemoteChannel(CallTarget):
         self._lines: dict[RoleId, OrderedSender[Invocation]] = {}
         self.under_way: dict[int, Invocation] = {}
         self._patience: dict[Invocation, asyncio.TimerHandle] = {}  # for those to be sent again
+
+    def node_for(self, caller: RoleId) -> NodeServices:
+        return self._network.node_of(caller)
 
     # ------------------------------------------------------------------------------------------ sending
 
@@ -105,12 +108,12 @@ class RemoteChannel(CallTarget):
         """Cancel a call that was only announced; it has had no effect, so that its answer does not matter."""
         del self.under_way[number]
         self._network.forget(number)
-        self._network.send(self._remote.home, CancelFrame(number))
+        self._network.send(self._remote.host, CancelFrame(number))
 
     def _cancel(self, number: int) -> None:
         """Stop the payload of a call where it is on its way, and cancel the call."""
-        self._network.withdraw(self._remote.home, ("call", number))
-        self._network.send(self._remote.home, CancelFrame(number))
+        self._network.withdraw(self._remote.host, ("call", number))
+        self._network.send(self._remote.host, CancelFrame(number))
 
     def _line(self, caller: RoleId) -> OrderedSender[Invocation]:
         line = self._lines.get(caller)
@@ -132,7 +135,8 @@ class RemoteChannel(CallTarget):
         number = invocation.call_id
         if self.under_way.get(number) is invocation:
             frame = PayloadFrame(number, self._to, self.name, str(invocation.caller))
-            self._network.send(self._remote.home, frame, invocation.segments, compress=self._compress)
+            host, between = self._remote.host, (invocation.caller, self.role)
+            self._network.send(host, frame, invocation.segments, compress=self._compress, between=between)
         else:
             self._request(invocation, invocation.segments, confirm=confirm)
         invocation.state, invocation.worker = RUNNING, self
@@ -142,8 +146,8 @@ class RemoteChannel(CallTarget):
     def _request(
         self, invocation: Invocation, segments: Sequence[Segment], *, size: int = 0, confirm: bool = False
     ) -> None:
-        home = self._remote.home
-        number = self._network.expect(self, home, invocation.call_id)
+        host = self._remote.host
+        number = self._network.expect(self, host, invocation.call_id)
         invocation.call_id = number
         self.under_way[number] = invocation
         window = 0
@@ -163,11 +167,16 @@ class RemoteChannel(CallTarget):
             confirm,
         )
         try:
-            self._network.send(home, frame, segments, compress=self._compress)
+            self._network.send(host, frame, segments, compress=self._compress, between=(invocation.caller, self.role))
         except RolecallError:
             del self.under_way[number]
             self._network.forget(number)
             raise
+
+    def recall(self, invocation: Invocation) -> None:
+        """Cancel the announcement of a call, which is kept and will be announced again."""
+        self._take_back(invocation.call_id)
+        invocation.call_id = 0  # the answer to the cancellation is not for the next attempt
 
     def never_left(self, number: int) -> None:
         """Take note that a message which was held for sent has not left this node, and will not."""
@@ -188,7 +197,7 @@ class RemoteChannel(CallTarget):
 
     def _grant(self, number: int) -> None:
         if number in self.under_way:
-            self._network.send(self._remote.home, CreditFrame(number, 1))
+            self._network.send(self._remote.host, CreditFrame(number, 1))
 
     # ------------------------------------------------------------------------------------------ answers
 
@@ -197,16 +206,16 @@ class RemoteChannel(CallTarget):
         invocation = self._settle(number)
         if invocation is None:
             return
+        if invocation.items is not None:
+            invocation.finish(None)
+            return
         try:
-            invocation.finish(None if invocation.items is not None else self._result(segments))
+            if self._results is None:
+                self._results = Codec(self.signature.result, where=f"{self.label}: result")
+            self._results.limits = self._network.node_of(invocation.caller).wire_limits  # they change with each run
+            invocation.finish(self._results.decode(segments))
         except Exception as error:
             invocation.fail(error)
-
-    def _result(self, segments: Sequence[memoryview]) -> Any:
-        if self._results is None:
-            self._results = Codec(self.signature.result, where=f"{self.label}: result")
-        self._results.limits = self.node.wire_limits  # the channel of an agent outlives an application
-        return self._results.decode(segments)
 
     def failed(self, number: int, error: Any) -> None:
         """End a message with the handler's error, or keep it for the node that the role has moved to."""
@@ -243,11 +252,12 @@ class RemoteChannel(CallTarget):
         if number in self.under_way:
             invocation = self.under_way[number]
             if invocation.reports is not None:
+                node = self.node_for(invocation.caller)
                 try:
-                    hint, limits = self.options.progress or Any, self.node.wire_limits
+                    hint, limits = self.options.progress or Any, node.wire_limits
                     report = decode(segments, hint, limits=limits, where=f"{self.label}: progress")
                 except RolecallError as error:
-                    self.node.dead_letter("progress", self.role, self.name, error)
+                    node.dead_letter("progress", self.role, self.name, error)
                 else:
                     invocation.reports.add(report)
 
@@ -265,7 +275,7 @@ class RemoteChannel(CallTarget):
             invocation = self.under_way[number]
             if invocation.items is not None:
                 try:
-                    limits = self.node.wire_limits
+                    limits = self.node_for(invocation.caller).wire_limits
                     item = decode(segments, self.signature.item, limits=limits, where=f"{self.label}: item")
                 except RolecallError as error:
                     self.interrupt(invocation)

@@ -79,6 +79,10 @@ class RemoteInbox:
         """Description for errors."""
         return f"{self._role}.{self.name}: message"
 
+    @property
+    def _host(self) -> str:
+        return self._network.host_of(self.home)
+
     def offer(self, caller: RoleId, item: Any) -> QueueAdmission:
         """Send a message of a local role; the wait ends when it is in the inbox.
 
@@ -134,7 +138,7 @@ class RemoteInbox:
         """Put a message that was kept into the inbox, which is on this node now."""
         self._kept.pop(message, None)
         try:
-            limits = self._network.node.wire_limits
+            limits = self._network.node_of(self._role).wire_limits
             item = decode([memoryview(part) for part in message.segments], self.type, limits=limits, where=self.label)
             admission = find().offer(message.caller, item)
         except RolecallError as error:
@@ -179,22 +183,30 @@ class RemoteInbox:
         """Send a message, or the payload of an announced one; raise `LinkOverflow` where the link has no room."""
         if message.number:
             frame = f.PayloadFrame(message.number, self._role, self.name, message.caller)
-            self._network.send(self.home, frame, message.segments, compress=self._compress)
+            between = message.caller, self._role
+            self._network.send(self._host, frame, message.segments, compress=self._compress, between=between)
         else:
             self._request(message, message.segments)
         self._kept.pop(message, None)
 
     def _request(self, message: _Message, segments: Sequence[Segment], *, size: int = 0) -> None:
-        network, home = self._network, self.home
-        number = network.expect(self, home)
+        network, host = self._network, self._host
+        number = network.expect(self, host)
         frame = f.PutFrame(number, self._role, self.name, message.caller, size)
         try:
-            network.send(home, frame, segments, compress=self._compress)
+            network.send(host, frame, segments, compress=self._compress, between=(message.caller, self._role))
         except RolecallError:
             network.forget(number)
             raise
         message.number = number
         self.under_way[number] = message
+
+    def recall(self, message: _Message) -> None:
+        """Cancel the announcement of a message, which is kept and will be announced again."""
+        number, message.number = message.number, 0
+        del self.under_way[number]
+        self._network.forget(number)
+        self._network.send(self._host, f.CancelFrame(number))
 
     def unsendable(self, message: _Message, error: RolecallError) -> None:
         """Fail a message that was kept and cannot be sent."""
@@ -206,8 +218,8 @@ class RemoteInbox:
         self._kept.pop(message, None)
         self._line(message.caller).forget(message)
         if message.number in self.under_way:
-            self._network.withdraw(self.home, ("call", message.number))
-            self._network.send(self.home, f.CancelFrame(message.number))
+            self._network.withdraw(self._host, ("call", message.number))
+            self._network.send(self._host, f.CancelFrame(message.number))
 
     def _settle(self, number: int) -> _Message | None:
         self._network.forget(number)

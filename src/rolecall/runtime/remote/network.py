@@ -1,4 +1,4 @@
-"""The network of one node: the roles on other nodes, and the links that are made to reach them."""
+"""The network of one host: the roles on other hosts, and the links that are made to reach them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from rolecall.core.errors import NodeLost, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
-from rolecall.runtime.messaging.directory import LocalNode
+from rolecall.runtime.messaging.directory import LocalNode, LocalRole
+from rolecall.runtime.remote.named import RoleNames
 from rolecall.runtime.remote.relinking import Relinker
 from rolecall.runtime.remote.roles import RemoteRole
 from rolecall.runtime.remote.sending import PeerLinks, Wire
@@ -31,13 +32,17 @@ GONE_CODES: Final = frozenset({"fenced", "forgotten", "restarted"})
 
 
 class RemoteNodes(PeerLinks):
-    """The roles on other nodes; takes the frames of their nodes."""
+    """The roles on other hosts; takes the frames of those hosts."""
 
-    __slots__ = ("_heard", "_servers", "awaited", "manager", "roles")
+    __slots__ = ("_by_node", "_heard", "_named", "_servers", "awaited", "manager", "roles")
 
     def __init__(self, node: LocalNode, reach: Callable[[str], bool] = lambda peer: False) -> None:
         super().__init__(node, reach)
         self.roles: dict[RoleId, RemoteRole] = {}
+        """The bound roles; one that is known by name is bound at its first use."""
+        self._by_node: dict[str, dict[RoleId, None]] = {}
+        """The bound roles that are or were on each node, or are moving there."""
+        self._named: RoleNames | None = None
         self.awaited: set[RoleId] = set()
         """The lost roles of nodes that may return; see `Relinker`."""
         self._servers: dict[str, PeerRequestServer] = {}
@@ -48,21 +53,62 @@ class RemoteNodes(PeerLinks):
         """Return when a handshake or a transfer with the node of any of these roles last made progress."""
         if self.manager is None:
             return -inf
-        peers = {remote.home for role in roles if (remote := self.roles.get(role)) is not None}
+        peers = {self.host_of(home) for role in roles if (home := self.home_of(role)) is not None}
         if any(peer in self._links and not isinstance(self._links[peer], Link) for peer in peers):
             peers.update(self.manager.links)  # relayed messages take another link
         return max(map(self.manager.transfer_s, peers), default=-inf)
 
     # ------------------------------------------------------------------------------------------ who is where
 
+    def place(self, host: str, nodes: Iterable[str]) -> None:
+        """Record that some nodes are on a host; roles that were bound to one of them on another host are lost."""
+        placed = [node for node in nodes if self._hosts.get(node) != host]
+        bound = [node for node in placed if node in self._by_node]
+        if anew := [node for node in bound if node in self._hosts]:
+            self._lose(anew, "its node has been restarted on another host")
+        super().place(host, placed)
+        for role in (role for node in bound for role in self._by_node.get(node, ()) if role in self.roles):
+            self.roles[role].set_home(self.roles[role].home)
+        if self._named is not None and placed:
+            self.node.directory.changed(self._named.ids_of(placed))
+
+    def know(self, table: Mapping[str, tuple[str, ...]]) -> None:
+        """Learn the names of the living roles of some nodes; those of nodes on this host are skipped.
+
+        The first table is kept by reference and never written, so that the hosts of a simulation can share one.
+        """
+        directory = self.node.directory
+        if self._named is None:
+            self._named = directory.named = RoleNames(table, self.is_here, lambda role: self._add(role, role.home))
+        self._named.add(table)
+        directory.revive_named(table)
+        self.awaited -= {role for role in self.awaited if directory.is_named_only(role)}
+        self._have_come(self._named, table)
+
+    def _have_come(self, named: RoleNames, nodes: Iterable[str]) -> None:
+        self.node.directory.changed(named.ids_of(nodes))
+        for role in [role for role in self._bound_wanted if self.node.directory.is_named_only(role)]:
+            self._has_come(role)
+
+    def home_of(self, role: RoleId) -> str | None:
+        if (remote := self.roles.get(role)) is not None:
+            return remote.home
+        return role.home if self.node.directory.is_named_only(role) else None
+
     def bind(self, role: RoleId, home: str, *, listed: bool = True) -> None:
-        """Bind a role to another node; patterns match it only if it is `listed`."""
+        """Bind a role to a node, unless that is on this host; patterns match it only if it is `listed`."""
         self.awaited.discard(role)
+        if self.is_here(home):
+            return
         known = self.roles.get(role)
         if known is None or known.home != home:  # else calls are under way, which end with it
-            remote = self.roles[role] = RemoteRole(self, role, home, listed=listed)
-            self.node.directory.add_remote(remote)
+            self._add(role, home, listed=listed)
         self._has_come(role)
+
+    def _add(self, role: RoleId, home: str, *, listed: bool = True) -> None:
+        remote = self.roles[role] = RemoteRole(self, role, home, listed=listed)
+        self._by_node.setdefault(home, {})[role] = None
+        self.node.directory.add_remote(remote)
 
     def _has_come(self, role: RoleId) -> None:
         """Go on with the messages that have waited for a role to be on another node."""
@@ -72,12 +118,18 @@ class RemoteNodes(PeerLinks):
     def unbind(self, role: RoleId, error: RoleLost) -> None:
         """Remove the binding of a role that has ended; calls to it fail with the error."""
         self.awaited.discard(role)
-        remote = self.roles.pop(role, None)
-        if remote is not None:
-            remote.mark_lost(error)
-            self.node.directory.remove_remote(remote, error)
-            if self._heard is not None and not self._heard.done():
-                self._heard.set_result(None)
+        if role in self.roles:
+            self._remove(role, error, self.node.directory)
+        elif self._named is not None and self._named.is_named(role):
+            self.node.directory.end_named(role, error)
+
+    def _remove(self, role: RoleId, error: RoleLost, listeners: Iterable[LocalRole]) -> None:
+        remote = self.roles.pop(role)
+        self._by_node.get(remote.home, {}).pop(role, None)
+        remote.mark_lost(error)
+        self.node.directory.remove_remote(remote, error, listeners)
+        if self._heard is not None and not self._heard.done():
+            self._heard.set_result(None)
 
     async def turn(self, role: RoleId, to: str) -> None:
         """Learn that a role has moved; return when messages, and its events, come and go where it is now.
@@ -87,17 +139,21 @@ class RemoteNodes(PeerLinks):
         for instance in self.node.directory:
             instance.hold_events(role)
         remote = self.roles.get(role)
-        if remote is not None and remote.home != to:
-            turned = remote.turn(to)
-            self._has_come(role)
-            await turned
-        elif remote is None and to != self.node.name:
+        if remote is None:
             self.bind(role, to)
+        elif remote.home != to:
+            self._by_node.setdefault(to, {})[role] = None
+            if remote.next is None and remote.host == self.host_of(to):
+                remote.set_home(to)  # what is under way follows it there
+            else:
+                turned = remote.turn(to)
+                self._has_come(role)
+                await turned
         await self.subscribed()
 
     def partners(self, role: RoleId) -> list[str]:
-        """Return the nodes that exchange events with a role of this node."""
-        sources = [remote.home for remote in self.roles.values() if remote.is_heard_by(role)]
+        """Return the other hosts that exchange events with a role of this host."""
+        sources = [remote.host for remote in self.roles.values() if remote.is_heard_by(role)]
         return list(dict.fromkeys((*sources, *(peer for peer, server in self._servers.items() if server.hears(role)))))
 
     async def unheard(self, subscriber: RoleId) -> None:
@@ -120,22 +176,68 @@ class RemoteNodes(PeerLinks):
         self.node.directory.localize(self.roles.pop(role))
 
     def join(self, peer: str, link: Wire) -> None:
-        """Use a link to a node; what it sends is taken from now on."""
+        """Use a link to a host; what it sends is taken from now on."""
         self._links[peer] = link
         server = self._servers[peer] = PeerRequestServer(self, peer)
         self._send_waiting(peer, link)
         link.on_frame = server.receive
 
-    def leave(self, peer: str, why: str) -> None:
-        """Mark a node and all its roles as lost."""
+    def is_idle(self, peer: str) -> bool:
+        """Return whether there is a link to a host, and nothing that it has asked for is under way."""
+        return peer not in self._unlinked and peer in self._servers and self._servers[peer].is_idle
+
+    def release(self, peer: str) -> None:
+        """Forget the link to a host that is not lost."""
+        del self._links[peer], self._servers[peer]
+
+    # ------------------------------------------------------------------------------------------ losses
+
+    def leave(self, peer: str, why: str) -> tuple[list[RemoteRole], list[str]]:
+        """Mark a host, its nodes and their roles as lost; return the bound roles and the named nodes among them."""
         self._unlink(peer)
         server = self._servers.pop(peer, None)
-        with self.node.directory.bulk():
-            for role, remote in list(self.roles.items()):
-                if remote.leave(peer, why):
-                    self.unbind(role, NodeLost(role, why, "none"))
+        lost = self._lose(self.nodes_of(peer), why)
         if server is not None:
             server.close()
+        return lost
+
+    def lose_node(self, node: str, why: str) -> None:
+        """Mark one node of another host and its roles as lost; the link to that host stays."""
+        self._lose([node], why)
+
+    def _lose(self, nodes: list[str], why: str) -> tuple[list[RemoteRole], list[str]]:
+        directory, gone = self.node.directory, set(nodes)
+        bound = [role for node in nodes for role in self._by_node.pop(node, ())]
+        listeners = [each for each in directory if each.watchers or each.declared.inboxes or each.declared.topics]
+        lost: list[RemoteRole] = []
+        named: list[str] = []
+        with directory.bulk():
+            if self._named is not None:
+                named = self._named.lose(nodes, why)
+                directory.changed(self._named.ids_of(named))
+            for role in bound:
+                if (remote := self.roles.get(role)) is not None and remote.leave(gone, why):
+                    lost.append(remote)
+                    self._remove(role, NodeLost(role, why, "none"), listeners)
+        return lost, named
+
+    def may_return(self, role: RoleId) -> bool:
+        """Return whether this host is trying to reconnect to that of a lost role."""
+        return role in self.awaited or (self._named is not None and role.home in self._named.awaited)
+
+    def await_nodes(self, nodes: Sequence[str]) -> None:
+        """Expect lost nodes back whose roles are known by name."""
+        if self._named is not None:
+            self._named.awaited.update(nodes)
+
+    def end_awaiting(self, nodes: Sequence[str], *, are_back: bool) -> None:
+        """Stop expecting such nodes."""
+        if self._named is not None:
+            awaited = [node for node in nodes if node in self._named.awaited]
+            self._named.awaited.difference_update(awaited)
+            if are_back:
+                self._named.revive(awaited)
+                self._have_come(self._named, awaited)
 
 
 # --------------------------------------------------------------------------------------------------------------- links
@@ -152,7 +254,9 @@ class LinkedNode(LocalNode, Protocol):
 
 
 class NodeNetwork:
-    """The links of one node, made when the first message needs them; use it as an async context manager.
+    """The links of one host, made when the first message needs them; use it as an async context manager.
+
+    The host has the name of `node`, and `add_node` adds others. Every other name here is that of a host.
 
     `on_joined` is called with the name of each node there is a new link to, `on_lost` with the name and the reason
     when a link is lost; the roles over there are lost by then. `on_unknown` is called with the name of a node there is
@@ -196,6 +300,11 @@ class NodeNetwork:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.manager.__aexit__(kind, error, trace)
+
+    def add_node(self, node: LinkedNode) -> None:
+        """Let another node use these links; it must have the directory of the host's own node."""
+        node.network = self.network
+        self.network.place(self._node.name, (node.name,))
 
     def add_contacts(self, contacts: Mapping[str, str]) -> None:
         """Take note of where nodes listen; a link is made when there is something to send."""
@@ -284,10 +393,9 @@ class NodeNetwork:
 
     def _mark_lost(self, peer: str, why: str, identity: NodeIdentity | None = None, *, may_return: bool) -> None:
         address = self._contacts.pop(peer, None) or (None if identity is None else identity.address)
-        roles = {role: remote.listed for role, remote in self.network.roles.items() if remote.home == peer}
-        self.network.leave(peer, f"{why} (the link between {self._node.name} and {peer})")
-        if may_return and roles and Relinker.is_wanted(self._node):
+        lost, named = self.network.leave(peer, f"{why} (the link between {self._node.name} and {peer})")
+        roles = {remote.id: (remote.home, remote.listed) for remote in lost if remote.host == peer}
+        if may_return and (roles or named) and Relinker.is_wanted(self._node):
             self._relinker = self._relinker or Relinker(self.network, self.manager, self._node.spawn)
-            lost = {role: listed for role, listed in roles.items() if role not in self.network.roles}
-            self._relinker.begin(peer, identity, address, lost)
+            self._relinker.begin(peer, identity, address, roles, named)
         self.on_lost(peer, why)

@@ -7,7 +7,7 @@ relationships again. A node that the conductor has declared lost, or where nobod
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -35,13 +35,21 @@ class _Bindings(Protocol):
 
     def bind(self, role: RoleId, home: str, *, listed: bool = True) -> None: ...
 
+    def await_nodes(self, nodes: Sequence[str]) -> None: ...
+
+    def end_awaiting(self, nodes: Sequence[str], *, are_back: bool) -> None: ...
+
 
 @dataclass
 class _LostNode:
-    """A node that may return: its identity if there was a link, and whether patterns matched each of its roles."""
+    """A host that may return, with its identity if there was a link.
+
+    `roles` has the node of each bound role, and whether patterns matched it. `named` are the nodes known by name.
+    """
 
     identity: NodeIdentity | None
-    roles: Mapping[RoleId, bool]
+    roles: Mapping[RoleId, tuple[str, bool]]
+    named: Sequence[str]
     dialling: anyio.CancelScope
 
 
@@ -74,12 +82,14 @@ class Relinker:
         )
 
     def begin(
-        self, peer: str, identity: NodeIdentity | None, address: str | None, roles: Mapping[RoleId, bool]
-    ) -> None:
+        self, peer: str, identity: NodeIdentity | None, address: str | None,
+        roles: Mapping[RoleId, tuple[str, bool]], named: Sequence[str],
+    ) -> None:  # fmt: skip
         """Expect a node back whose roles have just been unbound; without an address, it must dial this one."""
         self.cancel(peer)
-        lost = self._lost[peer] = _LostNode(identity, roles, anyio.CancelScope())
+        lost = self._lost[peer] = _LostNode(identity, roles, named, anyio.CancelScope())
         self._network.awaited.update(roles)
+        self._network.await_nodes(named)
         if identity is not None:
             self._manager.unfence(identity)
 
@@ -114,18 +124,22 @@ class Relinker:
         if lost is None:
             return
         network = self._network
-        roles = {role: listed for role, listed in lost.roles.items() if role in network.awaited}
+        roles = {role: binding for role, binding in lost.roles.items() if role in network.awaited}
         network.awaited.difference_update(roles)
         lost.dialling.cancel()
         if lost.identity is None or lost.identity.life == identity.life:
             with network.node.directory.bulk():
-                for role, listed in roles.items():
-                    network.bind(role, identity.name, listed=listed)
+                network.end_awaiting(lost.named, are_back=True)
+                for role, (home, listed) in roles.items():
+                    network.bind(role, home, listed=listed)
+        else:
+            network.end_awaiting(lost.named, are_back=False)
 
     def cancel(self, peer: str) -> None:
         """Give up on a node; that life of it is refused from now on."""
         if (lost := self._lost.pop(peer, None)) is not None:
             lost.dialling.cancel()
             self._network.awaited.difference_update(lost.roles)
+            self._network.end_awaiting(lost.named, are_back=False)
             if lost.identity is not None:
                 self._manager.fence(*lost.identity.life, "it was unreachable for too long")

@@ -103,6 +103,9 @@ class CallServer(Protocol):
     def cancelled(self, number: int) -> None:
         """Answer that there will be no result."""
 
+    def is_here(self, role: RoleId) -> bool:
+        """Return whether a role that has left its node is still on this host."""
+
     def moved(self, number: int, mailbox: Mailbox) -> None:
         """Send a call back, since its role is on another node now."""
 
@@ -127,6 +130,9 @@ class RemoteAnswer(Answer):
     def cancel(self) -> None:
         self.given = True
         self._server.cancelled(self._number)
+
+    def follows(self) -> bool:
+        return self._server.is_here(self._mailbox.role)
 
     def move(self) -> None:
         self.given = True

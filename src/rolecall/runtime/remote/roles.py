@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
@@ -22,11 +22,13 @@ class RemoteRole:
     """A role that lives on another node."""
 
     __slots__ = (
-        "_lines", "_topics", "_turned", "former", "home", "id", "listed", "lost", "network", "next", "targets",
+        "_lines", "_topics", "_turned", "former", "home", "host", "id", "listed", "lost", "network", "next",
+        "targets",
     )  # fmt: skip
 
     def __init__(self, network: PeerLinks, role: RoleId, home: str, *, listed: bool = True) -> None:
         self.network, self.id, self.home, self.listed = network, role, home, listed
+        self.host = network.host_of(home)
         self.targets: dict[tuple[type, str], RemoteChannel | RemoteInbox] = {}
         """Its channels, each as a class that declares it, and its inboxes."""
         self._lines: dict[tuple[RoleId, str], OrderedSender[Any]] | None = None  # there may be many such roles
@@ -55,7 +57,7 @@ class RemoteRole:
 
     def when_room(self, go_on: Callable[[], None]) -> None:
         """Call a function once, when the link to the role's node has room again."""
-        self.network.when_room(self.home, go_on)
+        self.network.when_room(self.host, go_on)
 
     def inbox(self, inbox: Inbox[Any]) -> RemoteInbox:
         """Return an inbox of the role."""
@@ -87,10 +89,17 @@ class RemoteRole:
         if self._turned is None:
             self._turned = asyncio.get_running_loop().create_future()
         for line in (self._lines or {}).values():
-            line.held = True
+            line.hold()
         turned = self._turned
         self.check()
         return turned
+
+    def set_home(self, node: str) -> None:
+        """Address the role on another node from now on."""
+        self.home, self.host = node, self.network.host_of(node)
+        for target in (*self.targets.values(), *self._topics):
+            if not isinstance(target, RemoteChannel):
+                target.home = node
 
     def is_heard_by(self, subscriber: RoleId) -> bool:
         """Return whether events of the role for a local one may be under way."""
@@ -100,15 +109,14 @@ class RemoteRole:
         """Turn to the role's new node once nothing is under way to the old one any more."""
         if self.next is None or any(target.under_way for target in (*self.targets.values(), *self._topics)):
             return
-        self.former, self.home, self.next = self.home, self.next, None
+        self.former = self.home
+        self.set_home(self.next)
+        self.next = None
         self.network.turning -= 1
-        if self.home == self.network.node.name:
+        if self.network.is_here(self.home):
             self.network.localize(self.id)
             self._move_in()
         else:
-            for target in (*self.targets.values(), *self._topics):
-                if not isinstance(target, RemoteChannel):
-                    target.home = self.home
             for line in (self._lines or {}).values():
                 line.restart()
             for topic in self._topics:
@@ -136,15 +144,15 @@ class RemoteRole:
         for topic in self._topics:
             topic.move(partial(directory.local_topic, self.id, topic.declaration.name))
 
-    def leave(self, peer: str, why: str) -> bool:
-        """Take note that a node is lost; return whether the role is, too.
+    def leave(self, nodes: Container[str], why: str) -> bool:
+        """Take note that some nodes are lost; return whether the role is, too.
 
         Where it has moved on from there, only what is under way to that node is lost.
         """
-        if peer not in (self.home, self.next):
-            return False
-        if self.next is None or peer == self.next:
+        if (self.next or self.home) in nodes:
             return True
+        if self.home not in nodes:
+            return False
         error = NodeLost(self.id, why, "unknown")
         for target in (*self.targets.values(), *self._topics):
             target.cut(error)

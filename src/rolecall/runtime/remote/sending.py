@@ -11,9 +11,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, Generic, Protocol, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeAlias, TypeVar
 
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
@@ -32,6 +32,8 @@ _CAN_WAIT: Final = frozenset(
 """Frames that their senders keep, or do without, while the link has no room."""
 _MESSAGES: Final = frozenset({*_CAN_WAIT, f.FailedFrame})
 """Frames that carry the messages of roles."""
+Between: TypeAlias = tuple[RoleId, RoleId] | None
+"""The sender and the receiver of a message, for traces."""
 
 
 class Wire(Protocol):
@@ -58,15 +60,16 @@ class Wire(Protocol):
 
 
 class PeerLinks:
-    """The links of a node to others, and the requests that other nodes have not answered.
+    """The links of a host to others, and the requests that those have not answered.
 
-    `reach` is called with the name of a node when the first frame is for it and there is no link; it returns whether it
-    makes one. Frames wait until then.
+    A host is named after its own `node`; the nodes that are placed on it share that node's directory. A `peer` is
+    always a host. `reach` is called with its name when the first frame is for it and there is no link; it returns
+    whether it makes one. Frames wait until then.
     """
 
     __slots__ = (
-        "_asked", "_bound_wanted", "_last", "_links", "_reach", "_subscribing", "_unlinked", "node", "on_sent",
-        "sent_bytes", "sent_messages", "turning",
+        "_asked", "_bound_wanted", "_hosts", "_last", "_links", "_placed", "_reach", "_subscribing", "_unlinked",
+        "node", "on_sent", "sent_bytes", "sent_messages", "turning",
     )  # fmt: skip
 
     def __init__(self, node: LocalNode, reach: Callable[[str], bool]) -> None:
@@ -79,6 +82,9 @@ class PeerLinks:
         """Called with the bytes of each such message."""
         self.turning = 0
         """How many roles have moved while messages were under way to where they were."""
+        self._hosts: dict[str, str] = {}
+        self._placed: dict[str, list[str]] = {}
+        """The nodes that were ever placed on each host."""
         self._links: dict[str, Wire] = {}
         self._unlinked: dict[str, _Waiting] = {}
         self._asked: dict[int, tuple[Any, str]] = {}
@@ -86,13 +92,46 @@ class PeerLinks:
         self._subscribing: dict[int, asyncio.Future[None]] = {}
         self._last: tuple[Any, Any, list[Segment]] | None = None
 
-    def silent_s(self, peer: str) -> float:
-        """Return for how long nothing has been heard of a node; infinite while there is no link to it."""
-        link = self._links.get(peer)
+    # ------------------------------------------------------------------------------------------ nodes and hosts
+
+    def place(self, host: str, nodes: Iterable[str]) -> None:
+        """Record that some nodes are on a host, which speaks for them from now on."""
+        placed = dict.fromkeys(nodes, host)
+        self._hosts.update(placed)
+        self._placed.setdefault(host, []).extend(placed)
+
+    def host_of(self, node: str) -> str:
+        """Return the host of a node; one that was not placed is a host of its own."""
+        return self._hosts.get(node, node)
+
+    def is_here(self, node: str) -> bool:
+        """Return whether a node is on this host."""
+        return self._hosts.get(node, node) == self.node.name
+
+    def nodes_of(self, host: str) -> list[str]:
+        """Return the nodes of a host, its own one first."""
+        return [node for node in dict.fromkeys((host, *self._placed.get(host, ()))) if self.host_of(node) == host]
+
+    def node_of(self, role: RoleId) -> LocalNode:
+        """Return the node of a role on this host, whose limits and records apply; else the host's own node."""
+        return (self.node.directory.node_of(role) if self._hosts else None) or self.node
+
+    def home_of(self, role: RoleId) -> str | None:
+        """Return the node of a living role on another host, None for any other role."""
+        raise NotImplementedError
+
+    def silent_s(self, node: str) -> float:
+        """Return for how long nothing has been heard of the host of a node; infinite while there is no link to it."""
+        link = self._links.get(self.host_of(node))
         return math.inf if link is None else getattr(link, "silent_s", 0.0)
 
-    def send(self, peer: str, frame: f.Frame, segments: Sequence[Segment] = (), *, compress: bool = False) -> None:
-        """Send a frame to a node, now or when there is a link; to one that is lost, nothing goes.
+    # ------------------------------------------------------------------------------------------ frames
+
+    def send(
+        self, peer: str, frame: f.Frame, segments: Sequence[Segment] = (), *, compress: bool = False,
+        between: Between = None,
+    ) -> None:  # fmt: skip
+        """Send a frame to a host, now or when there is a link; to one that is lost, nothing goes.
 
         Raises:
             LinkOverflow: too much waits for it already; see `when_room`. Only for frames that can wait: a node that
@@ -115,8 +154,15 @@ class PeerLinks:
                 self.sent_bytes += len(segment)
             if self.on_sent is not None:
                 self.on_sent(sum(map(len, segments)))
-            if self.node.tracer is not None:
-                self.node.tracer.count_sent(peer, sum(map(len, segments)), link)
+            if not self._hosts:
+                if self.node.tracer is not None:
+                    self.node.tracer.count_sent(peer, sum(map(len, segments)), link)
+            elif between is not None:
+                self._trace(*between, sum(map(len, segments)), link)
+
+    def _trace(self, sender: RoleId, receiver: RoleId, size: int, link: Wire | None) -> None:
+        if (tracer := self.node_of(sender).tracer) is not None:
+            tracer.count_sent(self.home_of(receiver) or receiver.home, size, link)
 
     def _send_waiting(self, peer: str, link: Wire) -> None:
         """Send what has waited for a link, as far as it has room; what comes meanwhile goes after that."""
@@ -290,6 +336,9 @@ class MessageTarget(Protocol[T]):
     def send(self, message: T, *, confirm: bool) -> None:
         """Send a message with its payload, or the payload alone if the message is announced."""
 
+    def recall(self, message: T) -> None:
+        """Cancel the announcement of a message, which is kept and will be announced again."""
+
     def unsendable(self, message: T, error: RolecallError) -> None:
         """Fail a message that was kept and cannot be sent."""
 
@@ -369,6 +418,13 @@ class OrderedSender(Generic[M]):
         else:
             self._kept.insert(self._returned, message)
             self._returned += 1
+
+    def hold(self) -> None:
+        """Send nothing more, since the receiver is moving; it would wait for an announced payload for ever."""
+        self.held = True
+        if (message := self._announced) is not None:
+            self._announced = None
+            message.target.recall(message)
 
     def restart(self) -> None:
         """Go on with a receiver that has moved: nothing is under way."""

@@ -1,4 +1,4 @@
-"""What one other node asks of the roles here: its calls, messages and subscriptions, and how they are answered."""
+"""What one other host asks of the roles here: its calls, messages and subscriptions, and how they are answered."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rolecall.runtime.messaging.queues import QueueAdmission
 from rolecall.runtime.messaging.topics import LocalInbox
 from rolecall.runtime.remote.inboxes import moved
 from rolecall.runtime.remote.requests import REQUESTS_MAX, AnnouncedMessage, EarlyRequest, RemoteAnswer, RoleNotOnPeer
-from rolecall.runtime.remote.sending import PeerLinks
+from rolecall.runtime.remote.sending import Between, PeerLinks
 from rolecall.runtime.remote.subscriptions import RemoteItems, RemoteReports, RemoteSubscriber
 from rolecall.wire import ArgsCodec, Segment, decode, encode, size_bytes
 from rolecall.wire.link import frames as f
@@ -58,6 +58,11 @@ class PeerRequestServer:
         self._sinks: dict[int, RemoteSubscriber] = {}
         self._parked_bytes = 0
         self._lost = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the peer has neither requests nor subscriptions here."""
+        return not self._requests and not self._sinks
 
     def close(self) -> None:
         """Cancel all requests of a lost peer."""
@@ -137,7 +142,7 @@ class PeerRequestServer:
             if not frame.size:
                 self._submit(mailbox, caller, frame, deadline, segments)
                 return
-            submit = partial(self._submit, mailbox, caller, frame, deadline)
+            submit = partial(self._submit_announced, mailbox, caller, frame, deadline)
             ready, parent = partial(self._ready, frame.id), RemoteHandling.of(frame.chain)
             reserve = partial(mailbox.reserve, frame.size, ready, parent)
             self._announce(frame.id, AnnouncedMessage(frame.size, mailbox, submit, mailbox.label), reserve)
@@ -217,6 +222,14 @@ class PeerRequestServer:
             found.instance.require_allowed(caller, frame.channel)
         return caller, found
 
+    def _submit_announced(
+        self, mailbox: Mailbox, caller: RoleId, frame: f.CallFrame, deadline: float, segments: Sequence[memoryview],
+        *, reserved: bool,
+    ) -> None:  # fmt: skip
+        if mailbox.closed and isinstance(mailbox.instance.lost_error("none"), RoleMoved):  # perhaps within this host
+            mailbox = self._network.node.directory.mailbox(mailbox.role, mailbox.name)
+        self._submit(mailbox, caller, frame, deadline, segments, reserved=reserved)
+
     def _submit(
         self,
         mailbox: Mailbox,
@@ -273,24 +286,26 @@ class PeerRequestServer:
         mailbox = invocation.target
         if kind == "stream":
             when_room = partial(self._network.when_room, self._peer)
-            invocation.items = RemoteItems(window, partial(self._item, number, mailbox), when_room)
+            invocation.items = RemoteItems(window, partial(self._item, number, mailbox, invocation.caller), when_room)
         else:
-            invocation.reports = RemoteReports(partial(self._progress, number, mailbox))
+            invocation.reports = RemoteReports(partial(self._progress, number, mailbox, invocation.caller))
 
     def finished(self, number: int, mailbox: Mailbox, result: Any) -> None:
         """Answer with the result of a handler."""
-        self._requests.pop(number, None)
+        request = self._requests.pop(number, None)
+        between = (mailbox.role, request.caller) if isinstance(request, Invocation) else None
         try:
             segments = encode(result, mailbox.signature.result, where=mailbox.label + ": result")
-            self._send(f.ReplyFrame(number), segments, compress=mailbox.options.compress)
+            self._send(f.ReplyFrame(number), segments, compress=mailbox.options.compress, between=between)
         except BaseException as problem:  # it cannot travel, or is too large
             pass_interrupt(problem)
             self.fail(number, problem, mailbox.label)
 
     def failed(self, number: int, where: str, error: Exception) -> None:
         """Answer with what went wrong."""
-        self._requests.pop(number, None)
-        self._send(f.FailedFrame(number, to_wire(portable(error, where), where)))
+        request = self._requests.pop(number, None)
+        between = (request.target.role, request.caller) if isinstance(request, Invocation) else None
+        self._send(f.FailedFrame(number, to_wire(portable(error, where), where)), between=between)
 
     def fail(self, number: int, error: BaseException, where: str) -> None:
         """Answer a request with an error of the runtime, or of user code that it has called."""
@@ -299,6 +314,10 @@ class PeerRequestServer:
             return
         known = error if isinstance(error, RolecallError) else RemoteError.of(error, where)
         self._send(f.FailedFrame(number, to_wire(known, where)))
+
+    def is_here(self, role: RoleId) -> bool:
+        """Return whether a role that has left its node is still on this host."""
+        return self._network.node.directory.remote(role) is None
 
     def moved(self, number: int, mailbox: Mailbox) -> None:
         """Send a call back, since its role is on another node now."""
@@ -310,18 +329,19 @@ class PeerRequestServer:
         self._requests.pop(number, None)
         self._send(f.CancelledFrame(number))
 
-    def _item(self, number: int, mailbox: CallTarget, item: Any) -> None:
+    def _item(self, number: int, mailbox: CallTarget, caller: RoleId, item: Any) -> None:
         segments = encode(item, mailbox.signature.item, where=f"{mailbox.label}: item")
-        self._send(f.ItemFrame(number), segments, compress=mailbox.options.compress)
+        self._send(f.ItemFrame(number), segments, compress=mailbox.options.compress, between=(mailbox.role, caller))
 
-    def _progress(self, number: int, mailbox: CallTarget, report: Any) -> None:
+    def _progress(self, number: int, mailbox: CallTarget, caller: RoleId, report: Any) -> None:
         try:
             segments = encode(report, mailbox.options.progress or Any, where=f"{mailbox.label}: progress")
-            self._send(f.ProgressFrame(number), segments, compress=mailbox.options.compress)
+            compress = mailbox.options.compress
+            self._send(f.ProgressFrame(number), segments, compress=compress, between=(mailbox.role, caller))
         except LinkOverflow:  # of many reports the newest count, and the link is full
             pass
         except RolecallError as error:
-            self._network.node.dead_letter("progress", mailbox.role, mailbox.name, error)
+            mailbox.node.dead_letter("progress", mailbox.role, mailbox.name, error)
 
     # ------------------------------------------------------------------------------------------ inboxes and topics
 
@@ -336,7 +356,7 @@ class PeerRequestServer:
                 reserve = partial(inbox.buffer.reserve, caller, frame.size, partial(self._ready, frame.id))
                 self._announce(frame.id, AnnouncedMessage(frame.size, inbox.buffer, submit, where), reserve)
             else:
-                self._put(inbox, where, caller, frame.id, segments)
+                self._put(inbox, where, caller, frame, segments)
         except RoleNotOnPeer as why:
             self._keep(frame, segments, why)
         except BaseException as error:
@@ -347,19 +367,19 @@ class PeerRequestServer:
         self, frame: f.PutFrame, where: str, caller: RoleId, segments: Sequence[memoryview], *, reserved: bool
     ) -> None:
         inbox = self._network.node.directory.local_inbox(RoleId(frame.to), frame.inbox)  # it may have moved meanwhile
-        self._put(inbox, where, caller, frame.id, segments, reserved=reserved)
+        self._put(inbox, where, caller, frame, segments, reserved=reserved)
 
     def _put(
         self,
         inbox: LocalInbox[Any],
         where: str,
         caller: RoleId,
-        number: int,
+        frame: f.PutFrame,
         segments: Sequence[memoryview],
         *,
         reserved: bool = False,
     ) -> None:
-        limits = self._network.node.wire_limits
+        number, limits = frame.id, self._network.node_of(RoleId(frame.to)).wire_limits
         item = decode(segments, inbox.declaration.type, limits=limits, where=f"{where}: message")
         size = size_bytes(item)
         admission = inbox.buffer.offer(caller, item, size, reserved=reserved)
@@ -421,9 +441,13 @@ class PeerRequestServer:
         What a role has sent before it moved away may come afterwards, with `former`.
         """
         remote = self._network.node.directory.remote(RoleId(role))
-        if remote is None or self._peer not in (remote.home, remote.next, remote.former if former else None):
-            raise RoleNotOnPeer(RoleId(role), f"{to}.{name}")
-        return remote.id
+        if remote is not None:
+            if remote.host == self._peer:
+                return remote.id
+            for node in (remote.next, remote.former if former else None):
+                if node is not None and self._network.host_of(node) == self._peer:
+                    return remote.id
+        raise RoleNotOnPeer(RoleId(role), f"{to}.{name}")
 
     def _keep(self, frame: Any, segments: Sequence[memoryview], why: RoleNotOnPeer) -> None:
         """Keep a request until this node hears that its role has moved to the peer; refuse it if that cannot be."""
@@ -442,9 +466,12 @@ class PeerRequestServer:
         if isinstance(early := self._requests.get(frame.id), EarlyRequest):
             del self._requests[frame.id]
             early.withdraw()
-        self._network.node.audit("deny", who=self._peer, channel=why.where, why=f"it does not hold {why.role}")
+        node = self._network.node_of(RoleId(frame.to))
+        node.audit("deny", who=self._peer, channel=why.where, why=f"it does not hold {why.role}")
         self.fail(frame.id, why.refusal(self._peer), why.where)
 
-    def _send(self, frame: f.Frame, segments: Sequence[Segment] = (), *, compress: bool = False) -> None:
+    def _send(
+        self, frame: f.Frame, segments: Sequence[Segment] = (), *, compress: bool = False, between: Between = None
+    ) -> None:
         if not self._lost:  # another life of the peer would take it for an answer to a request of its own
-            self._network.send(self._peer, frame, segments, compress=compress)
+            self._network.send(self._peer, frame, segments, compress=compress, between=between)

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 from rolecall.core.errors import NodeLost, RolecallError, pass_interrupt
 from rolecall.core.ids import RoleId
 from rolecall.core.topics import Conditions, Topic, typed_conditions
+from rolecall.runtime.messaging.directory import LocalNode
 from rolecall.runtime.messaging.failures import from_wire
 from rolecall.runtime.messaging.invocation import Reports
 from rolecall.runtime.messaging.queues import Items, QueueAdmission
@@ -83,20 +84,28 @@ class RemoteSubscriber:
 
     def suspend(self) -> list[Any]:
         """See `Sink`."""
-        limits = self._network.node.wire_limits
+        limits = self._network.node_of(self.topic.role).wire_limits
         kept = [
             decode([memoryview(part) for part in segments], self.type, limits=limits, where=self.label)
             for segments, _ in self._kept or ()
         ]
         self.close()
-        self.topic_moved()
+        self._end()
         return kept
 
     def topic_moved(self) -> bool:
+        """Follow a topic that stays on this host, as a local subscriber does; else end, and return True."""
+        directory, role = self._network.node.directory, self.topic.role
+        if directory.remote(role) is None:
+            self.topic = directory.local_topic(role, self.topic.name)
+            return False
+        self._end()
+        return True
+
+    def _end(self) -> None:
         """Send what is kept, and then that no more will come from here."""
         self._ends, self._credit = True, self._credit + len(self._kept or ())
         self.grant(0)
-        return True
 
     def grant(self, count: int) -> None:
         """Let so many more go."""
@@ -107,7 +116,7 @@ class RemoteSubscriber:
                 if not self._forward(segments):
                     return
             except RolecallError as error:
-                self._network.node.dead_letter("event", self.topic.role, self.topic.name, error)
+                self._network.node_of(self.topic.role).dead_letter("event", self.topic.role, self.topic.name, error)
             self._kept.pop(0)
             if waiting is not None and not waiting.done():
                 waiting.set_result(None)
@@ -134,8 +143,9 @@ class RemoteSubscriber:
 
     def _forward(self, segments: list[Segment]) -> bool:
         """Send an event; return False where the link has no room, and go on when it has."""
+        compress, between = self.topic.declaration.compress, (self.topic.role, self.subscriber)
         try:
-            self._network.send(self._peer, self._event, segments, compress=self.topic.declaration.compress)
+            self._network.send(self._peer, self._event, segments, compress=compress, between=between)
         except LinkOverflow:
             self._network.when_room(self._peer, partial(self.grant, 0))
             return False
@@ -153,16 +163,20 @@ class RemoteTopic:
         self._where = f"{role}.{topic.name}: event"
         self._subscriptions: tuple[_Subscription, ...] = ()
 
+    @property
+    def _host(self) -> str:
+        return self._network.host_of(self.home)
+
     def attach(self, sink: Sink, condition: Conditions | None) -> None:
         """Subscribe a sink; its conditions are checked at the source."""
-        number = self._network.expect(self, self.home)
-        self._subscriptions += (_Subscription(sink, number, condition),)
+        number = self._network.expect(self, self._host)
+        self._subscriptions += (_Subscription(sink, number, condition, self._network.node_of(sink.subscriber)),)
         self._network.subscribing(number)
         where = list(getattr(condition, "where", {}).items())
         name = self.declaration.name
         frame = f.SubscribeFrame(number, self._role, name, sink.subscriber, where, sink.capacity, sink.overflow)
         try:
-            self._network.send(self.home, frame)
+            self._network.send(self._host, frame)
         except RolecallError:
             self.detach(sink, tell=False)
             raise
@@ -175,7 +189,7 @@ class RemoteTopic:
             self._network.forget(found.number)
             self._network.settled(found.number)
             if tell:
-                self._network.send(self.home, f.UnsubscribeFrame(found.number))
+                self._network.send(self._host, f.UnsubscribeFrame(found.number))
 
     def close(self) -> None:
         """Expect no more events: the role is gone."""
@@ -193,11 +207,11 @@ class RemoteTopic:
             return
         admission = None
         try:
-            item = decode(segments, self.declaration.type, limits=self._network.node.wire_limits, where=self._where)
+            item = decode(segments, self.declaration.type, limits=own.node.wire_limits, where=self._where)
             admission = own.sink.offer(self._role, item, size_bytes(item))
         except BaseException as error:
             pass_interrupt(error)
-            self._network.node.dead_letter("event", self._role, self.declaration.name, error)
+            own.node.dead_letter("event", self._role, self.declaration.name, error)
         if admission is None:
             self._credit(own)
         else:
@@ -233,15 +247,16 @@ class RemoteTopic:
             self._ended(number)
             return
         self._network.settled(number)
-        problem = from_wire(error)
-        self._network.node.dead_letter("subscription", self._role, self.declaration.name, problem)
+        node = next((own.node for own in self._subscriptions if own.number == number), self._network.node)
+        node.dead_letter("subscription", self._role, self.declaration.name, from_wire(error))
 
     def _ended(self, number: int) -> None:
         self._network.forget(number)
         for own in self._subscriptions:
             if own.number == number:
                 own.ended = True
-                if self._network.node.directory.get(own.sink.subscriber) is None:  # it has moved, not this topic
+                subscriber = self._network.node.directory.get(own.sink.subscriber)
+                if subscriber is None or subscriber.node is not own.node:  # it has moved, not this topic
                     self._subscriptions = tuple(other for other in self._subscriptions if other is not own)
         self._network.settled(number)
         self._network.check(self._role)
@@ -249,20 +264,21 @@ class RemoteTopic:
     def _credit(self, own: _Subscription) -> None:
         own.owed += 1
         if own.owed >= GRANT and own in self._subscriptions and not own.ended:
-            self._network.send(self.home, f.EventCreditFrame(own.number, own.owed))
+            self._network.send(self._host, f.EventCreditFrame(own.number, own.owed))
             own.owed = 0
 
 
 class _Subscription:
-    """A sink here with the number of its subscription, and how many events it has taken without giving credit.
+    """A sink here with its node, the number of its subscription, and the events taken without giving credit.
 
     `ended` says that no more events come, since one of the two roles is on another node now.
     """
 
-    __slots__ = ("condition", "ended", "number", "owed", "sink")
+    __slots__ = ("condition", "ended", "node", "number", "owed", "sink")
 
-    def __init__(self, sink: Sink, number: int, condition: Conditions | None) -> None:
-        self.sink, self.number, self.condition, self.owed, self.ended = sink, number, condition, 0, False
+    def __init__(self, sink: Sink, number: int, condition: Conditions | None, node: LocalNode) -> None:
+        self.sink, self.number, self.condition, self.node = sink, number, condition, node
+        self.owed, self.ended = 0, False
 
 
 # ------------------------------------------------------------------------------------------------- streams and progress

@@ -125,6 +125,11 @@ class Link:
         return self._connection is not None
 
     @property
+    def connection(self) -> Connection | None:
+        """The present connection, if there is one."""
+        return self._connection
+
+    @property
     def silent_s(self) -> float:
         """How long nothing has been heard of the peer."""
         return self._loop.time() - self._heard_s

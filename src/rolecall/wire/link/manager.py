@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -37,6 +37,26 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
+class _ConfirmedLinks(Mapping[str, Link]):
+    """The confirmed ones among some links; looking one up does not cost by their number."""
+
+    __slots__ = ("_links",)
+
+    def __init__(self, links: Mapping[str, Link]) -> None:
+        self._links = links
+
+    def __getitem__(self, name: str) -> Link:
+        if not (link := self._links[name]).confirmed:
+            raise KeyError(name)
+        return link
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([name for name, link in self._links.items() if link.confirmed])
+
+    def __len__(self) -> int:
+        return sum(link.confirmed for link in self._links.values())
+
+
 class LinkManager:
     """The links of one node; use it as an async context manager.
 
@@ -51,8 +71,8 @@ class LinkManager:
     __slots__ = (
         "_buffer_pool", "_clock", "_closing", "_connections", "_connector", "_flusher", "_handshaker", "_listeners_",
         "_on_link", "_on_lost", "_on_refused", "_on_silence", "_pace_of", "_patience", "_secret", "_table", "_tasks_",
-        "_ticker", "_tls", "check_request", "heartbeat_timeout_s", "limits", "me", "process", "services",
-        "shared_memory",
+        "_tls", "check_request", "heartbeat_timeout_s", "limits", "me", "process", "services",
+        "shared_memory", "ticker",
     )  # fmt: skip
 
     _listeners = OnUse(list[Listener])
@@ -91,15 +111,15 @@ class LinkManager:
         self._connector = Connector(self._handshaker, self._table, self.limits, self._patience, self._established)
         self._flusher, self._buffer_pool = FlushScheduler(), BufferPool()
         self._clock = asyncio.get_running_loop().time
-        self._ticker = PeriodicTimer(self.limits.heartbeat_s, self._tick, self._stalled)
+        self.ticker = PeriodicTimer(self.limits.heartbeat_s, self._tick, self._stalled)
         self._pace_of: Callable[[identity.NodeIdentity], Pace | None] | None = None
-        self._connections: tuple[Connection, ...] = ()
+        self._connections: dict[Connection, None] = {}
         self._closing = False
 
     async def __aenter__(self) -> Self:
         if self._tls is not None:
             self._connector.tls = await asyncio.to_thread(self._prepare_tls, self._tls)
-        self._ticker.start()
+        self.ticker.start()
         return self
 
     async def __aexit__(
@@ -115,9 +135,13 @@ class LinkManager:
         return context
 
     @property
-    def links(self) -> dict[str, Link]:
-        """The links there are, by the name of the peer, those without a connection at the moment included."""
-        return {name: link for name, link in self._table.links.items() if link.confirmed}
+    def links(self) -> Mapping[str, Link]:
+        """A view of the links by the name of the peer, those without a connection at the moment included."""
+        return _ConfirmedLinks(self._table.links)
+
+    def link_to(self, name: str) -> Link | None:
+        """Return the link to a node, even if the other side has not confirmed it yet."""
+        return self._table.links.get(name)
 
     def transfer_s(self, name: str) -> float:
         """Return when a handshake or a transfer with a node last made progress; see `Link.progressed_at_s`."""
@@ -260,7 +284,9 @@ class LinkManager:
         return link
 
     def _established(self, link: Link, connection: Connection) -> None:
-        self._connections = (*(old for old in self._connections if not old.gone and old is not connection), connection)
+        if len(self._connections) >= len(self._table.links) * 5 // 4:  # seldom where there are thousands
+            self._connections = {old: None for old in self._connections if not old.gone}
+        self._connections[connection] = None
         if self._table.to(link.peer) is link:
             logger.debug("%s: connected again, by %s", link.peer.name, connection.remote)
         elif self._closing:
@@ -271,6 +297,22 @@ class LinkManager:
                 self.link_confirmed(link)
                 link.greet()
         link.resume()
+
+    def adopt(self, peer: identity.NodeIdentity, connection: Connection, number: int, dialled: str | None) -> Link:
+        """Make a link without a handshake, for a simulation that does so on both sides at once."""
+        link = self._new_link(peer, number, dialled)
+        link.confirmed = True
+        link.attach(connection, 0, 0)
+        self._table.add(link)
+        self.link_confirmed(link)
+        link.resume()
+        return link
+
+    def release(self, link: Link) -> None:
+        """End an idle link without telling its peer or `on_lost`; see `adopt`."""
+        if link.connection is not None:
+            self._connections.pop(link.connection, None)
+        link.end("closed", "it is idle")
 
     def link_confirmed(self, link: Link) -> None:
         """Have the link used."""
@@ -338,7 +380,7 @@ class LinkManager:
         try:
             await self._settle()
         finally:
-            self._ticker.stop()
+            self.ticker.stop()
             for link in list(self._table.links.values()):
                 link.close(reason)
             self.shared_memory.close()
@@ -348,7 +390,7 @@ class LinkManager:
     def abandon(self, reason: str) -> None:
         """End without a word to anyone, as when the process is killed; for nodes that share one."""
         self._closing = True
-        self._ticker.stop()
+        self.ticker.stop()
         for link in list(self._table.links.values()):
             link.end("closed", reason)
         self.shared_memory.close()
@@ -373,7 +415,7 @@ class LinkManager:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         try:
             async with asyncio.timeout(self.limits.close_s):
-                for connection in self._connections:
+                for connection in list(self._connections):
                     await connection.wait_gone()
         except TimeoutError:
             for connection in self._connections:

@@ -42,9 +42,10 @@ class PeriodicTimer:
         self._timer: asyncio.TimerHandle | None = None
         self._due_s = 0.0
 
-    def start(self) -> None:
-        """Begin."""
-        self._again(asyncio.get_running_loop())
+    def start(self, first_s: float | None = None) -> None:
+        """Begin, with the first tick at that time of the loop if one is given; do nothing while it runs."""
+        if self._timer is None:
+            self._again(asyncio.get_running_loop(), first_s)
 
     def stop(self) -> None:
         """End."""
@@ -52,8 +53,8 @@ class PeriodicTimer:
             self._timer.cancel()
             self._timer = None
 
-    def _again(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._due_s = loop.time() + self._interval_s
+    def _again(self, loop: asyncio.AbstractEventLoop, due_s: float | None = None) -> None:
+        self._due_s = loop.time() + self._interval_s if due_s is None else due_s
         with daemon():
             self._timer = loop.call_at(self._due_s, self._tick, loop)
 
