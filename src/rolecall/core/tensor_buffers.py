@@ -85,7 +85,7 @@ Spec: TypeAlias = tuple[TensorSpec, ...]
 class Layout:
     """The place of each tensor of a spec: its buffer, its range there, and its shape."""
 
-    __slots__ = ("_chosen", "places", "signature", "sizes", "spec")
+    __slots__ = ("_chosen", "_names", "places", "signature", "sizes", "spec")
 
     def __init__(self, spec: Spec) -> None:
         self.spec = spec
@@ -93,8 +93,10 @@ class Layout:
         self._chosen: dict[tuple[Part, ...], tuple[Layout, list[list[slice]]]] = {}
         self.sizes: dict[str, int] = {}
         self.places: dict[str, tuple[int, int, int, tuple[int, ...]]] = {}
+        self._names: dict[str, list[str]] = {}  # by dtype
         for entry in spec:
             _check_entry(entry, self.places)
+            self._names.setdefault(entry.dtype, []).append(entry.name)
             start = self.sizes.get(entry.dtype, 0)
             self.sizes[entry.dtype] = stop = start + entry.size
             self.places[entry.name] = (list(self.sizes).index(entry.dtype), start, stop, entry.shape)
@@ -102,8 +104,8 @@ class Layout:
     def filled(self, arrays: Mapping[str, Array]) -> tuple[Array, ...]:
         """Return new buffers that hold copies of these arrays."""
         buffers = tuple(np.empty(size, DTYPES[dtype]) for dtype, size in self.sizes.items())
-        for name, view in self.views(buffers).items():
-            np.copyto(view, arrays[name])
+        for buffer, names in zip(buffers, self._names.values(), strict=True):
+            np.concatenate([arrays[name] for name in names], axis=None, out=buffer)
         return buffers
 
     def split(self, flat: npt.ArrayLike) -> tuple[Array, ...]:

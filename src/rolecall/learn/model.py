@@ -403,14 +403,14 @@ def _require_frozen(params: Tensors, trained: Trained) -> Trained:
     No mean includes them. The parts in an older checkpoint may differ from those that the model reports.
     """
     given: object = params  # a direct caller may use another mapping with a model of its own
-    if not isinstance(given, Tensors) or not (frozen := given.only("frozen")):
+    if not isinstance(given, Tensors) or "frozen" not in [entry.part for entry in given.spec]:
         return trained
     after: object = getattr(getattr(trained, "update", None), "params", None)  # its receiver reports a wrong type
     if not isinstance(after, Tensors) or [one.signature for one in after.spec] != [
         one.signature for one in params.spec
     ]:
         return trained
-    for name, before in frozen.items():
+    for name, before in given.only("frozen").items():
         if after[name].tobytes() != before.tobytes():
             raise CallerError(
                 f"training has changed the tensor {name!r}, whose part is 'frozen', so the change would be lost. Give "

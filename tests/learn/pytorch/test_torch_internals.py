@@ -13,6 +13,10 @@ DATA = ArrayDataset(np.random.default_rng(0).normal(size=(12, 1, 6, 6)).astype("
 OPTIONAL = [
     "_parameters",
     "_buffers",
+    "_modules",
+    "_save_to_state_dict",
+    "_state_dict_pre_hooks",
+    "_state_dict_hooks",
     "_load_state_dict_pre_hooks",
     "_load_state_dict_post_hooks",
     "_backward_hooks",

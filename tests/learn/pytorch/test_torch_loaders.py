@@ -61,7 +61,7 @@ def flat(loader):
 def test_a_loader_can_be_rebuilt_from_its_parts(kind, is_partition):
     data = shard(KINDS[kind](), "iid", 0, 3) if is_partition else KINDS[kind]()
     loader, _ = given(data, batch_size=4)
-    assert type(loader) is DataLoader and (loader.batch_size, len(loader.sampler)) == (4, 7 if is_partition else 21)
+    assert isinstance(loader, DataLoader) and (loader.batch_size, len(loader.sampler)) == (4, 7 if is_partition else 21)
     wanted = sorted(flat(loader))
     assert len(set(wanted)) == len(loader.dataset) == len(loader.sampler)
     for rebuilt in (

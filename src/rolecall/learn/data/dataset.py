@@ -185,7 +185,9 @@ def batches_of_epoch(
     `drop_last` leaves a smaller one out, unless it is the only one.
     `window` says how many in a row are shuffled among themselves, where not all are.
     """
-    rng = np.random.default_rng([seed % 2**64, epoch])
+    high, low = divmod(seed % 2**64, 2**32)
+    words = [low, high, epoch] if high else [low, epoch]  # as numpy splits [seed, epoch], which takes it longer
+    rng = np.random.Generator(np.random.PCG64(np.array(words, np.uint32) if epoch < 2**32 else words))
     if window == 1:
         order = np.arange(samples)
     elif window is None or samples <= window:
@@ -196,7 +198,8 @@ def batches_of_epoch(
         )
     if drop_last and samples > batch_size:
         order = order[: samples - samples % batch_size]
-    return np.split(order, [batch_size * at for at in range(1, _count(samples, batch_size, join_lone, drop_last))])
+    last = max(0, _count(samples, batch_size, join_lone, drop_last) - 1) * batch_size
+    return [*(order[at : at + batch_size] for at in range(0, last, batch_size)), order[last:]]
 
 
 def _count(samples: int, batch_size: int, join_lone: bool, drop_last: bool) -> int:

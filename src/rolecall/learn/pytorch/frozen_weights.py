@@ -42,6 +42,7 @@ class FrozenWeights:
         self._changing, self._has_functions, self.is_private = changing, has_functions, is_private
         originals = self._find_originals(module)
         self._is_empty = not originals
+        self._has_only_changing = all(name in changing for name, _ in module.named_parameters())
         self._checksums = {} if is_private else _checksums_by_name(originals)
         self._working: dict[torch.device, dict[str, torch.Tensor]] = {}
         self._locks: dict[torch.device, threading.RLock] = {}
@@ -52,7 +53,7 @@ class FrozenWeights:
     def copy_module(self, module: nn.Module, device: torch.device) -> nn.Module:
         """Return a copy of the module on a device, which may only read its frozen parameters; see `read`."""
         weights = self._find_originals(module) if device == CPU else self._find_working(module, device)
-        return duplicate(module, _make_memo(module, weights)).to(device)
+        return _copy_to(device, module, weights)
 
     def read(self, device: torch.device) -> AbstractContextManager[None]:
         """Compute with the weights on a device while no user's function can write to them."""
@@ -61,13 +62,16 @@ class FrozenWeights:
     @contextmanager
     def watch(self, module: nn.Module, device: torch.device, *, is_trial: bool) -> Iterator[tuple[nn.Module, set[str]]]:
         """Lend a copy of the module that may be written to. On exit, the set names the frozen parameters that were."""
+        if self._has_only_changing:
+            yield _copy_to(device, module, {}), set()
+            return
         with self._hold(device):
             is_kept = device != CPU or device in self._working or (not is_trial and bool(self._checksums))
             if self.is_private:
                 weights, lent_copy = {}, duplicate(module).to(device) if is_trial else self.copy_module(module, device)
             else:
                 weights = self._find_working(module, device, keep=is_kept)
-                lent_copy = duplicate(module, _make_memo(module, weights)).to(device)
+                lent_copy = _copy_to(device, module, weights)
             frozen = {name: value.data for name, value in lent_copy.named_parameters() if name not in self._changing}
             before, changed = _checksums_by_name(frozen), set[str]()
             try:
@@ -131,6 +135,12 @@ def in_common(module: nn.Module, changing: Container[str]) -> dict[int, Any]:
 def _find_frozen(module: nn.Module, changing: Container[str]) -> dict[str, torch.Tensor]:
     named = module.named_parameters()
     return {name: value.data for name, value in named if name not in changing and type(value) is nn.Parameter}
+
+
+def _copy_to(device: torch.device, module: nn.Module, weights: Mapping[str, torch.Tensor]) -> nn.Module:
+    """Return a copy of a module of the CPU, with `weights` as its frozen parameters."""
+    made = duplicate(module, _make_memo(module, weights))
+    return made if device == CPU else made.to(device)
 
 
 def _make_memo(module: nn.Module, weights: Mapping[str, torch.Tensor]) -> dict[int, Any]:

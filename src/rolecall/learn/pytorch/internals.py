@@ -6,7 +6,7 @@ slower, public way.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, MutableMapping
+from collections.abc import Mapping, MutableMapping
 from typing import Any, TypeAlias
 
 import torch
@@ -52,17 +52,24 @@ def find_uncompiled(module: nn.Module) -> nn.Module | None:
 
 
 def find_tables(layer: nn.Module) -> tuple[Table, Table] | None:
-    """Return the layer's tables of parameters and buffers, if writing to those is all that `load_state_dict` does."""
+    """Return the layer's tables of parameters and buffers, if its state is read from and loaded into just those."""
+    kind, plain = type(layer), nn.Module
+    if kind.state_dict is not plain.state_dict or "state_dict" in vars(layer):
+        return None
+    if getattr(kind, "_save_to_state_dict", None) is not getattr(plain, "_save_to_state_dict", False):
+        return None
+    if getattr(layer, "_state_dict_pre_hooks", True) or getattr(layer, "_state_dict_hooks", True):
+        return None
     if getattr(layer, "_load_state_dict_pre_hooks", True) or getattr(layer, "_load_state_dict_post_hooks", True):
         return None
     parameters, buffers = getattr(layer, "_parameters", None), getattr(layer, "_buffers", None)
     return None if parameters is None or buffers is None else (parameters, buffers)
 
 
-def list_own_parameters(layer: nn.Module) -> Iterable[torch.Tensor | None]:
-    """Return `layer.parameters(recurse=False)` in a fraction of its time, with None for absent ones."""
-    table: Table | None = getattr(layer, "_parameters", None)
-    return layer.parameters(recurse=False) if table is None else table.values()
+def list_own_tables(layer: nn.Module) -> list[Mapping[str, Any]] | None:
+    """Return the dicts that hold a layer's attributes, parameters, buffers and children; None if that is unknown."""
+    tables: list[Any] = [vars(layer), *(getattr(layer, name, None) for name in ("_parameters", "_buffers", "_modules"))]
+    return None if None in tables else tables
 
 
 def count_gradient_hooks(parameter: torch.Tensor) -> int | None:

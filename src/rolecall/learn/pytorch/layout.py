@@ -157,9 +157,9 @@ def _are_close(found: Any, expected: Any) -> bool:
 
 
 @contextmanager
-def pool_channels_last(module: nn.Module) -> Iterator[None]:
-    """Have the `MaxPool2d` layers of a working copy search in `channels_last`; outputs and gradients stay the same."""
-    layers = [part for part in module.modules() if type(part) is nn.MaxPool2d and "forward" not in vars(part)]
+def pool_channels_last(module: nn.Module, parts: Iterable[nn.Module]) -> Iterator[None]:
+    """Have the `MaxPool2d` layers among a copy's parts search in `channels_last`; outputs and gradients stay equal."""
+    layers = [part for part in parts if type(part) is nn.MaxPool2d and "forward" not in vars(part)]
     if layers and not may_gain(module):
         layers = []
     for layer in layers:

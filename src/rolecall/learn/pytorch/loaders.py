@@ -1,4 +1,4 @@
-"""The `DataLoader` that a user's function gets: torch's own class, over the user's own data set.
+"""The `DataLoader` that a user's function gets: with torch's own constructor, over the user's own data set.
 
 Libraries such as Lightning, Accelerate and Opacus build a new loader from the attributes of the one that they are
 given, so all that rolecall adds (the order, cancellation) is in the sampler.
@@ -10,13 +10,13 @@ import copy
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, Self, cast
 from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 from torch import nn
-from torch.utils.data import BatchSampler, DataLoader, Sampler, Subset, TensorDataset
+from torch.utils.data import BatchSampler, DataLoader, Sampler, Subset, TensorDataset, default_collate
 from torch.utils.data import Dataset as TorchData
 
 from rolecall.core.context import stop_if_cancelled
@@ -67,9 +67,8 @@ def make_loader(
     options["drop_last"] = options.get("drop_last", False) and last == batch_size
     reads_apart = stream.items is not None and not options.get("num_workers")  # workers draw in their own processes
     generator = torch.Generator().manual_seed(seed % 2**63)
-    loader = (_SeededLoader if reads_apart else DataLoader)(
-        dataset, batch_size, sampler=sampler, generator=generator, **options
-    )
+    kind = _SeededLoader if reads_apart else _ArrayLoader if isinstance(dataset, ArraySamples) else DataLoader
+    loader = kind(dataset, batch_size, sampler=sampler, generator=generator, **options)
     if reads_apart:
         vars(loader)["stream"] = stream
     if last > batch_size or any(size != batch_size for size in full):
@@ -85,11 +84,11 @@ class EpochSampler(Sampler[int]):
     """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled."""
 
     def __init__(self, epoch: Epoch) -> None:
-        self._epoch, self._done = epoch, 0
-        self.sizes = [len(batch) for batch in epoch(0)]
+        self._epoch, self._done, self._first = epoch, 0, epoch(0)
+        self.sizes = [len(batch) for batch in self._first]
 
     def __iter__(self) -> Iterator[int]:
-        batches = self._epoch(self._done)
+        batches = self._epoch(self._done) if self._done else self._first
         self._done += 1
         for batch in batches:
             stop_if_cancelled()
@@ -128,6 +127,33 @@ class _SeededLoader(DataLoader[Any]):
             if batch is _END:
                 return
             yield batch
+
+
+class _ArrayLoader(DataLoader[Any]):
+    """Reads whole batches of arrays, which torch would split into samples and stack again."""
+
+    def __iter__(self) -> Any:
+        is_plain = type(self.dataset) is ArraySamples and self.collate_fn is default_collate
+        if not is_plain or self.num_workers or self.pin_memory or self.batch_sampler is None:
+            return super().__iter__()
+        torch.empty((), dtype=torch.int64).random_(generator=self.generator)  # torch draws a seed for workers here
+        return _ArrayBatches(cast(ArraySamples, self.dataset), self.batch_sampler)
+
+
+class _ArrayBatches:
+    """One pass over an `_ArrayLoader`; like torch's iterator, it has a length."""
+
+    def __init__(self, samples: ArraySamples, sampler: Any) -> None:
+        self._samples, self._sampler, self._batches = samples, sampler, iter(sampler)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> list[Any]:
+        return [*self._samples.read(next(self._batches))]
+
+    def __len__(self) -> int:
+        return len(self._sampler)
 
 
 def _user_dataset(data: ItemDataset) -> Any:
@@ -260,4 +286,8 @@ class ArraySamples(TensorDataset):
         return self._reader.read(at) if at.ndim else self.__getitems__([int(index)])[0]
 
     def __getitems__(self, indices: list[int]) -> list[Any]:
-        return list(zip(*self._reader.read(self._indices[indices]), strict=True))
+        return list(zip(*self.read(indices), strict=True))
+
+    def read(self, indices: list[int]) -> tuple[Any, ...]:
+        """Return the samples and the labels of a batch."""
+        return self._reader.read(self._indices[indices])

@@ -67,12 +67,13 @@ class Measurement:
             if isinstance(metric, nn.Module):
                 metric.cpu()  # its state has to be where the batches are, and clients may have different devices
 
-    @torch.no_grad()
     def add(self, outputs: Any, targets: torch.Tensor, loss: Criterion | None = None) -> None:
         """Take in a batch; `loss` is the one for this batch, where that is another."""
-        if not self._functions and not self._objects:
-            return
-        loss = loss or self._loss
+        if self._functions or self._objects:
+            self._add(outputs, targets, loss or self._loss)
+
+    @torch.no_grad()
+    def _add(self, outputs: Any, targets: torch.Tensor, loss: Criterion) -> None:
         compared = _on_cpu(loss.compared(outputs, targets))
         for name, metric in self._objects.items():
             is_aligned = loss is not self._loss and type(metric).__module__.startswith("torchmetrics.")
@@ -82,9 +83,12 @@ class Measurement:
         if self._functions:
             self._batches.append(compared)
 
-    @torch.no_grad()
     def values(self) -> dict[str, float]:
         """Return each metric of all batches so far, of which there must be one."""
+        return self._compute() if self._functions or self._objects else {}
+
+    @torch.no_grad()
+    def _compute(self) -> dict[str, float]:
         found = {name: _called(name, metric.compute) for name, metric in self._objects.items()}
         if self._functions:
             outputs, targets = (_joined(part) for part in zip(*self._batches, strict=True))

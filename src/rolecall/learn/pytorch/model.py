@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from rolecall.learn.pytorch.functions import Function
     from rolecall.learn.pytorch.losses import Criterion, Loss
     from rolecall.learn.pytorch.measuring import Metrics
+    from rolecall.learn.pytorch.module_pool import WorkingCopy
     from rolecall.learn.pytorch.optimizers import OptimizerFactory, Steering
     from rolecall.learn.pytorch.stacking import StackableModel
     from rolecall.learn.pytorch.technique import Precision
@@ -427,28 +428,25 @@ class TorchModel:
 
         batch_size = self._batching.batch_size(data, batch_size)
         metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
-        with (
-            lend() as (module, steering),
-            explain_failure(module),
-            pool_channels_last(module) if self._channels_last else nullcontext(),
-        ):
-            parameters = [*module.parameters()]
+        with lend() as (lent, steering), explain_failure(lent.module):
+            module, layers, parameters = lent.module, lent.list_layers(), lent.list_parameters()
             optimizer = self._optimizer(parameters.copy(), lr)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
-            made, samples, loss, measured = training.train(
-                module,
-                data,
-                self._batching.batches(data, epochs, steps, batch_size * self._technique.accumulate, seed),
-                loss=self._loss.on(self._device_here),
-                optimizer=Stepper(optimizer, module, parameters),
-                measure=partial(Measurement, metrics, self._loss),
-                technique=self._technique._replace(part_size=batch_size, repairs=self._batching.find_repairs(data)),
-                steering=steering if steering.is_needed else None,
-            )
+            with pool_channels_last(module, layers) if self._channels_last else nullcontext():
+                made, samples, loss, measured = training.train(
+                    lent,
+                    data,
+                    self._batching.batches(data, epochs, steps, batch_size * self._technique.accumulate, seed),
+                    loss=self._loss.on(context.device),
+                    optimizer=Stepper(optimizer, module, parameters),
+                    measure=partial(Measurement, metrics, self._loss),
+                    technique=self._technique._replace(part_size=batch_size, repairs=self._batching.find_repairs(data)),
+                    steering=steering if steering.is_needed else None,
+                )
             steering.finish()
             read = samples if isinstance(steps, range) else len(data)
             mean = steering.mean() if mu or control is not None else NO_TENSORS
-            update = Update(self._entries.state(module), read, loss, measured, mean)
+            update = Update(lent.read(), read, loss, measured, mean)
             state = pack_state(context.state, update.params) if objective else select_state(memory)
             kept = (resumed.state() if resumed else NO_TENSORS) | self._entries.personal(module) | state
             return Trained(update, kept, made)
@@ -472,7 +470,7 @@ class TorchModel:
         memory: Tensors | None,
         mu: float = 0.0,
         control: Tensors | None = None,
-    ) -> Iterator[tuple[nn.Module, Steering]]:
+    ) -> Iterator[tuple[WorkingCopy, Steering]]:
         """Lend a module to train, and what changes its gradients; fill `context.state`, and start the objectives."""
         from rolecall.learn.pytorch.client_state import unpack_state
         from rolecall.learn.pytorch.minimizing import Minimization
@@ -483,8 +481,9 @@ class TorchModel:
         is_own = self.has_own_training or self._is_lightning
         if objectives or is_own:
             context.state.update(unpack_state(memory, context.device))
-        with self._borrowed(params, data, may_write=is_own, reuse=not objectives) as module:
-            minimization = None
+        self._prepare(params, data)
+        with self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent:
+            module, minimization = lent.module, None
             if objectives or mu:
                 template, entries = self._module, self._entries
                 start = objective.received if isinstance(objective, ObjectiveCall) else None
@@ -492,14 +491,14 @@ class TorchModel:
                     objectives, mu, module, template, entries, params, context, len(data), start
                 )
                 minimization.call_hooks("on_start")
-            yield module, Steering(module, minimization, control)
+            yield lent, Steering(module, minimization, control)
         if isinstance(objective, ObjectiveCall):
             objective.is_applied = True
 
     def _trained_by(
         self,
         function: Function,
-        lend: Callable[[], AbstractContextManager[tuple[nn.Module, Steering]]],
+        lend: Callable[[], AbstractContextManager[tuple[WorkingCopy, Steering]]],
         data: Dataset,
         steps: int | range | None,
         context: TrainingContext,
@@ -513,7 +512,8 @@ class TorchModel:
         first = steps.start if isinstance(steps, range) else 0
         batches = self._batching.epochs(data, self._number_batches(steps), context.batch_size, seed)
         stream = self._batching.stream(data, seed, first)
-        with lend() as (module, steering):
+        with lend() as (lent, steering):
+            module = lent.module
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first, stream=stream)
             with stream.drawing():
                 found = trained_by(function, module, loader, context, steering)
@@ -559,8 +559,9 @@ class TorchModel:
         call = objective or ObjectiveCall(())
         context = TrainingContext.of(data, batch_size, self._device_here, call.round, 1, call.lr, seed + step)
         backward = self._backward_by_lightning if self._is_lightning else self._backward
-        with self._steered(params, data, context, call, call.memory) as (module, steering):
-            samples, loss = backward(module, steering, data, batch_size, step, seed)
+        with self._steered(params, data, context, call, call.memory) as (lent, steering):
+            module = lent.module
+            samples, loss = backward(lent, steering, data, batch_size, step, seed)
             if call:
                 warn_of_short_training(call, 0)
                 steering.add(module.parameters())
@@ -570,16 +571,16 @@ class TorchModel:
             return Gradient(values, samples, loss, training.buffers(module, self._entries.shared))
 
     def _backward(
-        self, module: nn.Module, steering: Steering, data: Dataset, batch_size: int, step: int, seed: int
+        self, lent: WorkingCopy, steering: Steering, data: Dataset, batch_size: int, step: int, seed: int
     ) -> tuple[int, float | None]:
         """Leave the gradient of a batch in the module; return the number of samples and their loss."""
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.reading import explain_failure
 
-        with explain_failure(module):
+        with explain_failure(lent.module):
             batch = self._batching.batch(data, batch_size * self._technique.accumulate, step, seed)
             return len(batch), training.compute_gradients(
-                module,
+                lent,
                 data,
                 batch,
                 loss=self._loss.on(self._device_here),
@@ -589,7 +590,7 @@ class TorchModel:
             )
 
     def _backward_by_lightning(
-        self, module: nn.Module, steering: Steering, data: Dataset, batch_size: int, step: int, seed: int
+        self, lent: WorkingCopy, steering: Steering, data: Dataset, batch_size: int, step: int, seed: int
     ) -> tuple[int, float | None]:
         from rolecall.learn.pytorch import lightning
         from rolecall.learn.pytorch.loaders import make_loader
@@ -597,7 +598,7 @@ class TorchModel:
         context = TrainingContext.of(data, batch_size, self._device_here, step + 1, epochs=1, lr=0.0, seed=seed + step)
         numbers = self._number_batches(range(step, step + 1)) or ()
         batches = [self._batching.batch(data, batch_size, number, seed) for number in numbers]
-        stream = self._batching.stream(data, seed, step)
+        module, stream = lent.module, self._batching.stream(data, seed, step)
         with stream.drawing():
             loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step, stream=stream)
             return sum(map(len, batches)), lightning.compute_gradients(self._technique, module, loader, context)
@@ -822,9 +823,14 @@ class TorchModel:
         return FrozenWeights(self._module, self._entries.changing, has_functions=has_functions, is_private=is_private)
 
     def _borrowed(
-        self, params: Tensors, data: Dataset, *, may_write: bool = False, reuse: bool = True
+        self, params: Tensors, data: Dataset, *, may_write: bool = False
     ) -> AbstractContextManager[nn.Module]:
         """Return a copy of the module in the state `params`, the calling thread's own for as long."""
+        self._prepare(params, data)
+        return self._copies.borrowed(params, self._device_here, may_write=may_write)
+
+    def _prepare(self, params: Tensors, data: Dataset) -> None:
+        """Check the arguments of a computation, and make the model and this thread ready for it."""
         from rolecall.learn.pytorch import training
 
         self.check(data)
@@ -832,7 +838,6 @@ class TorchModel:
         training.one_thread()
         if (self._is_shared or not self._copies.frozen.is_private) and self._batching.writes_constants(data):
             self._unshare(with_frozen=True)
-        return self._copies.borrowed(params, self._device_here, may_write=may_write, reuse=reuse)
 
     @property
     def _device_here(self) -> torch.device:

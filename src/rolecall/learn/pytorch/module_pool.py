@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Collection, Container, Iterator, Mapping
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum
+from itertools import chain
+from operator import is_
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple, Self
 
@@ -16,7 +18,7 @@ from torch import nn
 
 from rolecall.core.errors import CallerError
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensor_buffers import Array, Layout, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.pytorch import internals
 from rolecall.learn.pytorch.devices import CPU, exclusive
@@ -80,7 +82,7 @@ class ModulePool:
     def __init__(self, module: nn.Module, entries: Entries, frozen: FrozenWeights) -> None:
         self._module, self._changing, self.frozen = module, entries.changing, frozen
         self._own = entries.state(module, {**entries.local, **entries.own})
-        self._idle = dict[torch.device, list[_Copy]]()
+        self._idle = dict[torch.device, list[WorkingCopy]]()
         self._entries = entries
         self._initial: weakref.ref[Tensors] | None = None
 
@@ -106,52 +108,52 @@ class ModulePool:
     def borrowed(
         self, params: Tensors, device: torch.device = CPU, *, reuse: bool = True, may_write: bool = False
     ) -> Iterator[nn.Module]:
+        """Like `lend`, for a borrower that needs only the module."""
+        with self.lend(params, device, reuse=reuse, may_write=may_write) as lent:
+            yield lent.module
+
+    @contextmanager
+    def lend(
+        self, params: Tensors, device: torch.device = CPU, *, reuse: bool = True, may_write: bool = False
+    ) -> Iterator[WorkingCopy]:
         """Lend a copy in the state `params`, the rest as at the start; one whose borrower fails is thrown away.
 
         So is one that is not to be used again, since its borrower may freeze layers, add hooks and the like.
         `may_write` says that the borrower is a user's function, which may also write to frozen parameters.
         """
-        with exclusive(device), self._lend(self.completed(params), device, reuse, may_write) as module:
-            norms = self._entries.frozen_norms
-            means = [module.get_buffer(f"{name}.running_mean").detach() for name in norms]
-            before = compute_checksums(means)
-            yield module
-            # Only now is it known whether the user's `train()`, `forward` or function has kept the layers' mode.
-            for name, old, new in zip(norms, before, compute_checksums(means), strict=True):
-                if old != new:
-                    problem = f"{name!r} was given frozen and in evaluation mode, but training changes its statistics"
-                    cure = (
-                        "give exchange= only the layers to train, or override the module's train() to call its eval()"
-                    )
-                    warn_once(f"{type(module).__name__}: {problem}. To keep them, {cure}.")
-                    break
+        values = self.completed(params)
+        with exclusive(device):
+            if len(values) != len(self._changing):  # what is frozen is to be other than everywhere
+                module = duplicate(self._module)
+                module.load_state_dict(values.torch(), strict=False)
+                with self._watch_norms(module.to(device)):
+                    yield WorkingCopy(module, self._entries, device)
+            elif may_write:
+                with self.frozen.watch(self._module, device, is_trial=False) as (module, changed):
+                    lent = WorkingCopy(module, self._entries, device)
+                    lent.load(values)
+                    with self._watch_norms(module):
+                        yield lent
+                lent.require_frozen(changed)
+            else:
+                idle = self._idle.setdefault(device, [])
+                with self.frozen.read(device):
+                    try:
+                        lent = idle.pop()  # one step: two threads never get the same
+                        lent.is_reused = reuse
+                    except IndexError:
+                        module = self.frozen.copy_module(self._module, device)
+                        lent = WorkingCopy(module, self._entries, device, is_reused=reuse)
+                    lent.load(values)
+                    with self._watch_norms(lent.module):
+                        yield lent
+                lent.require_frozen(None)
+                if reuse and lent.reset():
+                    idle.append(lent)
 
-    @contextmanager
-    def _lend(self, values: Tensors, device: torch.device, reuse: bool, may_write: bool) -> Iterator[nn.Module]:
-        if len(values) != len(self._changing):  # what is frozen is to be other than everywhere
-            module = duplicate(self._module)
-            module.load_state_dict(values.torch(), strict=False)
-            yield module.to(device)
-            return
-        if may_write:
-            with self.frozen.watch(self._module, device, is_trial=False) as (module, changed):
-                lent = _Copy(module, self._changing, device)
-                lent.load(values)
-                yield module
-            lent.require_frozen(changed)
-            return
-        idle = self._idle.setdefault(device, [])
-        with self.frozen.read(device):
-            try:
-                lent = idle.pop()  # one step: two threads never get the same
-            except IndexError:
-                lent = _Copy(self.frozen.copy_module(self._module, device), self._changing, device)
-            lent.load(values)
-            yield lent.module
-        lent.require_frozen(None)
-        if reuse and lent.is_as_new():
-            lent.release_gradients()
-            idle.append(lent)
+    def _watch_norms(self, module: nn.Module) -> AbstractContextManager[None]:
+        norms = self._entries.frozen_norms
+        return _warn_of_changed_norms(module, norms) if norms else nullcontext()
 
     @contextmanager
     def trial_copy(self, device: torch.device) -> Iterator[nn.Module]:
@@ -160,33 +162,79 @@ class ModulePool:
             yield module
 
 
-class _Copy:
-    """A copy of a module, what it kept beside its state when it was new, and how its state is written."""
+@contextmanager
+def _warn_of_changed_norms(module: nn.Module, norms: Sequence[str]) -> Iterator[None]:
+    means = [module.get_buffer(f"{name}.running_mean").detach() for name in norms]
+    before = compute_checksums(means)
+    yield
+    # Only now is it known whether the user's `train()`, `forward` or function has kept the layers' mode.
+    for name, old, new in zip(norms, before, compute_checksums(means), strict=True):
+        if old != new:
+            problem = f"{name!r} was given frozen and in evaluation mode, but training changes its statistics"
+            cure = "give exchange= only the layers to train, or override the module's train() to call its eval()"
+            warn_once(f"{type(module).__name__}: {problem}. To keep them, {cure}.")
+            break
 
-    def __init__(self, module: nn.Module, changing: Container[str], device: torch.device) -> None:
-        self.module, self._changing, self._kept, self._device = module, changing, _beside_state(module), device
-        self._modes = [(part, part.training) for part in module.modules()]
-        self._flags = self._gradient_flags()
-        self._places = list[_Place]()
+
+class WorkingCopy:
+    """A copy of a module, what it kept beside its state when it was new, and how its state is written and read.
+
+    A copy that `is_reused` remembers its layers and parameters: searching for them takes as long as a small step.
+    """
+
+    def __init__(self, module: nn.Module, entries: Entries, device: torch.device, *, is_reused: bool = False) -> None:
+        self.module, self._entries, self._device, self.is_reused = module, entries, device, is_reused
+        changing = entries.changing
         frozen = ((name, value) for name, value in module.named_parameters() if name not in changing)
         self._frozen = [(name, value, value.detach(), internals.count_writes(value)) for name, value in frozen]
-        own = {value.data_ptr() for values in (module.parameters(), module.buffers()) for value in values}
-        self._writable = all(
-            value.data_ptr() in own and value.device.type == "cpu" for value in module.state_dict().values()
-        ) and all(map(internals.find_tables, module.modules()))
+        self._index()
+        if is_reused:
+            self._modes = [(part, part.training) for part in self._layers]
+            self._kept, self._flags = _beside_state(module), self._list_gradient_flags()
+
+    def _index(self) -> None:
+        """Find what the module consists of now."""
+        self._places = _find_places(self.module, self._entries.changing)
+        self._layout: Layout | None = None
+        if not self.is_reused:
+            return
+        self._layers, self._parameters = [*self.module.modules()], [*self.module.parameters()]
+        tables = [internals.list_own_tables(part) for part in self._layers]
+        self._tables = [table.values() for own in tables for table in own or ()]
+        self._members = [*chain.from_iterable(self._tables)] if all(tables) else None
+        self._keeps_constants = all(_is_constant(value) for part in self._layers for value in _list_kept(part))
+
+    def list_layers(self) -> list[nn.Module]:
+        """Return `module.modules()`, as they are before the borrower runs it."""
+        return self._layers if self.is_reused else [*self.module.modules()]
+
+    def list_parameters(self) -> list[nn.Parameter]:
+        """Return `module.parameters()`, as they are before the borrower runs it."""
+        return self._parameters.copy() if self.is_reused else [*self.module.parameters()]
 
     def load(self, values: Tensors) -> None:
-        for part, training in self._modes:
-            if part.training != training:  # assigning to a module takes its time
-                part.training = training
-        if not self._writable:
+        """Write the entries that training may change."""
+        if self._places is None:
             self.module.to(self._device).load_state_dict(copy_values(values, self._device), strict=False)
             return
-        if not self._places or not all(place.is_current() for place in self._places):
-            self.module.to(self._device)  # a function of the user's may have moved it
-            self._places = [place for place in _places(self.module) if place.name in self._changing]
-        for place in self._places:  # a tenth of the time of load_state_dict
-            np.copyto(place.array, values[place.name])
+        for name, place in self._places.items():  # a tenth of the time of load_state_dict
+            np.copyto(place.array, values[name])
+
+    def read(self) -> Tensors:
+        """Return a copy of the entries that are sent."""
+        if self.is_reused and self._places and self._layout is not None and self._is_as_indexed():
+            arrays = {name: place.array for name, place in self._places.items()}
+            return Tensors._of(self._layout, self._layout.filled(arrays))
+        state = self._entries.state(self.module)
+        self._layout = layout_of(state.spec) if self.is_reused and self._is_as_indexed() else None
+        return state
+
+    def _is_as_indexed(self) -> bool:
+        """Return whether each attribute of each layer is still the same object, and each tensor in the same memory."""
+        before, now = self._members, [*chain.from_iterable(self._tables)]
+        if before is None or len(now) != len(before) or not all(map(is_, now, before)):
+            return False
+        return False not in [place.tensor.data_ptr() == place.address for place in (self._places or {}).values()]
 
     def require_frozen(self, changed: Collection[str] | None) -> None:
         """Raise `CallerError` where a frozen parameter has changed: that would be lost.
@@ -207,24 +255,31 @@ class _Copy:
             logger.warning("%s: the change is discarded, and it is not sent. %s.", problem, CURE)
             return
 
-    def release_gradients(self) -> None:
-        """Do what `zero_grad()` does, without its search for the parameters."""
+    def reset(self) -> bool:
+        """Restore the layers' modes and release the gradients; return whether the copy is then as good as new."""
+        for part, training in self._modes:
+            if part.training != training:  # assigning to a module takes its time
+                part.training = training
+        is_same = self._is_as_indexed()
+        if not (is_same and self._keeps_constants) and (self._kept is None or _beside_state(self.module) != self._kept):
+            return False
+        if not is_same:
+            layers = self._layers
+            self._index()
+            if len(layers) != len(self._layers) or not all(map(is_, layers, self._layers)):
+                return False
+        if self._flags is None or self._list_gradient_flags() != self._flags:
+            return False
         if type(self.module).zero_grad is not nn.Module.zero_grad:
             self.module.zero_grad()
-            return
-        for part, _ in self._modes:
-            for parameter in internals.list_own_parameters(part):
-                if parameter is not None:
-                    parameter.grad = None
+            return True
+        for parameter in self._parameters:
+            parameter.grad = None
+        return True
 
-    def is_as_new(self) -> bool:
-        is_kept = self._kept is not None and _beside_state(self.module) == self._kept
-        return is_kept and self._flags is not None and self._gradient_flags() == self._flags
-
-    def _gradient_flags(self) -> list[tuple[bool, int | None]] | None:
+    def _list_gradient_flags(self) -> list[tuple[bool, int | None]] | None:
         """Return for each parameter whether it is trained, and how many hooks its gradient has; None if unknown."""
-        parameters = (value for part, _ in self._modes for value in internals.list_own_parameters(part))
-        flags = [(each.requires_grad, internals.count_gradient_hooks(each)) for each in parameters if each is not None]
+        flags = [(each.requires_grad, internals.count_gradient_hooks(each)) for each in self._parameters]
         return None if flags and flags[0][1] is None else flags
 
 
@@ -240,31 +295,27 @@ def constants_of(module: nn.Module) -> list[torch.Tensor]:
 
 
 class _Place(NamedTuple):
-    """Where a tensor of a module's state lies: the module's own table of it, and an array over its memory."""
+    """A tensor of a module's state, its address, and an array over its memory."""
 
-    name: str
-    table: Mapping[str, torch.Tensor | None]
-    key: str
     tensor: torch.Tensor
     address: int
     array: Array
 
-    def is_current(self) -> bool:
-        """Return whether the module still holds this tensor, and that this memory."""
-        return self.table.get(self.key) is self.tensor and self.tensor.data_ptr() == self.address
 
-
-def _places(module: nn.Module) -> Iterator[_Place]:
-    stateful = module.state_dict(keep_vars=True)
+def _find_places(module: nn.Module, names: Collection[str]) -> dict[str, _Place] | None:
+    """Return where these entries are; None if only `state_dict` and `load_state_dict` can tell, or on a GPU."""
+    places: dict[str, _Place] = {}
     for prefix, part in module.named_modules(remove_duplicate=False):
-        for table in internals.find_tables(part) or ():
-            for key, tensor in table.items():
-                name = f"{prefix}.{key}" if prefix else key
-                if tensor is not None and name in stateful:
-                    value = tensor.detach()
-                    is_bfloat16 = value.dtype == torch.bfloat16
-                    array = value.view(torch.int16).numpy().view(np.uint16) if is_bfloat16 else value.numpy()
-                    yield _Place(name, table, key, tensor, tensor.data_ptr(), array)
+        if (tables := internals.find_tables(part)) is None:
+            return None
+        for key, tensor in chain(tables[0].items(), tables[1].items()):
+            name = f"{prefix}.{key}" if prefix else key
+            if tensor is not None and tensor.is_cpu and name in names:
+                value = tensor.detach()
+                is_bfloat16 = value.dtype == torch.bfloat16
+                array = value.view(torch.int16).numpy().view(np.uint16) if is_bfloat16 else value.numpy()
+                places[name] = _Place(tensor, tensor.data_ptr(), array)
+    return places if len(places) == len(names) else None
 
 
 def memories(module: nn.Module) -> list[Any] | None:
@@ -281,13 +332,16 @@ def _beside_state(module: nn.Module) -> list[Any] | None:
     found: list[Any] = []
     parts = [*module.modules()]
     seen = set(map(id, parts))
-    for part in parts:
-        kept = internals.list_non_persistent_buffers(part)
-        kept += [value for name, value in vars(part).items() if name not in _OWN]
-        for value in kept:
-            if not _add(value, found, seen):
-                return None
-    return found
+    return found if all(_add(value, found, seen) for part in parts for value in _list_kept(part)) else None
+
+
+def _list_kept(layer: nn.Module) -> list[Any]:
+    own = [value for name, value in vars(layer).items() if name not in _OWN]
+    return [*internals.list_non_persistent_buffers(layer), *own]
+
+
+def _is_constant(value: object) -> bool:
+    return isinstance(value, PLAIN) or (type(value) is tuple and all(map(_is_constant, value)))
 
 
 def _add(value: Any, found: list[Any], seen: set[int]) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import copyreg
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from functools import update_wrapper
 from typing import Any
@@ -16,6 +18,7 @@ from rolecall.core.randomness import PrivateRandom, states
 from rolecall.learn.pytorch.internals import find_uncompiled
 
 _INITIAL = 0  # a purpose of a seed
+_ATOMS = frozenset((type(None), bool, int, float, str))
 
 
 def made(module: nn.Module | Callable[[], nn.Module], seed: int) -> nn.Module:
@@ -71,11 +74,42 @@ def copied(module: nn.Module) -> nn.Module:
 def duplicate(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module:
     """Return `copy.deepcopy(module, memo)` with the attributes of parameters, which torch drops and Opacus needs."""
     memo = {} if memo is None else memo
-    result = copy.deepcopy(module, memo)
+    result: nn.Module = _deepcopy(module, memo)
     for parameter in module.parameters():
         if type(parameter) is nn.Parameter and vars(parameter) and id(parameter) in memo:
             vars(memo[id(parameter)]).update(vars(parameter))
     return result
+
+
+def _deepcopy(value: Any, memo: dict[int, Any]) -> Any:
+    """Do what `copy.deepcopy` does, in a tenth of its time for layers: most of their attributes are empty tables."""
+    kind = type(value)
+    if kind in _ATOMS:
+        return value
+    if id(value) in memo:
+        return memo[id(value)]
+    if kind is dict or (kind is OrderedDict and not vars(value)):
+        made = memo[id(value)] = kind()
+        for key, item in value.items():
+            made[key if type(key) is str else _deepcopy(key, memo)] = _deepcopy(item, memo)
+    elif kind is set and not value:
+        made = memo[id(value)] = set()
+    elif isinstance(value, nn.Module) and _is_copied_by_state(value):
+        made = memo[id(value)] = kind.__new__(kind)
+        made.__setstate__(_deepcopy(value.__getstate__(), memo))  # type: ignore[no-untyped-call]
+    else:
+        return copy.deepcopy(value, memo)
+    memo.setdefault(id(memo), []).append(value)  # so that no other object gets its id
+    return made
+
+
+def _is_copied_by_state(layer: nn.Module) -> bool:
+    """Return whether a layer has no way of its own to be copied, beside `__getstate__` and `__setstate__`."""
+    kind: Any = type(layer)
+    is_reduced = kind.__reduce_ex__ is not object.__reduce_ex__ or kind.__reduce__ is not object.__reduce__
+    is_special = hasattr(kind, "__deepcopy__") or kind.__getattr__ is not nn.Module.__getattr__
+    is_made = kind.__new__ is not object.__new__ or kind in copyreg.dispatch_table  # also subclasses of dict and list
+    return not (is_reduced or is_special or is_made or "__deepcopy__" in vars(layer))
 
 
 def _tensors(value: Any) -> Iterator[torch.Tensor]:

@@ -5,7 +5,7 @@ Plain SGD is our own: the first step of any of torch's imports its compiler, whi
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -67,11 +67,11 @@ class SGD:
         for parameter in self._parameters:
             parameter.grad = None
 
-    @torch.no_grad()
     def step(self) -> None:
-        for at, parameter in enumerate(self._parameters):
-            if parameter.grad is not None:
-                parameter.add_(self._direction(at, parameter, parameter.grad), alpha=-self._lr)
+        with torch.set_grad_enabled(False):
+            for at, parameter in enumerate(self._parameters):
+                if (gradient := parameter.grad) is not None:
+                    parameter.add_(self._direction(at, parameter, gradient), alpha=-self._lr)
 
     def _direction(self, at: int, parameter: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
         if self._weight_decay:
@@ -179,15 +179,19 @@ class Steering:
         self.minimization = minimization
         self._added = {name: value.to(known[name]) for name, value in (copy_values(control) if control else {}).items()}
         self._totals = {name: _zeros_to_sum(value) for name, value in self._added.items()}
-        self._made, self._summed = Counter[str](), Counter[str]()
+        self._made: defaultdict[str, int] = defaultdict(int)
+        self._summed: defaultdict[str, int] = defaultdict(int)
         self._within: list[tuple[torch.optim.Optimizer, set[torch.Tensor]]] = []
         """The optimizers whose `step` is running, outermost first, and the parameters that are steered for each."""
         self._last: dict[torch.Tensor, tuple[torch.optim.Optimizer, ref[torch.Tensor], int]] = {}
         """For each parameter, the optimizer that stepped it last, the gradient, and the number of writes to that."""
-        self.foreign = WeakValueDictionary[int, torch.Tensor]()
-        """The parameters of other modules that steps were made for, as long as they exist."""
         self.has_state = False
         """Whether an optimizer that has made a step remembers anything, such as momentum."""
+
+    @cached_property
+    def foreign(self) -> WeakValueDictionary[int, torch.Tensor]:
+        """The parameters of other modules that steps were made for, as long as they exist."""
+        return WeakValueDictionary()
 
     @cached_property
     def _names(self) -> dict[torch.Tensor, str]:
@@ -222,7 +226,7 @@ class Steering:
                 self._summed[name] += 1
                 self._totals[name] += parameter.grad.to(self._totals[name])
                 parameter.grad += self._added[name].to(parameter)
-        self._made.update(stepped.keys())
+            self._made[name] += 1
         if self.minimization is not None:
             self.minimization.add_proximal_term(stepped)
             self.minimization.context.step = self.steps
@@ -240,6 +244,8 @@ class Steering:
 
     def mean(self) -> Tensors:
         """Return each parameter's mean gradient over the steps that its control variate was added to, without that."""
+        if not self._totals:
+            return NO_TENSORS
         means = {name: total / max(1, self._summed[name]) for name, total in self._totals.items()}
         return Tensors({name: mean.to(self._added[name].dtype) for name, mean in means.items()})
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, cached_property
 from typing import Any, Final, NamedTuple, TypeAlias, cast
@@ -119,9 +119,16 @@ def _dtype_of(module: nn.Module) -> torch.dtype:
 class BatchReader:
     """Give batches of a data set as what a module takes: images scaled, in its own dtype, by its arguments' names."""
 
-    def __init__(self, data: Dataset, module: nn.Module, device: torch.device | None = None) -> None:
-        """Read batches onto a device, by default that of the module."""
-        first = next(iter(module.parameters()), None)
+    def __init__(
+        self,
+        data: Dataset,
+        module: nn.Module,
+        device: torch.device | None = None,
+        *,
+        parameters: Sequence[nn.Parameter] = (),
+    ) -> None:
+        """Read batches onto a device, by default that of the module, whose `parameters` the caller may have listed."""
+        first = parameters[0] if parameters else next(module.parameters(), None)
         self._device = device or (CPU if first is None else first.device)
         self._data, self._name, self._module = data, getattr(data, "name", type(data).__name__), module
         if isinstance(data, ItemDataset):
@@ -174,7 +181,7 @@ class BatchReader:
             if self._scales:
                 return value.to(self._dtype).div_(255)
             return value.to(torch.int64 if _has_embedding(self._module) else self._dtype)
-        return value.to(self._dtype) if value.is_floating_point() else value
+        return value.to(self._dtype) if value.dtype != self._dtype and value.is_floating_point() else value
 
     def _holds_images(self, batch: torch.Tensor) -> bool:
         """Return whether bytes are pixels, and warn where they may be something else.
@@ -193,6 +200,8 @@ class BatchReader:
         return value if value.dtype == torch.uint8 and value.ndim < 4 else self._input(value)
 
     def _target(self, value: torch.Tensor) -> torch.Tensor:
+        if value.dtype == torch.int64:
+            return value
         return value.to(self._dtype if value.is_floating_point() else torch.int64)
 
     @cached_property
@@ -262,6 +271,8 @@ def _kind(dtype: np.dtype[Any]) -> torch.dtype:
 
 def _gathered(array: Array, batch: Indices) -> torch.Tensor:
     """Copy a batch into memory of torch's own, whose alignment (and so the bits) never varies."""
+    if array.dtype == np.int64:  # such as labels, whose alignment changes no result
+        return torch.from_numpy(array.take(batch, axis=0, mode="clip"))
     out = torch.empty((len(batch), *array.shape[1:]), dtype=_kind(array.dtype))
-    np.take(array, batch, axis=0, out=out.numpy(), mode="clip")
+    array.take(batch, axis=0, out=out.numpy(), mode="clip")
     return out

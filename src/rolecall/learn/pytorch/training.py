@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -28,7 +28,7 @@ from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.minimizing import Minimization
-from rolecall.learn.pytorch.module_pool import DrawStream, memories
+from rolecall.learn.pytorch.module_pool import DrawStream, WorkingCopy, memories
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.residence import capture, copy_values
@@ -99,7 +99,7 @@ Batch: TypeAlias = tuple[int, Indices, DrawStream]
 
 
 def train(
-    module: nn.Module,
+    lent: WorkingCopy,
     data: Dataset,
     batches: Iterable[Batch],
     *,
@@ -113,12 +113,13 @@ def train(
 
     These are of the outputs that training has computed anyway, while the module changed.
     """
-    _set_training_mode(module)
-    reader = BatchReader(data, module)
-    parameters = [] if steering is None else [*module.parameters()]
+    _set_training_mode(lent)
+    module, parameters = lent.module, lent.list_parameters()
+    reader = BatchReader(data, module, parameters=parameters)
     minimization = None if steering is None else steering.minimization
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
-    with closing(_hold_generators(module, batches)) as held:
+    is_on_gpu = bool(parameters) and not parameters[0].is_cpu
+    with closing(_hold_generators(module, batches)) if is_on_gpu else nullcontext(batches) as held:
         for epoch, batch, stream in held:
             stop_if_cancelled()
             if epoch != current:
@@ -126,6 +127,7 @@ def train(
             samples += len(batch)
             optimizer.zero_grad()
             mean.add(*_backward(module, reader, batch, loss, stream, technique, minimization, measurement))
+            _require_gradients(module, parameters)
             technique.clip(module)
             if steering is not None:
                 steering.add(parameters)
@@ -141,8 +143,7 @@ def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[B
     cuDNN rebuilds its dropout state whenever the generator has been set, which is slow. The number of batches is
     fixed, not a time, because a rebuild also decides the masks that follow.
     """
-    is_on_gpu = not next(module.parameters(), torch.empty(0)).is_cpu
-    if not is_on_gpu or not any(isinstance(part, nn.RNNBase) and part.dropout for part in module.modules()):
+    if not any(isinstance(part, nn.RNNBase) and part.dropout for part in module.modules()):
         yield from batches
         return
     for stream, group in groupby(batches, lambda batch: batch[2]):
@@ -151,14 +152,16 @@ def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[B
                 yield from ((epoch, batch, DrawStream(items=stream.items)) for epoch, batch, _ in some)
 
 
-def _set_training_mode(module: nn.Module) -> None:
+def _set_training_mode(lent: WorkingCopy) -> None:
     """Call `module.train()`, unless that would do nothing: it takes as long as a small forward pass."""
-    if not all(part.training and getattr(part.train, "__func__", None) is nn.Module.train for part in module.modules()):
-        module.train()
+    for part in lent.list_layers():
+        if not part.training or getattr(part.train, "__func__", None) is not nn.Module.train:
+            lent.module.train()
+            return
 
 
 def compute_gradients(
-    module: nn.Module,
+    lent: WorkingCopy,
     data: Dataset,
     batch: Indices,
     *,
@@ -168,8 +171,12 @@ def compute_gradients(
     minimization: Minimization | None,
 ) -> float:
     """Leave the batch's mean gradient in the module; return its loss."""
-    _set_training_mode(module)
-    return _backward(module, BatchReader(data, module), batch, loss, stream, technique, minimization)[0]
+    _set_training_mode(lent)
+    module, parameters = lent.module, lent.list_parameters()
+    reader = BatchReader(data, module, parameters=parameters)
+    value, _ = _backward(module, reader, batch, loss, stream, technique, minimization)
+    _require_gradients(module, parameters)
+    return value
 
 
 def read_gradients(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
@@ -284,14 +291,20 @@ def _backward_part(
                 total = minimization.add_penalties(value, given, outputs, targets, share if loss.is_sum else 1.0)
         if total.requires_grad:
             (total if weight == 1 else total * weight).backward()  # type: ignore[no-untyped-call]
-    if all(parameter.grad is None for parameter in module.parameters()):
-        raise _untrained(module)
     if measurement is not None:
         measurement.add(outputs, targets, loss)
     mean = value.item()
     if not is_part:
         weight = loss.counted(outputs, targets, len(batch)) if math.isnan(mean) else len(batch)  # NaN: none may count
     return mean, weight
+
+
+def _require_gradients(module: nn.Module, parameters: list[nn.Parameter]) -> None:
+    """Raise `CallerError` if no parameter has a gradient; `forward` may have replaced those that it began with."""
+    for parameter in chain(parameters, module.parameters()):
+        if parameter.grad is not None:
+            return
+    raise _untrained(module)
 
 
 def _untrained(module: nn.Module) -> CallerError:
