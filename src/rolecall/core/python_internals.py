@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import ctypes
 import logging
+import random
 import subprocess
 import sys
 import threading
@@ -23,6 +25,20 @@ def is_protocol(cls: object) -> bool:
 def is_runtime_protocol(cls: object) -> bool:
     """Return whether a protocol is marked `@runtime_checkable`."""
     return bool(getattr(cls, "_is_runtime_protocol", False))
+
+
+# -------------------------------------------------------------------------------------------------------------- random
+
+_SHARED: Any = getattr(random, "_inst", None)
+_TWISTER_BYTES = random.Random.__mro__[1].__basicsize__ - object.__basicsize__
+_HAS_TWISTER = sys.implementation.name == "cpython" and _SHARED is not None and _TWISTER_BYTES > 4 * 624
+
+
+def mark_random_state() -> object:
+    """Return a value that changes with `random.getstate()`, in a thirtieth of its time: the object's own memory."""
+    if not _HAS_TWISTER:
+        return random.getstate()
+    return ctypes.string_at(id(_SHARED) + object.__basicsize__, _TWISTER_BYTES), _SHARED.gauss_next
 
 
 # ------------------------------------------------------------------------------------------------------------- asyncio

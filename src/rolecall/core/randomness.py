@@ -2,10 +2,12 @@
 
 Initial weights, dropout and much of what users write draw from generators that all threads share. `PrivateRandom` puts
 states of its own into them for as long as one computes, by one thread at a time, and then puts back what was there.
+Computations that are expected to leave them alone run in parallel, each within a `Watch` that finds out if one did not.
 """
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import math
 import os
@@ -15,51 +17,84 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import cache, partial, wraps
 from types import coroutine
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Self, TypeVar
 
 import anyio
 
 from rolecall.core.context import stop_if_cancelled
+from rolecall.core.python_internals import mark_random_state
 
 if TYPE_CHECKING:
     import numpy as np
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 _POLL_S: Final = 0.05
 _SLICE_S: Final = 0.02
 """How long a thread draws before it lends its turn: changing the states takes 0.2 ms."""
+_MT19937_BYTES: Final = 4 * (624 + 1)
+"""The words of a Mersenne Twister, and the position in them."""
 
 
 class _Generator(NamedTuple):
-    """How the state of a generator is read and written, how it is seeded, and how it becomes that of a new process."""
+    """How the state of a generator is read and written, how it is seeded, and how it becomes that of a new process.
+
+    `mark` quickly returns a value that changes whenever the state does.
+    """
 
     get: Callable[[], Any]
     set: Callable[[Any], object]
     seed: Callable[[int], object]
     renew: Callable[[], object]
+    mark: Callable[[], object]
 
 
-_PYTHON: Final = _Generator(random.getstate, random.setstate, random.seed, random.seed)
+_PYTHON: Final = _Generator(random.getstate, random.setstate, random.seed, random.seed, mark_random_state)
 
 
 def _numpy() -> _Generator | None:
     numpy = getattr(sys.modules.get("numpy"), "random", None)
-    if numpy is None:
-        return None
-    return _Generator(numpy.get_state, numpy.set_state, lambda seed: numpy.seed(seed % 2**32), numpy.seed)
+    return None if numpy is None else _make_numpy_generator(numpy)
+
+
+@cache
+def _make_numpy_generator(numpy: Any) -> _Generator:
+    """Wrap numpy's generator, whose `get_state` and `set_state` take 0.1 ms, since they copy word by word."""
+    without_normal: bytes | None = None  # the last words with which no second normal number was in store
+
+    def mark() -> object:
+        nonlocal without_normal
+        bits = numpy.get_bit_generator()
+        if type(bits) is not numpy.MT19937:
+            return repr(numpy.get_state(legacy=False))
+        words = ctypes.string_at(bits.ctypes.state_address, _MT19937_BYTES)
+        if words != without_normal and not numpy.get_state()[3]:
+            without_normal = words
+        return words, words == without_normal
+
+    def restore(state: Any) -> None:
+        numpy.set_state((state[0], state[1].tolist(), *state[2:]) if isinstance(state, tuple) else state)
+
+    return _Generator(numpy.get_state, restore, lambda seed: numpy.seed(seed % 2**32), numpy.seed, mark)
 
 
 def _torch() -> _Generator | None:
     torch: Any = sys.modules.get("torch")
-    if not hasattr(torch, "set_rng_state"):  # it is not imported, or not yet as a whole
-        return None
-    seed = torch.default_generator.manual_seed
-    return _Generator(torch.get_rng_state, torch.set_rng_state, seed, lambda: seed(torch.Generator().initial_seed()))
+    return _make_torch_generator(torch) if hasattr(torch, "set_rng_state") else None  # it may be half imported
+
+
+@cache
+def _make_torch_generator(torch: Any) -> _Generator:
+    shared = getattr(torch.default_generator, "__wrapped__", torch.default_generator)  # see `pytorch.redirecting`
+    read, seed = shared.get_state, shared.manual_seed
+    return _Generator(
+        read, shared.set_state, seed, lambda: seed(torch.Generator().initial_seed()), lambda: read().numpy().tobytes()
+    )
 
 
 def find_accelerator_type() -> str | None:
@@ -101,7 +136,10 @@ def _make_gpu_generator(kind: str) -> _Generator | None:
     def restore(state: Any) -> object:
         return seed(torch.initial_seed()) if state is None else write(state)
 
-    return _Generator(lambda: read() if has_started() else None, restore, seed, partial(restore, None))
+    def get() -> Any:
+        return read() if has_started() else None
+
+    return _Generator(get, restore, seed, partial(restore, None), lambda: _comparable(get()))
 
 
 _KNOWN: Final[dict[str, Callable[[], _Generator | None]]] = {
@@ -143,7 +181,7 @@ class PrivateRandom:
     """
 
     def __init__(self, seed: int, of: Collection[str] = GENERATORS, *, spare: bool = False) -> None:
-        self._seed, self._of, self.spare = seed, of, spare
+        self.seed, self._of, self.spare = seed, of, spare
         self._own: dict[str, Any] = {}
         self._outer: list[dict[str, Any]] = []
 
@@ -160,21 +198,22 @@ class PrivateRandom:
 
         After `timeout_s` they come from wherever the other thread draws. With `once`, nothing is kept to go on from.
         """
-        if not _turns.take(timeout_s):
-            yield
-            return
-        try:
-            if once and _turns.are_spare:
-                self._seed_all()
+        with unwatched():
+            if not _turns.take(timeout_s):
                 yield
                 return
-            self._enter()
             try:
-                yield
+                if once and _turns.are_spare:
+                    self._seed_all()
+                    yield
+                    return
+                self._enter()
+                try:
+                    yield
+                finally:
+                    self._exit(keep=not once)
             finally:
-                self._exit(keep=not once)
-        finally:
-            _turns.give()
+                _turns.give()
 
     async def running(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine function whose draws come from here; others draw from elsewhere while it waits.
@@ -188,7 +227,7 @@ class PrivateRandom:
 
     def _seed_all(self) -> None:
         for generator in _generators(self._of).values():
-            generator.seed(self._seed)
+            generator.seed(self.seed)
 
     def _enter(self) -> None:
         self._outer.append({})
@@ -205,7 +244,7 @@ class PrivateRandom:
             if name in self._own:
                 generator.set(self._own[name])
             else:
-                generator.seed(self._seed)
+                generator.seed(self.seed)
 
     def _exit(self, *, keep: bool = True) -> None:
         _turns.inside.pop()
@@ -220,11 +259,14 @@ class PrivateRandom:
 
 
 class _Turns:
-    """A lock that its thread may take again, given to the thread that has waited longest."""
+    """A lock that its thread may take again, given to the thread that has waited longest; or that threads share."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition(threading.Lock())
         self._thread: int | None = None
+        self.sharing: set[int] = set()
+        self.count = 0
+        """How often a turn has begun or ended."""
         self.depth = 0
         self.since_s = 0.0
         self.waiting: deque[object] = deque()
@@ -242,22 +284,20 @@ class _Turns:
         """Whether it is the turn of this thread."""
         return self._thread == threading.get_ident()
 
+    @property
+    def is_of_another(self) -> bool:
+        """Whether it is the turn of another thread."""
+        return self._thread not in (None, threading.get_ident())
+
     def take(self, timeout_s: float = math.inf) -> bool:
         """Wait for the turn; return whether it has come. A worker thread raises the cancellation of its role."""
-        thread, ticket, end_s = threading.get_ident(), object(), time.monotonic() + timeout_s
+        thread = threading.get_ident()
         with self._changed:
             if self._thread != thread:
-                self.waiting.append(ticket)
-                try:
-                    while self._thread is not None or self.waiting[0] is not ticket:
-                        if time.monotonic() >= end_s:
-                            return False
-                        self._changed.wait(min(_POLL_S, end_s - time.monotonic()))
-                        stop_if_cancelled()
-                    self._thread, self.since_s = thread, time.monotonic()
-                finally:
-                    self.waiting.remove(ticket)
-                    self._changed.notify_all()
+                if not self._wait(lambda: self._thread is None and self.sharing <= {thread}, timeout_s):
+                    return False
+                self._thread, self.since_s = thread, time.monotonic()
+                self.count += 1
             self.depth += 1
             return True
 
@@ -266,43 +306,218 @@ class _Turns:
         with self._changed:
             self.depth -= 1
             if not self.depth:
+                self.count += 1
                 self._thread = None
                 self._changed.notify_all()
 
+    def share(self) -> None:
+        """Wait until it is no other thread's turn, and keep it so until `unshare`."""
+        with self._changed:
+            if not self.is_mine and (self._thread is not None or self.waiting):
+                self._wait(lambda: self._thread is None, math.inf)
+            self.sharing.add(threading.get_ident())
+
+    def unshare(self) -> None:
+        """Undo `share`."""
+        with self._changed:
+            self.sharing.discard(threading.get_ident())
+            if self.waiting:
+                self._changed.notify_all()
+
+    def _wait(self, is_free: Callable[[], bool], timeout_s: float) -> bool:
+        ticket, end_s = object(), time.monotonic() + timeout_s
+        self.waiting.append(ticket)
+        try:
+            while not is_free() or self.waiting[0] is not ticket:
+                if time.monotonic() >= end_s:
+                    return False
+                self._changed.wait(min(_POLL_S, end_s - time.monotonic()))
+                stop_if_cancelled()
+            return True
+        finally:
+            self.waiting.remove(ticket)
+            self._changed.notify_all()
+
+
+class Watch:
+    """Finds out which of the generators `of` are used, by any thread, while this thread is within it.
+
+    Args:
+        exact: keep other threads from taking their turn meanwhile, since that would hide a use.
+        owner: what `find_watch_owner` returns within it.
+    """
+
+    def __init__(self, of: Collection[str], *, exact: bool = False, owner: Any = None) -> None:
+        self._generators, self.is_exact, self.owner = _generators(of), exact, owner
+        self._marks: list[object] = []
+        self._outer: Watch | None = None
+        self._turns: int | None = None
+        self.used: set[str] = set()
+
+    def __enter__(self) -> Self:
+        _check_before_restoring()
+        self._outer = _here.watch
+        if self._outer is not None:
+            self._outer._pause()
+        self._resume()
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        self._pause()
+        if self._outer is not None:
+            self._outer._resume()
+
+    def _resume(self) -> None:
+        if self.is_exact:
+            _turns.share()
+        count = _turns.count
+        self._turns = None if _turns.is_of_another else count
+        self._marks = [generator.mark() for generator in self._generators.values()]
+        _here.watch = self
+        _watches.add(self)
+
+    def _pause(self) -> None:
+        if self not in _watches:  # its role was cancelled while it waited to resume
+            return
+        self._check()
+        _watches.remove(self)
+        _here.watch = None
+        if self.is_exact:
+            _turns.unshare()
+
+    def _check(self) -> None:
+        turns, before = self._turns, self._marks
+        marks = [generator.mark() for generator in self._generators.values()]
+        if marks != before and (self.is_exact or turns == _turns.count):
+            self.used.update(name for name, old, new in zip(self._generators, before, marks, strict=True) if old != new)
+
+
+class _Here(threading.local):
+    watch: Watch | None = None
+    after_job: set[Callable[[], None]] | None = None
+
 
 _turns = _Turns()
-if hasattr(os, "register_at_fork"):  # the thread whose turn it is may not exist in the child
-    os.register_at_fork(after_in_child=_turns.__init__)  # type: ignore[misc]
+_here = _Here()
+_watches: set[Watch] = set()
+
+
+def _forget_threads() -> None:
+    """Begin anew in a forked process, which has one thread and generators of its own."""
+    _turns.__init__()  # type: ignore[misc]
+    _watches.clear()
+    _here.watch = None
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_threads)
+
+
+@cache
+def _check_before_restoring() -> None:
+    """Have all watches look before a state is set: code that saves it, draws and restores it leaves no other trace."""
+    import numpy as np  # not needed to write a role
+
+    def wrap(module: Any, name: str) -> None:
+        restore = getattr(module, name)
+
+        @wraps(restore)
+        def check_and_restore(*args: Any, **kwargs: Any) -> None:
+            for watch in tuple(_watches):
+                watch._check()
+            restore(*args, **kwargs)
+
+        check_and_restore.__module__, check_and_restore.__qualname__ = module.__name__, name  # where pickle finds it
+        setattr(module, name, check_and_restore)
+
+    wrap(random, "setstate")
+    wrap(np.random, "set_state")
+
+
+class StrayDraw(BaseException):
+    """A shared generator was used beside other jobs, so a job's result is void. A user's code must not catch it."""
+
+
+def repeatable(job: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a function that is called again if it raises `StrayDraw`; who raises that has it take turns then."""
+
+    @wraps(job)
+    def run(*args: P.args, **kwargs: P.kwargs) -> T:
+        outer = _here.after_job
+        try:
+            while True:
+                calls = _here.after_job = set()
+                with suppress(StrayDraw):
+                    result = job(*args, **kwargs)
+                    for call in calls:
+                        call()
+                    return result
+        finally:
+            _here.after_job = outer
+
+    return run
+
+
+def after_job(call: Callable[[], None]) -> None:
+    """Call a function once, when the `repeatable` function that this thread runs has succeeded."""
+    if _here.after_job is not None:
+        _here.after_job.add(call)
+
+
+def find_watch_owner() -> Any:
+    """Return the `owner` of the `Watch` that this thread is within, or None."""
+    return None if _here.watch is None else _here.watch.owner
+
+
+def must_wait() -> bool:
+    """Return whether another thread keeps this one from taking its turn at once."""
+    return _turns.is_of_another
+
+
+@contextmanager
+def unwatched() -> Iterator[None]:
+    """Leave the `Watch` that this thread is within, if any, for a while."""
+    watch = _here.watch
+    if watch is None:
+        yield
+        return
+    watch._pause()
+    try:
+        yield
+    finally:
+        watch._resume()
 
 
 @contextmanager
 def taking_turns() -> Iterator[None]:
     """Run while no other thread does so, or draws from a `PrivateRandom`."""
-    _turns.take()
-    try:
-        yield
-    finally:
-        _turns.give()
+    with unwatched():
+        _turns.take()
+        try:
+            yield
+        finally:
+            _turns.give()
 
 
 @contextmanager
 def lent() -> Iterator[None]:
-    """Let other threads draw, if it is the turn of this one: for waiting until one of them has done something."""
-    if not _turns.is_mine:
-        yield
-        return
-    inside, depth = list(_turns.inside), _turns.depth
-    for private in reversed(inside):
-        private._exit()
-    for _ in range(depth):
-        _turns.give()
-    try:
-        yield
-    finally:
+    """Let other threads draw, if this one keeps them from it: for waiting until one of them has done something."""
+    with unwatched():
+        if not _turns.is_mine:
+            yield
+            return
+        inside, depth = list(_turns.inside), _turns.depth
+        for private in reversed(inside):
+            private._exit()
         for _ in range(depth):
-            _turns.take()
-        for private in inside:
-            private._enter()
+            _turns.give()
+        try:
+            yield
+        finally:
+            for _ in range(depth):
+                _turns.take()
+            for private in inside:
+                private._enter()
 
 
 def catch_up() -> None:
@@ -319,7 +534,9 @@ def seed_process(seed: int) -> None:
 
 def lend() -> None:
     """Let those threads draw now that wait for it; for who draws for long."""
-    if _turns.waiting and _turns.is_mine and time.monotonic() - _turns.since_s > _SLICE_S:
+    if not _turns.waiting:
+        return
+    if time.monotonic() - _turns.since_s > _SLICE_S if _turns.is_mine else threading.get_ident() in _turns.sharing:
         with lent():
             pass
 

@@ -48,7 +48,7 @@ class MLP(TorchModel):
             lambda: _network("mlp", sizes, activation, dropout),
             momentum=momentum,
             weight_decay=weight_decay,
-            uses_rng=dropout > 0,
+            uses_rng=None if dropout else False,
             batched=batched,
             seed=seed,
         )

@@ -12,15 +12,16 @@ import torch
 from torch import nn
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.randomness import GENERATORS, PrivateRandom
+from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.pytorch.devices import CPU, Device, device_here
+from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream
 from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
-from rolecall.learn.pytorch.module_pool import DrawStream, ModulePool, checksums_of_constants, constants_of, draws
+from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
@@ -29,6 +30,7 @@ Epoch: TypeAlias = Callable[[int], Sequence[Indices]]
 """Gives the batches of an epoch, from 0."""
 
 _TRAINING: Final = 1  # a purpose of a seed; 0 is the initial weights
+_OBJECTIVES: Final = 2**40  # a purpose that no step has
 
 
 class Batching:
@@ -46,11 +48,15 @@ class Batching:
     def __init__(self, module: nn.Module, uses_rng: bool | None, own: Collection[bool], device: Device) -> None:
         self._module, self._order, self._device = module, BatchOrder(), device
         self.settings = (uses_rng, tuple(own))
-        self._draws: dict[bool, tuple[str, ...]] = dict.fromkeys(own, GENERATORS)
-        if uses_rng is None and has_hooks(module):  # they often write to globals, so copies take turns as for draws
-            uses_rng = True
-        if uses_rng is not None:
-            self._draws = dict.fromkeys((True, False), GENERATORS if uses_rng else ())
+        self._draws: dict[bool | str, DrawPolicy] = {}
+        for training in (True, False):
+            subject = self._name_job(training)
+            if uses_rng is not None:
+                self._draws[training] = DrawPolicy(subject, "turns" if uses_rng else "none")
+            elif has_hooks(module):
+                self._draws[training] = DrawPolicy(subject, "turns", "runs hooks, which may write to global variables")
+            elif training in own:
+                self._draws[training] = DrawPolicy(subject, "trial")
         self._repairs: dict[str, InputRepairs] = {}
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
@@ -122,12 +128,19 @@ class Batching:
         """Return where training or testing draws from; batches numbered apart have a stream each."""
         if training not in self._draws:
             with self._trial_copy() as module:
-                self._draws[training] = draws(module.train(training), sample_inputs(data, module, count=8))
-        of, has_items = self._draws[training], isinstance(data, ItemDataset)  # transforms may draw, too
-        if not of and not has_items:
-            return DrawStream()
-        private = PrivateRandom.of_purpose(seed, _TRAINING + step, GENERATORS if has_items else of)
-        return DrawStream(private) if of else DrawStream(items=private)
+                used = draws(module.train(training), sample_inputs(data, module, count=8))
+            self._draws.setdefault(training, DrawPolicy.from_trial_pass(self._name_job(training), used))
+        policy, has_items = self._draws[training], isinstance(data, ItemDataset)
+        return DrawStream(policy, seed, _TRAINING + step, has_items=has_items, on_cpu=device_here(self._device) == CPU)
+
+    def stream_for_objectives(self, objectives: Sequence[object], seed: int) -> DrawStream:
+        """Return where objectives draw from, so that they do not change the batches or the dropout of training."""
+        subject = f"The objective {' or '.join(type(each).__name__ for each in objectives)}"
+        policy = self._draws.setdefault(subject, DrawPolicy(subject, "turns" if self.settings[0] else "trial"))
+        return DrawStream(policy, seed, _OBJECTIVES, on_cpu=device_here(self._device) == CPU)
+
+    def _name_job(self, training: bool) -> str:
+        return f"{'Training' if training else 'Testing'} {type(self._module).__name__}"
 
     def writes_constants(self, data: Dataset) -> bool:
         """Return whether a forward pass writes to frozen parameters or to buffers outside the state.
@@ -167,7 +180,7 @@ class Batching:
 
         A batch that fails in it is computed again, which hooks and random number generators would notice.
         """
-        if device_here(self._device) != CPU or self.stream(data, seed=0, training=False).computing is not None:
+        if device_here(self._device) != CPU or self.stream(data, seed=0, training=False).may_draw:
             return False
         if self._allows_channels_last is None:
             if not may_gain(self._module) or has_hooks(self._module):

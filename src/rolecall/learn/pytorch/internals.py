@@ -6,7 +6,8 @@ slower, public way.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from contextlib import AbstractContextManager
 from typing import Any, TypeAlias
 
 import torch
@@ -15,6 +16,7 @@ from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
 from torch.nn.modules.batchnorm import _NormBase as NormBase
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
+from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
 __all__ = ("BatchNorm", "NormBase", "TorchDispatchMode", "tree_leaves", "tree_map", "tree_map_only")
 
@@ -46,6 +48,49 @@ def has_step_hooks(optimizer: object) -> bool:
 def find_uncompiled(module: nn.Module) -> nn.Module | None:
     """Return the module inside the wrapper of `torch.compile`, whose class is slow to import, or None."""
     return next((child for name, child in module.named_children() if name == "_orig_mod"), None)
+
+
+def identify_generator(generator: Any) -> int:
+    """Return what the Python objects for one generator have in common."""
+    return int(generator._cdata)
+
+
+def list_cpu_overloads(name: str) -> Iterator[tuple[Any, int | None]]:
+    """Yield the overloads of an ATen operator that draw in a CPU kernel of their own, and where they take a generator.
+
+    That is its position among the arguments, or None for a keyword.
+    """
+    packet = getattr(torch.ops.aten, name)
+    for overload in (getattr(packet, each) for each in packet.overloads()):
+        for place, argument in enumerate(overload._schema.arguments):
+            if argument.name == "generator" and torch._C._dispatch_has_kernel_for_dispatch_key(overload.name(), "CPU"):
+                yield overload, None if argument.kwarg_only else place
+
+
+def call_backend(overload: Any, keys: Any, args: Iterable[Any], kwargs: dict[str, Any]) -> Any:
+    """Continue the call of an operator from its kernel for the dispatch key `BackendSelect`."""
+    return overload.redispatch(keys.remove(torch._C.DispatchKey.BackendSelect), *args, **kwargs)
+
+
+def wrap_batch_reads(around: Callable[[], AbstractContextManager[None]]) -> None:
+    """Have each `DataLoader` without workers read each batch within `around()`, also one that a library has rebuilt."""
+    read: Any = _SingleProcessDataLoaderIter._next_data
+
+    def read_within(self: Any) -> Any:
+        with around():
+            return read(self)
+
+    _SingleProcessDataLoaderIter._next_data = read_within  # type: ignore[method-assign]
+
+
+def never_compile(function: Callable[..., Any]) -> None:
+    """Keep `torch.compile` from tracing a function that torch calls back, and its callees, without importing it."""
+    frames: Any = torch._C._dynamo.eval_frame
+    if hasattr(frames, "set_code_exec_strategy"):
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+    else:  # torch 2.6
+        frames.skip_code(function.__code__)
 
 
 # ------------------------------------------------------------------------------------------------------- optimizations

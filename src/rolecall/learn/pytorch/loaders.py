@@ -27,7 +27,6 @@ from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.data.streams import SampleStream
 from rolecall.learn.pytorch.batching import Epoch
 from rolecall.learn.pytorch.devices import CPU
-from rolecall.learn.pytorch.module_pool import DrawStream
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()
@@ -36,13 +35,7 @@ _COPIES: Final[WeakKeyDictionary[ItemDataset, tuple[Any, dict[str, Any]]]] = Wea
 
 
 def make_loader(
-    data: Dataset,
-    module: nn.Module,
-    batches: Epoch | Sequence[Indices],
-    *,
-    batch_size: int,
-    seed: int,
-    stream: DrawStream,
+    data: Dataset, module: nn.Module, batches: Epoch | Sequence[Indices], *, batch_size: int, seed: int
 ) -> DataLoader[Any]:
     """Return a loader with the options of the `DataLoader` that the data came in, if any.
 
@@ -65,12 +58,9 @@ def make_loader(
     sampler = EpochSampler(batches)
     *full, last = sampler.sizes
     options["drop_last"] = options.get("drop_last", False) and last == batch_size
-    reads_apart = stream.items is not None and not options.get("num_workers")  # workers draw in their own processes
     generator = torch.Generator().manual_seed(seed % 2**63)
-    kind = _SeededLoader if reads_apart else _ArrayLoader if isinstance(dataset, ArraySamples) else DataLoader
+    kind = _ArrayLoader if isinstance(dataset, ArraySamples) else DataLoader
     loader = kind(dataset, batch_size, sampler=sampler, generator=generator, **options)
-    if reads_apart:
-        vars(loader)["stream"] = stream
     if last > batch_size or any(size != batch_size for size in full):
         vars(loader)["batch_sampler"] = _UnevenBatches(sampler, batch_size, False)  # torch refuses the assignment
     return loader
@@ -112,21 +102,6 @@ class _UnevenBatches(BatchSampler):
 
     def __len__(self) -> int:
         return len(self.sampler.sizes) if isinstance(self.sampler, EpochSampler) else super().__len__()
-
-
-class _SeededLoader(DataLoader[Any]):
-    """For `uses_rng=False`: functions run side by side, and only the data set's transforms draw from the seed."""
-
-    stream = DrawStream()
-
-    def __iter__(self) -> Any:
-        batches = super().__iter__()
-        while True:
-            with self.stream.reading():
-                batch = next(batches, _END)
-            if batch is _END:
-                return
-            yield batch
 
 
 class _ArrayLoader(DataLoader[Any]):

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
 
 from rolecall.core.errors import CallerError
-from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import TrainingContext
 from rolecall.learn.objectives import (
@@ -22,23 +22,21 @@ from rolecall.learn.objectives import (
     list_objectives,
     overrides,
 )
+from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
 
-_OBJECTIVES: Final = 2**40  # a purpose of a seed that no step has
-
 
 class Minimization:
     """The objectives of one training of `net`, with their context.
-
-    They draw from random number generators of their own, so they do not change the batches or the dropout of training.
 
     Args:
         mu: the weight of a `ProximalTerm` that `add_proximal_term` applies.
         template: the module that `net` was copied from.
         received: the values that `net` has loaded.
         start: the values that the training began with, if that was in an earlier call.
+        stream: where the objectives draw from.
     """
 
     def __init__(
@@ -52,12 +50,13 @@ class Minimization:
         settings: TrainingContext,
         samples: int,
         start: Tensors | None = None,
+        stream: DrawStream | None = None,
     ) -> None:
         self._objectives = objectives
         self._proximal = ProximalTerm()
         vars(self._proximal)["mu"] = mu  # not checked: `train` takes any value
         self._net = net
-        self._random = PrivateRandom.of_purpose(settings.seed, _OBJECTIVES)
+        self._drawing = nullcontext if stream is None else stream.drawing
         self._penalizing = self._select("penalty")
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
@@ -83,14 +82,14 @@ class Minimization:
     def call_hooks(self, method: str) -> None:
         """Call `on_start` or `on_end` of each objective."""
         for objective in self._select(method):
-            with self._random.drawing():
+            with self._drawing():
                 getattr(objective, method)(self._net, self.context)
 
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""
         self.context.targets = targets
         for objective in self._penalizing:
-            with self._random.drawing():
+            with self._drawing():
                 found: object = objective.penalty(self._net, inputs, outputs, self.context)
             if found is None or (isinstance(found, int | float) and found == 0):
                 continue
@@ -107,7 +106,7 @@ class Minimization:
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:
         """Let each objective change the gradients of these parameters."""
         for objective in self._adjusting:
-            with self._random.drawing():
+            with self._drawing():
                 returned = cast(Any, objective).adjust_gradients(_densify(parameters), self.context)
             if returned is not None:
                 where = f"{type(objective).__name__}.adjust_gradients"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import numpy as np
 
 from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
-from rolecall.core.randomness import ELEMENT_SEED, is_packaged
+from rolecall.core.randomness import ELEMENT_SEED, is_packaged, repeatable
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
@@ -87,8 +87,9 @@ class TorchModel:
         batched: train the small models of one process together, which is faster and differs only by rounding.
         channels_last: test convolutions on a CPU in that memory format where it is safe, which is faster and differs
             only by rounding. `forward` sees the usual layout, and training is unchanged.
-        uses_rng: whether the module uses random numbers, in which case its copies train one at a time instead of in
-            parallel. By default the first batch decides.
+        uses_rng: True makes copies of the module train one at a time, as they must if they write to global variables.
+            False declares that they use no random numbers. By default they train in parallel, each with its own
+            generator, unless they turn out to use `random`, `np.random` or the generator of a GPU.
     """
 
     _is_shared = False
@@ -378,6 +379,7 @@ class TorchModel:
             raise CallerError(f"{self!r}: mu is {mu}. It must not be negative.")
         return self.fit(params, data, epochs=epochs, batch_size=batch_size, lr=lr, seed=seed, mu=mu)
 
+    @repeatable
     def train(
         self,
         params: Tensors,
@@ -487,8 +489,9 @@ class TorchModel:
             if objectives or mu:
                 template, entries = self._module, self._entries
                 start = objective.received if isinstance(objective, ObjectiveCall) else None
+                stream = self._batching.stream_for_objectives(objectives, context.seed)
                 minimization = Minimization(
-                    objectives, mu, module, template, entries, params, context, len(data), start
+                    objectives, mu, module, template, entries, params, context, len(data), start, stream
                 )
                 minimization.call_hooks("on_start")
             yield lent, Steering(module, minimization, control)
@@ -514,7 +517,7 @@ class TorchModel:
         stream = self._batching.stream(data, seed, first)
         with lend() as (lent, steering):
             module = lent.module
-            loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first, stream=stream)
+            loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first)
             with stream.drawing():
                 found = trained_by(function, module, loader, context, steering)
             steering.finish()
@@ -532,6 +535,7 @@ class TorchModel:
         steps = range(steps) if isinstance(steps, int) else steps
         return range(steps.start * self._technique.accumulate, steps.stop * self._technique.accumulate)
 
+    @repeatable
     def gradient(
         self,
         params: Tensors,
@@ -600,7 +604,7 @@ class TorchModel:
         batches = [self._batching.batch(data, batch_size, number, seed) for number in numbers]
         module, stream = lent.module, self._batching.stream(data, seed, step)
         with stream.drawing():
-            loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step, stream=stream)
+            loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step)
             return sum(map(len, batches)), lightning.compute_gradients(self._technique, module, loader, context)
 
     def apply_gradient(
@@ -651,6 +655,7 @@ class TorchModel:
         device = choose_optimizer_device(self._device)
         return step_tensors(self._module, self._optimizer, params, gradient, lr, memory, device)
 
+    @repeatable
     def evaluate(self, params: Tensors, data: AnyDataset) -> Score:
         """Test `params` on all of `data`, in evaluation mode."""
         data = dataset_of(data)
@@ -706,10 +711,11 @@ class TorchModel:
         context = TrainingContext.of(data, size, self._device_here, round=0, epochs=1, lr=0.0, seed=0)
         batches, stream = in_order(len(data), size), self._batching.stream(data, seed=0, training=False)
         with self._borrowed(params, data, may_write=True) as module, stream.drawing():
-            loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0, stream=stream)
+            loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0)
             found = measured_by("evaluate", function, module.eval(), loader, context)
         return Score(found.pop("accuracy", math.nan), found.pop("loss", math.nan), len(data), found)
 
+    @repeatable
     def predict(self, params: Tensors, x: Array) -> Array:
         """Return the module's outputs for the samples `x`, in evaluation mode; those of bfloat16 as float32."""
         from rolecall.learn.pytorch import training

@@ -32,32 +32,12 @@ from rolecall.learn.pytorch.residence import copy_values
 logger = logging.getLogger(__name__)
 
 
-class DrawStream(NamedTuple):
-    """Where a computation draws from, and the reading of its data where only that may draw.
-
-    One thread draws at a time; what draws nothing waits for no one.
-    """
-
-    computing: PrivateRandom | None = None
-    items: PrivateRandom | None = None
-
-    def drawing(self) -> AbstractContextManager[None]:
-        """Have all that is computed draw from this stream alone, and all that is read."""
-        return self.computing.drawing() if self.computing else nullcontext()
-
-    def reading(self) -> AbstractContextManager[None]:
-        """Have what is read draw from this stream alone; to be called within `drawing()`."""
-        return self.items.drawing() if self.items else nullcontext()
-
-
 def draws(module: nn.Module, inputs: Inputs) -> tuple[str, ...]:
     """Return the generators that `module` draws from for `inputs`; may change `module`."""
     with PrivateRandom(0).drawing(once=True), torch.no_grad():
         before = states()
         run(module, inputs)
-        found = tuple(name for name, state in states().items() if state != before.get(name))
-        of_torch = ("torch", "accelerator")  # other clients may compute on another device
-        return tuple(dict.fromkeys((*found, *of_torch))) if set(found) & set(of_torch) else found
+        return tuple(name for name, state in states().items() if state != before.get(name))
 
 
 # ---------------------------------------------------------------------------------------------------------- torch pool

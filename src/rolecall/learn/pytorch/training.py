@@ -23,12 +23,13 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
+from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.internals import BatchNorm
 from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.minimizing import Minimization
-from rolecall.learn.pytorch.module_pool import DrawStream, WorkingCopy, memories
+from rolecall.learn.pytorch.module_pool import WorkingCopy, memories
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.residence import capture, copy_values
@@ -149,7 +150,7 @@ def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[B
     for stream, group in groupby(batches, lambda batch: batch[2]):
         while some := [*islice(group, RECURRENT_BATCHES)]:
             with stream.drawing():
-                yield from ((epoch, batch, DrawStream(items=stream.items)) for epoch, batch, _ in some)
+                yield from some
 
 
 def _set_training_mode(lent: WorkingCopy) -> None:
@@ -378,7 +379,7 @@ def _test_batches(
     size = min(TEST_BATCH, loader_batch_size(data) or usual)  # a user's may be all that memory has room for
     reader, (first, *rest) = BatchReader(data, module), in_order(len(data), size)
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
-    may_spread = threads > 1 and stream.computing is None and asyncio._get_running_loop() is None
+    may_spread = threads > 1 and not stream.may_draw and asyncio._get_running_loop() is None
     before = memories(module) if may_spread and all(value.is_cpu for value in module.parameters()) else None
     began_s = time.perf_counter()
     test([first], [module])

@@ -1,0 +1,197 @@
+"""Where a job takes its random numbers from: a generator of its own, or in turns from those that the process shares.
+
+Both give the same numbers. Only torch's generator for the CPU can be replaced for one thread (see `redirecting`), so
+jobs take turns if they use `random`, `np.random` or that of a GPU.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import cached_property
+from typing import Final, Literal, Self, TypeAlias
+
+import torch
+
+from rolecall.core.randomness import (
+    GENERATORS,
+    PrivateRandom,
+    StrayDraw,
+    Watch,
+    after_job,
+    find_watch_owner,
+    must_wait,
+    unwatched,
+)
+from rolecall.learn.pytorch.internals import wrap_batch_reads
+from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.redirecting import SHARED
+
+Mode: TypeAlias = Literal["none", "unlikely", "trial", "parallel", "turns"]
+
+logger = logging.getLogger(__name__)
+
+_NAMES: Final = {
+    "random": "`random`",
+    "numpy": "`np.random`",
+    "torch": "torch's shared generator",
+    "accelerator": "the generator of a GPU",
+}
+_OF_HOST: Final = ("random", "numpy")
+_WATCHED: Final = {"none": (), "unlikely": _OF_HOST, "trial": (*_OF_HOST, "accelerator"), "parallel": GENERATORS}
+
+
+class DrawPolicy:
+    """What is known of the random numbers that some code uses, and so how its jobs run; copies of a model share it.
+
+    | mode | jobs run | if one uses a shared generator |
+    |---|---|---|
+    | `none` | in parallel; the user has said that they draw nothing | nothing happens |
+    | `unlikely` | in parallel; a trial pass drew nothing | a warning, since other code may use them meanwhile |
+    | `trial` | in turns, until one has ended | `turns` follows |
+    | `parallel` | in parallel, but not during a turn | `turns` follows, and the job is repeated |
+    | `turns` | one at a time | |
+
+    Args:
+        subject: the code, as a message names it.
+        reason: why it takes turns, unless the user has asked for that.
+    """
+
+    def __init__(self, subject: str, mode: Mode, reason: str = "") -> None:
+        self.subject, self.mode, self.reason = subject, mode, reason
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
+    @classmethod
+    def from_trial_pass(cls, subject: str, used: Collection[str]) -> Self:
+        """Return the policy for a module whose forward pass has used these generators."""
+        if shared := [name for name in used if name in _OF_HOST]:
+            return cls(subject, "turns", f"uses {_describe(shared)}")
+        return cls(subject, "parallel" if used else "unlikely")
+
+    def end_trial(self) -> None:
+        """Let further jobs run in parallel, unless one has used a shared generator."""
+        if self.mode == "trial":
+            self.mode = "parallel"
+
+    def take_turns(self, used: Collection[str]) -> None:
+        """Have all further jobs take turns, since one has used these generators."""
+        self.reason, self.mode = f"uses {_describe(used)}", "turns"
+
+
+_reported = threading.Lock()
+"""Held once this run has said that it takes turns."""
+
+
+class DrawStream:
+    """The random numbers of one job, which a seed and a purpose decide.
+
+    Args:
+        has_items: the job reads a data set of the user's. That always takes turns: its transforms may use any
+            generator, and its files and tokenizers may not be thread-safe.
+        on_cpu: whether the job computes on the CPU.
+    """
+
+    def __init__(
+        self, policy: DrawPolicy, seed: int, purpose: int, *, has_items: bool = False, on_cpu: bool = True
+    ) -> None:
+        self._policy, self._key = policy, (seed, purpose)
+        self._mode, self._reason = policy.mode, policy.reason
+        self.may_draw = self._mode not in ("none", "unlikely")
+        if self._mode in ("trial", "parallel") and not on_cpu:
+            self._mode, self._reason = "turns", f"may use {_NAMES['accelerator']}"
+        self._reads_apart = has_items and self._mode != "turns"
+        self._is_drawing = False
+
+    @cached_property
+    def _private(self) -> PrivateRandom:
+        return PrivateRandom.of_purpose(*self._key)
+
+    @cached_property
+    def generator(self) -> torch.Generator:
+        """The generator that stands for torch's default one within `drawing()`."""
+        return SHARED if self._mode in ("none", "trial") else torch.Generator().manual_seed(self._private.seed)
+
+    def drawing(self) -> AbstractContextManager[None]:
+        """Have all that this thread computes draw from this stream."""
+        is_idle = self._is_drawing or (self._mode == "none" and not self._reads_apart)
+        return nullcontext() if is_idle else self._draw()
+
+    def reading(self) -> AbstractContextManager[None]:
+        """Have what is read draw from this stream; to be called within `drawing()`."""
+        if not self._reads_apart:
+            return nullcontext()
+        return {"none": self._private.drawing, "trial": unwatched}.get(self._mode, self._read)()
+
+    @contextmanager
+    def _draw(self) -> Iterator[None]:
+        policy, self._is_drawing = self._policy, True
+        try:
+            if self._mode == "turns":
+                if must_wait():
+                    _report_turns(policy.subject, self._reason)
+                with self._private.drawing():
+                    yield
+            elif self._mode == "trial":
+                with self._private.drawing(), Watch(_WATCHED["trial"], owner=self) as watch:
+                    yield
+                if watch.used:
+                    policy.take_turns(watch.used)
+                after_job(policy.end_trial)
+            else:
+                with Watch(_WATCHED[self._mode], exact=self.may_draw, owner=self) as watch:
+                    yield
+                if watch.used:
+                    self._handle_stray(watch.used)
+        finally:
+            self._is_drawing = False
+
+    def _handle_stray(self, used: Collection[str]) -> None:
+        problem = f"{self._policy.subject}, or code in another thread, has used {_describe(used)}"
+        if not self.may_draw:
+            cure = "If it is the module or its loss, give TorchModel uses_rng=True; in a role, use self.rng()"
+            warn_once(f"{problem}, so the run's seed may not reproduce the results. {cure}.")
+            return
+        if self._policy.mode != "turns":
+            self._policy.take_turns(used)
+            cure = "Give TorchModel uses_rng=True if they must not run twice, as when they count their calls"
+            logger.warning("%s. The calls that were running are repeated, one at a time. %s.", problem, cure)
+        raise StrayDraw
+
+    @contextmanager
+    def _read(self) -> Iterator[None]:
+        with self._private.drawing():
+            torch.set_rng_state(self.generator.get_state())
+            try:
+                yield
+            finally:
+                self.generator.set_state(torch.get_rng_state())
+
+
+def _reading_here() -> AbstractContextManager[None]:
+    stream: DrawStream | None = find_watch_owner()
+    return nullcontext() if stream is None else stream.reading()
+
+
+wrap_batch_reads(_reading_here)
+
+
+def _describe(generators: Collection[str]) -> str:
+    return " and ".join(text for name, text in _NAMES.items() if name in generators)
+
+
+def _report_turns(subject: str, reason: str) -> None:
+    level = logging.WARNING if reason else logging.INFO
+    if _reported.acquire(blocking=False):
+        cause = f"{subject} {reason}" if reason else "TorchModel has uses_rng=True"
+        cure = 'engine="processes" uses all cores'
+        logger.log(level, "%s, so the clients of a process take turns on one core. %s.", cause, cure)
+
+
+def forget_turns() -> None:
+    """Let the next run report again that it takes turns."""
+    with suppress(RuntimeError):
+        _reported.release()
