@@ -244,8 +244,6 @@ class Steering:
 
     def mean(self) -> Tensors:
         """Return each parameter's mean gradient over the steps that its control variate was added to, without that."""
-        if not self._totals:
-            return NO_TENSORS
         means = {name: total / max(1, self._summed[name]) for name, total in self._totals.items()}
         return Tensors({name: mean.to(self._added[name].dtype) for name, mean in means.items()})
 

@@ -86,7 +86,7 @@ class Threads:
         self._computed_s = 0.0
         self._trust: dict[_Key, tuple[float | None, int]] = {}  # by function: a cost, and the trust it has at that
         self._turn = asyncio.Lock()
-        self._short = ShortCalls()
+        self._short = ShortCalls(self._queue)
         self._gathering: dict[object, _CallBatch] = {}
         self._batch_turn = asyncio.Lock()
 

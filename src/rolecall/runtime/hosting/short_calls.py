@@ -19,16 +19,17 @@ import anyio
 from rolecall.core.anyio_internals import find_cancel_scope, run_in_scope
 from rolecall.core.context import context_of, set_library
 from rolecall.runtime.hosting.event_loop import is_virtual_time
+from rolecall.runtime.hosting.thread_queue import ThreadQueue
 
 SHORT_S: Final = 0.003
 """Processor time up to which a function is short: handing it to a thread of its own would cost as much."""
 LONG_S: Final = 4 * SHORT_S
-"""Processor time above which a function is not short, however much other threads have slowed it down."""
+"""Processor time above which a function is never short. Below, it is if threads of their own were found no faster."""
 SLICE_S: Final = 0.03
 """How long the thread runs calls before their callers get the results."""
 STUCK_S: Final = 0.1
 """Duration of a slice after which the calls that have not begun get threads of their own."""
-TRIAL: Final = 3
+TRIAL: Final = 8
 """Calls that a function gets to prove short, after it was not long in a thread of its own."""
 CREDIT: Final = 16
 """Slow calls in a row, as on a busy machine, after which a function that has been short no longer counts as such."""
@@ -62,8 +63,10 @@ class _Call:
 class ShortCalls:
     """Learns which kinds of functions are short, and runs those."""
 
-    def __init__(self) -> None:
+    def __init__(self, threads: ThreadQueue) -> None:
+        self._threads = threads
         self._credit: dict[Hashable, int] = {}
+        self._parallel_s: dict[Hashable, float] = {}  # from the end of one call to the next, in threads of their own
         self._waiting: deque[_Call] = deque()
         self._ended: deque[_Call] = deque()
         self._task: asyncio.Task[None] | None = None
@@ -80,13 +83,15 @@ class ShortCalls:
 
     def measure(self, kind: Hashable, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
         """Call a function in a thread of its own, and note whether it may be short."""
-        began_s = thread_time()
+        began_s, computed_s = monotonic(), thread_time()
         try:
             return function(*args)
         finally:
-            credit = self._credit.get(kind, 0)
-            is_long = thread_time() - began_s > LONG_S
+            credit, is_long = self._credit.get(kind, 0), thread_time() - computed_s > LONG_S
             self._credit[kind] = min(credit, 0) if is_long else credit + (credit < TRIAL)
+            if not is_long and (running := self._threads.holders) > 1:
+                share_s = (monotonic() - began_s) / running
+                self._parallel_s[kind] = 0.9 * self._parallel_s.get(kind, share_s) + 0.1 * share_s
 
     async def run(
         self, kind: Hashable, function: Callable[..., Any], args: tuple[Any, ...], in_thread: InThread
@@ -170,6 +175,7 @@ class ShortCalls:
         except BaseException as error:
             call.error = error
         computed_s = thread_time() - computed_s
-        credit, waited_s = self._credit[call.kind], monotonic() - began_s - computed_s
-        is_short = max(computed_s, waited_s) <= SHORT_S
+        credit, took_s = self._credit[call.kind], monotonic() - began_s
+        is_faster_here = computed_s <= LONG_S and took_s < self._parallel_s.get(call.kind, 0.0)
+        is_short = is_faster_here or max(computed_s, took_s - computed_s) <= SHORT_S
         self._credit[call.kind] = min(credit + 1, CREDIT) if is_short else credit - 1 or -RETRY

@@ -30,13 +30,13 @@ class ThreadQueue:
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self._holders = 0
+        self.holders = 0
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
 
     async def acquire(self, place: int) -> None:
         """Wait until it is this place's turn."""
-        if self._holders < self.size:
-            self._holders += 1
+        if self.holders < self.size:
+            self.holders += 1
             return
         admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting, (place, next(SERIALS), admitted))
@@ -49,14 +49,14 @@ class ThreadQueue:
 
     def release(self) -> None:
         """Make room for the next one."""
-        self._holders -= 1
+        self.holders -= 1
         self.resize(self.size)
 
     def resize(self, size: int) -> None:
         """Change the number of holders; those above it are not interrupted."""
         self.size = size
-        while self._waiting and self._holders < size:
+        while self._waiting and self.holders < size:
             admitted = heapq.heappop(self._waiting)[-1]
             if not admitted.cancelled():
-                self._holders += 1
+                self.holders += 1
                 admitted.set_result(None)
