@@ -125,9 +125,9 @@ def patterns_of(target: Members) -> tuple[str, ...]:
 # ------------------------------------------------------------------------------------------------- network and devices
 
 
-def network_of(app: App) -> NetworkModel:
-    """Return the network model: the access line of each node, and the paths between them."""
-    from rolecall.sim.models.network import LinkModel, NetworkModel
+def network_of(app: App, default: str = "direct") -> NetworkModel:
+    """Return the network model: the access line of each node, or else the `default`, and the paths between them."""
+    from rolecall.sim.models.network import AccessLine, LinkModel, NetworkModel
     from rolecall.sim.models.profiles import network_for
 
     rules = [(link.between[0], link.between[1], _link_model(link)) for link in app.paths]
@@ -139,11 +139,11 @@ def network_of(app: App) -> NetworkModel:
                 return path
         return direct
 
-    network = NetworkModel(app.seed or 0, path_between if rules else direct)
-    for name, node in app.nodes.items():
-        if node.network is not None:
-            network.attach(name, network_for(node.network, name, app.seed or 0))
-    return network
+    def access_of(name: str) -> AccessLine:
+        node = app.nodes.get(name)
+        return network_for(default if node is None or node.network is None else node.network, name, app.seed or 0)
+
+    return NetworkModel(app.seed or 0, path_between if rules else direct, access_of)
 
 
 def _link_model(link: LinkSpec) -> LinkModel:

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias, cast
 
 import anyio
+from anyio.abc import TaskGroup
 
 from rolecall.core.errors import ConfigError, NodeLost, RoleLost, nearest
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Observer, Record, Status, StatusChange
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
-from rolecall.runtime.remote.network import NodeNetwork
+from rolecall.runtime.messaging.directory import DormantNodes
 from rolecall.sim.faults.faults import StateKind
+from rolecall.sim.idle import IdleClients, SimulatedLinks
 from rolecall.sim.log import EventLog
 from rolecall.sim.loop.loop import VirtualLoop
 from rolecall.sim.models.devices import Disk, ModelledComputing
 from rolecall.sim.models.network import LinkModel, NetworkModel
-from rolecall.sim.node import SimulatedNode, SimulatedNodeSpec, WorldDirectory, WorldRoles
+from rolecall.sim.node import NodeTasks, SimulatedNode, SimulatedNodeSpec, WorldDirectory, WorldRoles
 from rolecall.sim.transport.delivery import CutKind, SimulatedNetwork, Transport, link_limits
 from rolecall.sim.transport.frames import FramesTransport, Watcher
 from rolecall.sim.transport.sockets import BytesTransport
@@ -39,6 +41,27 @@ _SILENT: Final = logging.Logger("rolecall.crashed")
 """The logger of crashed nodes: their teardown must not log, since a node that lost its power would not."""
 _SILENT.disabled = True
 _ENDED: Final = frozenset({Status.STOPPED.value, Status.FAILED.value})
+
+
+class _AllNodes(Mapping[str, SimulatedNode]):
+    """The open and the dormant nodes of a world; reading a dormant one opens it."""
+
+    def __init__(self, opened: Mapping[str, SimulatedNode], roles: WorldRoles) -> None:
+        self._opened, self._roles = opened, roles
+
+    def __getitem__(self, name: str) -> SimulatedNode:
+        if name in self._roles.dormant.roles:
+            self._roles.dormant.open(name)
+        return self._opened[name]
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._opened or name in self._roles.dormant.roles
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([*self._opened, *self._roles.dormant.roles])
+
+    def __len__(self) -> int:
+        return len(self._opened) + len(self._roles.dormant.roles)
 
 
 class World:
@@ -72,9 +95,11 @@ class World:
         self.network = SimulatedNetwork(model, loop, self.log)
         self.limits = link_limits(limits)
         self.began_s = self.log.began_s = loop.now_s()
-        self.nodes: dict[str, SimulatedNode] = {}
-        """The last incarnation of each node."""
-        self.roles = WorldRoles(lambda: (node.directory for node in self.living()))
+        self.open_nodes: dict[str, SimulatedNode] = {}
+        """The last incarnation of each node that is not dormant."""
+        self.roles = WorldRoles(self.open_nodes)
+        self.nodes: Mapping[str, SimulatedNode] = _AllNodes(self.open_nodes, self.roles)
+        """The last incarnation of each node; reading a dormant one opens it."""
         self.on_crashed: Callable[[str], None] = lambda node: None
         """Called with the name of a node that has crashed."""
         self.on_restarted: Callable[[str, list[RoleInstance]], None] = lambda node, roles: None
@@ -93,6 +118,8 @@ class World:
         """Called with an error of the world itself, such as a restart that failed."""
         self._network_before = loop.network
         self._transport: Transport = TRANSPORTS[transport](self.network)
+        self.idle: IdleClients | None = None
+        """Present if nodes have been left dormant."""
         self._restarts: dict[asyncio.Task[None], None] = {}
         self._closing = False
 
@@ -112,12 +139,37 @@ class World:
         """Open a node. Its roles are not hosted yet (`SimulatedNode.host`), nor started (`start`)."""
         if spec.name in self.nodes:
             raise ConfigError(f"node {spec.name!r}", "there is already a node of this name", hint="Choose another")
-        return await self._open(spec, 1, Disk())
+        return await self._open(self._add(spec, 1, Disk()))
 
-    async def _open(self, spec: SimulatedNodeSpec, incarnation: int, disk: Disk) -> SimulatedNode:
-        roles = WorldRoles(lambda: iter(())) if spec.told_by_links else self.roles
-        directory = WorldDirectory(spec.name, roles, self._bind)
-        node = self.nodes[spec.name] = SimulatedNode(spec, incarnation, disk, directory)
+    def leave_dormant(self, nodes: DormantNodes) -> None:
+        """Add nodes by their names alone, with the transport `frames`; `nodes.open` calls `open_dormant`."""
+        assert isinstance(self._transport, FramesTransport)
+        self.roles.dormant = nodes
+        self.idle = IdleClients(self._transport, self.open_nodes, self.limits.heartbeat_s)
+
+    def open_dormant(self, spec: SimulatedNodeSpec, start_roles: Callable[[Node], None]) -> None:
+        """Open a dormant node without waiting; `start_roles` hosts and starts its roles, in the node's context."""
+        node = self._add(spec, 1, Disk())
+        node.is_client, node.tasks = True, NodeTasks()
+        self.loop.context(node.name).run(self._open_at_once, node, start_roles)
+        for other in self.roles.find_audience(node.name):
+            for role in self.roles.on(node.name):
+                other.directory.introduce(role, node.name, was_dormant=True)
+
+    def _open_at_once(self, node: SimulatedNode, start_roles: Callable[[Node], None]) -> None:
+        assert self.idle is not None and isinstance(self._transport, FramesTransport)
+        self._make_runtime(node).open_in(cast(TaskGroup, node.tasks))
+        node.address = self._transport.open_at_once(self._make_links(node).manager)
+        node.spec.opened(node)
+        self.idle.activate(node)
+        start_roles(node.runtime)
+
+    def _add(self, spec: SimulatedNodeSpec, incarnation: int, disk: Disk) -> SimulatedNode:
+        directory = WorldDirectory(spec.name, WorldRoles({}) if spec.told_by_links else self.roles, self._bind)
+        node = self.open_nodes[spec.name] = SimulatedNode(spec, incarnation, disk, directory)
+        return node
+
+    async def _open(self, node: SimulatedNode) -> SimulatedNode:
         opened = self.loop.create_future()
         node.task = self.loop.create_task(
             self._run(node, opened), name=f"node {node.name}", context=self.loop.context(node.name)
@@ -133,32 +185,47 @@ class World:
         self.sent_bytes += size
         self.sent_messages += 1
 
-    async def _run(self, node: SimulatedNode, opened: asyncio.Future[None]) -> None:
-        """Run a node with its links until it is told to close, in a task of its own, from which its tasks inherit."""
+    def _make_runtime(self, node: SimulatedNode) -> Node:
         spec = node.spec
-
-        def find_role(role: RoleId) -> object:
-            return getattr(node.directory.get(role), "role", None)
-
-        computing = ModelledComputing(spec.device, self.loop, spec.name, node.disk, find_role)
-        runtime = node.runtime = Node(
+        computing = ModelledComputing(spec.device, self.loop, spec.name, node.disk, node.find_role)
+        node.runtime = Node(
             spec.name, node.directory, spec.options, [partial(World._observe, self, node)], began_s=self.began_s,
             native=spec.native, computing=computing,
         )  # fmt: skip
-        runtime.incarnation = node.incarnation
-        async with runtime:
-            node.links = NodeNetwork(
-                runtime, secret=SECRET, limits=self.limits,
-                on_joined=partial(World._linked, self, node), on_lost=partial(World._lost, self, node),
-            )  # fmt: skip
-            node.links.network.on_sent = partial(self._count_sent, node.name)
-            async with node.links:
-                node.address = await self._transport.open(node.links.manager)
-                spec.opened(node)
-                opened.set_result(None)
-                await runtime.closing.wait()
-                if node.alive:
-                    self._transport.close(node.name)
+        node.runtime.incarnation = node.incarnation
+        return node.runtime
+
+    def _make_links(self, node: SimulatedNode) -> SimulatedLinks:
+        links = node.links = SimulatedLinks(
+            node.runtime, secret=SECRET, limits=self.limits,
+            on_joined=partial(World._linked, self, node), on_lost=partial(World._lost, self, node),
+        )  # fmt: skip
+        links.idle, links.network.on_sent = self.idle, partial(self._count_sent, node.name)
+        return links
+
+    async def _run(self, node: SimulatedNode, opened: asyncio.Future[None]) -> None:
+        """Run a node with its links until it is told to close, in a task of its own, from which its tasks inherit."""
+        async with self._make_runtime(node), self._make_links(node):
+            node.address = await self._transport.open(node.links.manager)
+            node.spec.opened(node)
+            opened.set_result(None)
+            await node.runtime.closing.wait()
+            if node.alive:
+                self._transport.close(node.name)
+
+    def _begin_closing(self, node: SimulatedNode) -> None:
+        node.runtime.closing.set()
+        if node.task is None:
+            context = self.loop.context(node.name)
+            node.task = self.loop.create_task(self._close_client(node), name=f"node {node.name}", context=context)
+
+    async def _close_client(self, node: SimulatedNode) -> None:
+        assert node.tasks is not None
+        if node.alive:
+            self._transport.close(node.name)
+        await node.links.manager.close()
+        await node.runtime.stop()
+        await node.tasks.cancel()
 
     async def start(self, instance: RoleInstance) -> None:
         """Start a role in the context of its node; return when it is ready and its subscriptions are acknowledged."""
@@ -171,8 +238,8 @@ class World:
         await self.loop.create_task(start(), name=f"start {instance.id}", context=self.loop.context(node))
 
     def living(self) -> Iterator[SimulatedNode]:
-        """Return the nodes that have not crashed, in the order in which they were opened."""
-        return (node for node in list(self.nodes.values()) if node.alive)
+        """Return the open nodes that have not crashed, in the order in which they were opened."""
+        return (node for node in list(self.open_nodes.values()) if node.alive)
 
     def node(self, name: str) -> SimulatedNode:
         """Return the last incarnation of a node; raise `ConfigError` if there is no node of that name."""
@@ -187,11 +254,26 @@ class World:
         self._closing = True
         for restart in list(self._restarts):
             restart.cancel()
-        self.roles.closing = True
+        self.end_together()
+        if self.idle is not None:
+            self.idle.close()
         for node in self.living():
-            node.runtime.closing.set()
-        for node in list(self.nodes.values()):
-            await asyncio.wait([node.task])
+            if not self._is_at_rest(node):
+                self._begin_closing(node)
+        for node in list(self.open_nodes.values()):
+            if node.task is not None:
+                await asyncio.wait([node.task])
+
+    def _is_at_rest(self, node: SimulatedNode) -> bool:
+        """Return whether a client has no role, task, link or timer left, and so nothing to close."""
+        if self.idle is None or node.tasks is None:
+            return False
+        return not node.tasks.running and node.name not in self.idle.active and len(node.runtime.instances) == 1
+
+    def end_together(self) -> None:
+        """Let the roles of all nodes end without any being told of the others."""
+        for node in self.living():
+            node.directory.closing = True
 
     # ------------------------------------------------------------------------------------------ roles of other nodes
 
@@ -202,11 +284,11 @@ class World:
         links.network.bind(instance.id if instance is not None else role, location, listed=listed)
 
     def introduce(self, name: str, *, again: bool = False) -> None:
-        """Announce the roles of a node to every other node, half a round trip from now."""
+        """Announce the roles of a node to the nodes that they concern, half a round trip from now."""
         self._announce(name, self._introduce, self.nodes[name], again)
 
     def announce_loss(self, name: str, why: str) -> None:
-        """Tell every other node that this incarnation of a node is lost, half a round trip from now."""
+        """Tell those whom it concerns that this incarnation of a node is lost, half a round trip from now."""
         self._announce(name, self._disconnect, self.nodes[name], why)
 
     def announce_crash(self, name: str, after_s: float) -> None:
@@ -214,7 +296,8 @@ class World:
         self.loop.at(self.loop.now_s() + after_s, None, self._announce, name, self._forget, self.nodes[name])
 
     def _forget(self, other: SimulatedNode, lost: SimulatedNode) -> None:
-        if lost.name not in other.links.manager.links:
+        link = other.links.manager.link_to(lost.name)
+        if link is None or not link.confirmed:
             self._disconnect(other, lost, "its node has crashed")
 
     def _disconnect(self, other: SimulatedNode, lost: SimulatedNode, why: str) -> None:
@@ -223,12 +306,10 @@ class World:
             other.links.disconnect(lost.name, why)
 
     def _announce(self, name: str, callback: Callable[..., None], *args: Any) -> None:
-        """Call `callback(other, *args)` as each other living node, when a message from `name` would reach it."""
+        """Call `callback(other, *args)` as each node that knows of `name`, when a message from that would reach it."""
         now_s, model = self.loop.now_s(), self.network.model
-        for other in self.living():
-            if other.name != name:
-                delay_s = model.round_trip_s(name, other.name) / 2
-                self.loop.at(now_s + delay_s, other.name, callback, other, *args)
+        for other in self.roles.find_audience(name):
+            self.loop.at(now_s + model.round_trip_s(name, other.name) / 2, other.name, callback, other, *args)
 
     def _introduce(self, other: SimulatedNode, newcomer: SimulatedNode, again: bool) -> None:
         if not (other.alive and newcomer.alive) or self._closing:
@@ -236,12 +317,11 @@ class World:
         if again:
             other.links.disconnect(newcomer.name, "it has been restarted")
         with other.directory.bulk():
-            for role, location in list(self.roles.locations.items()):
-                if location == newcomer.name:
-                    other.directory.introduce(role, location)
+            for role in self.roles.on(newcomer.name):
+                other.directory.introduce(role, newcomer.name)
 
     def _role_ended(self, node: SimulatedNode, role: RoleId) -> None:
-        self.roles.locations.pop(role, None)
+        self.roles.remove(role)
         if not self._closing and not node.directory.closing:
             loss = self.roles.losses[role] = node.directory.loss(role) or RoleLost(role, "it has stopped", "none")
             self._announce(node.name, self._unbind, role, loss)
@@ -273,7 +353,13 @@ class World:
         self._notify()
 
     def _linked(self, node: SimulatedNode, peer: str) -> None:
+        if self.idle is not None:
+            if self.idle.is_restoring:
+                return
+            self.idle.forget(node.name, peer)
+            self.idle.activate(node)
         if node.alive:
+            self.roles.note_interest(node.name, peer)
             self.note(node.name, "linked", peer=peer)
             self.on_link(node.name, peer, None)
 
@@ -308,17 +394,19 @@ class World:
         if not node.alive or self._closing:
             return
         self.note(name, "crash", how=how)
+        if self.idle is not None:
+            self.idle.note_crash(node)
         node.kept = node.snapshots()
         node.alive = False
         node.directory.closing = True
         self._transport.crash(name, how)
-        for role in [role for role, location in self.roles.locations.items() if location == name]:
-            del self.roles.locations[role]
+        for role in self.roles.on(name):
+            self.roles.remove(role)
             self.roles.losses[role] = NodeLost(role, "its node has crashed", "none")
         self.loop.scheduler.resume(name)
         node.runtime.logger = _SILENT
         node.runtime.kill()
-        node.runtime.closing.set()
+        self._begin_closing(node)
         self.on_crashed(name)
 
     def restart(self, name: str, *, state: StateKind = "none") -> None:
@@ -335,7 +423,11 @@ class World:
         name = before.name
         try:
             self.note(name, "restart", state=state)
-            node = await self._open(before.spec, before.incarnation + 1, before.disk)
+            node = self._add(before.spec, before.incarnation + 1, before.disk)
+            node.is_client = before.is_client
+            await self._open(node)
+            if self.idle is not None:
+                self.idle.activate(node)
             node.kept = before.kept if state == "kept" else {}
             hosted = node.host(node.kept)
             if not node.spec.told_by_links:
@@ -349,7 +441,13 @@ class World:
     def pause(self, name: str) -> None:
         """Suspend a node: messages to it wait."""
         self.note(self.node(name).name, "pause")
+        self._restore_links(name)
         self.loop.scheduler.pause(name)
+
+    def _restore_links(self, name: str, but: Container[str] = ()) -> None:
+        """Restore the released links of a node before a fault, which their heartbeats must detect."""
+        if self.idle is not None:
+            self.idle.restore_all(name, but)
 
     def resume(self, name: str) -> None:
         """End a pause."""
@@ -381,17 +479,24 @@ class World:
     def cut(self, a: str, b: str, *, both: bool = True, how: CutKind = "reset") -> int:
         """Block messages between two nodes, or only from `a` to `b`; return a token for `mend`."""
         self.note("", "cut", a=self.node(a).name, b=self.node(b).name, both=both, how=how)
+        if self.idle is not None:
+            self.idle.restore(a, b)
         return self.network.cut(a, b, both=both, how=how)
 
     def partition(self, groups: Iterable[Iterable[str]], *, how: CutKind = "reset") -> int:
         """Block messages between groups of nodes; unnamed nodes form one more group. Return a token for `mend`."""
         parts = [list(group) for group in groups]
         self.note("", "partition", groups=" | ".join(map(",".join, parts)), how=how)
+        for group in parts:
+            members = set(group)
+            for name in group:
+                self._restore_links(name, but=members)
         return self.network.partition(parts, how=how)
 
     def isolate(self, name: str, *, how: CutKind = "reset") -> int:
         """Block all messages to and from a node; return a token for `mend`."""
         self.note(self.node(name).name, "isolate", how=how)
+        self._restore_links(name)
         return self.network.isolate(name, how=how)
 
     def mend(self, token: int) -> None:

@@ -2,10 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from itertools import chain
 
 from rolecall.sim.faults.faults import Cut, Fault, Isolate, Partition
 from rolecall.sim.world import World
+
+
+class _AllBut(Collection[str]):
+    """The nodes of a world except some; dormant ones come last, and may be very many."""
+
+    def __init__(self, world: World, excluded: Collection[str]) -> None:
+        self._world, self._excluded = world, set(excluded)
+
+    def __contains__(self, node: object) -> bool:
+        return node not in self._excluded and node in self._world.nodes
+
+    def __iter__(self) -> Iterator[str]:
+        nodes = chain(self._world.open_nodes, self._world.roles.dormant.roles)
+        return (node for node in nodes if node not in self._excluded)
+
+    def __len__(self) -> int:
+        return len(self._world.nodes) - sum(node in self._world.nodes for node in self._excluded)
 
 
 class PartitionWatcher:
@@ -25,7 +43,7 @@ class PartitionWatcher:
     ) -> None:
         self._world, self._central = world, central
         self._on_timeout, self._on_healed = on_timeout, on_healed
-        self._rest: dict[str, set[str]] = {}
+        self._rest: dict[str, Collection[str]] = {}
         """For each node that is cut off, the nodes that it is cut off from."""
         self._overdue: set[str] = set()
         self.unlinked: dict[str, str] = {}
@@ -40,16 +58,19 @@ class PartitionWatcher:
         """Note a fault that is about to begin."""
         loop, timeout_s = self._world.loop, self._world.limits.heartbeat_timeout_s
         apart, rest = self._split(fault)
-        for node in apart:
-            is_new = self._rest.setdefault(node, own := set(rest)) is own
-            if is_new and timeout_s and not isinstance(fault, Cut):
-                loop.at(loop.now_s() + timeout_s, None, self._time_out, node, own)
+        apart = [node for node in apart if node not in self._rest]
+        self._rest |= dict.fromkeys(apart, rest)
+        if apart and timeout_s and not isinstance(fault, Cut):
+            loop.at(loop.now_s() + timeout_s, None, self._time_out, apart, rest)
 
     def update(self) -> None:
         """Forget the nodes that can be reached again."""
-        blocked = self._world.network.model.blocked
+        model = self._world.network.model
+        samples: dict[int, list[str]] = {}
         for node, rest in list(self._rest.items()):
-            if any(not blocked(node, other) and not blocked(other, node) for other in rest):
+            if id(rest) not in samples:
+                samples[id(rest)] = model.distinguish(rest)
+            if any(not model.blocked(node, other) and not model.blocked(other, node) for other in samples[id(rest)]):
                 del self._rest[node]
                 if node in self._overdue:
                     self._overdue.remove(node)
@@ -57,22 +78,25 @@ class PartitionWatcher:
 
     def _split(self, fault: Fault) -> tuple[list[str], Collection[str]]:
         """Return the nodes that a fault cuts off, and the rest."""
+        rest: Collection[str]
         if isinstance(fault, Cut):
             rest = {fault.a, fault.b}.intersection(self._central)
         elif isinstance(fault, Isolate | Partition):
-            rest = self._world.nodes.keys() - set(fault.nodes)
+            rest = _AllBut(self._world, fault.nodes)
             if not rest and isinstance(fault, Partition):
                 groups = [set(group) for group in fault.groups]
-                rest = max(groups, key=lambda nodes: (len(nodes), not nodes.isdisjoint(self._central)))
+                rest = max(groups, key=lambda nodes: (len(nodes), any(node in nodes for node in self._central)))
         else:
             rest = set()
-        return [node for node in fault.nodes if rest and node not in rest and node in self._world.nodes], rest
+        named = dict.fromkeys(fault.nodes) if rest else ()
+        return [node for node in named if node not in rest and node in self._world.nodes], rest
 
-    def _time_out(self, node: str, rest: set[str]) -> None:
+    def _time_out(self, nodes: list[str], rest: Collection[str]) -> None:
         self.update()
-        if self._rest.get(node) is rest:
-            self._overdue.add(node)
-            self._on_timeout(node)
+        for node in nodes:
+            if self._rest.get(node) is rest:
+                self._overdue.add(node)
+                self._on_timeout(node)
 
     def _note_link(self, node: str, peer: str, why_lost: str | None) -> None:
         if why_lost is None:

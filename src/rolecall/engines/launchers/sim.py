@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar, cast
 
 import anyio
@@ -20,7 +20,7 @@ from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import SIMULATION, Metric, Observer, Record
 from rolecall.engines.conductor.conductor import Conductor
-from rolecall.engines.conductor.run_state import RunResult, RunState, failure_of
+from rolecall.engines.conductor.run_state import RunResult, RunState, failure_of, not_deployed
 from rolecall.engines.handle import OnControl, require_joiner
 from rolecall.engines.launchers.linked import LinkedNodes
 from rolecall.engines.launchers.local import LocalAgent, LocalEngine
@@ -29,15 +29,16 @@ from rolecall.engines.node.activity import NodeActivity
 from rolecall.engines.node.agent import Agent, managed_by
 from rolecall.engines.node.reports import DeployRequest
 from rolecall.runtime.hosting.context import NodeOptions
+from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
-from rolecall.runtime.messaging.directory import NATIVE
+from rolecall.runtime.messaging.directory import NATIVE, DormantNodes
 from rolecall.runtime.messaging.failures import of_a_task
+from rolecall.sim import idle
 from rolecall.sim.faults.faults import Crash, Cut, Fault, Heal, Injector, Isolate, Partition, Pause
 from rolecall.sim.faults.schedule import Schedule
 from rolecall.sim.log import EventLog
 from rolecall.sim.loop.loop import VirtualLoop, simulate, virtual_loop
 from rolecall.sim.models.network import NetworkModel
-from rolecall.sim.models.profiles import network_for
 from rolecall.sim.node import SimulatedNode, SimulatedNodeSpec
 from rolecall.sim.world import TransportName, World
 from rolecall.wire.link.limits import LinkLimits
@@ -50,11 +51,11 @@ DEFAULT_NETWORK = "lan"
 class SimulatedAgent(LocalAgent):
     """The agent of a simulated node, which may have been restarted.
 
-    `simulated` is set when the node is open, and `address_of` returns where another node listens.
+    `simulated` is set when the node is open, and so is `world`.
     """
 
     simulated: SimulatedNode
-    address_of: Callable[[str], str]
+    world: World
     is_suspended = False
     """Whether the node is paused without an end, so that nothing that its roles wait for will come."""
 
@@ -66,7 +67,7 @@ class SimulatedAgent(LocalAgent):
     @service(allow="manager", concurrent=True)
     async def rebind(self, role: RoleId, to: str) -> None:
         if to != self.simulated.name:
-            self.linked.add_contacts({to: self.address_of(to)})
+            self.linked.add_contacts({to: self.world.node(to).address})
         await super().rebind(role, to)
 
     async def _resolved(self, request: DeployRequest) -> Deployment:
@@ -135,9 +136,9 @@ class WorldEngine(LocalEngine):
             await self._hold.wait()
 
     @property
-    def nodes(self) -> list[str]:
+    def nodes(self) -> Collection[str]:
         """The nodes that faults can hit."""
-        return list(self._app.nodes)
+        return self._app.nodes
 
     @property
     def failure(self) -> Exception | None:
@@ -154,11 +155,7 @@ class WorldEngine(LocalEngine):
     def _make_world(self) -> World:
         loop = virtual_loop()
         assert loop is not None
-        network = self._network
-        if network is None:
-            network = network_of(self._app)
-            for name in [name for name, spec in self._app.nodes.items() if spec.network is None]:
-                network.attach(name, network_for(DEFAULT_NETWORK, name))
+        network = self._network or network_of(self._app, DEFAULT_NETWORK)
         limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
         world = World(loop, network, transport=self._transport, log=self.log, limits=limits)
         self._run.observers.append(self._note_sent_bytes)
@@ -176,25 +173,43 @@ class WorldEngine(LocalEngine):
             self._run.sent_bytes.append(self.world.sent_bytes)
 
     def _leave_dormant(self) -> Container[str]:
-        """Open every node, so that faults can hit it; its roles may still be dormant."""
-        return ()
+        """Leave many clients dormant as `local` does, unless each needs a gRPC server; a fault opens its node."""
+        if self._transport != "frames" or len(self._app.nodes) <= idle.FEW_NODES:
+            return ()
+        dormant = super()._leave_dormant()
+        if self._conductor.dormant:
+            self.world.leave_dormant(DormantNodes(self._conductor.dormant, self._directory.open_node))
+        return dormant
+
+    def _make_spec(self, name: str) -> SimulatedNodeSpec:
+        return SimulatedNodeSpec(
+            name=name,
+            native=(SimulatedAgent, {"conductor": self._conductor, "run": self._run}),
+            device=device_of(self._app, name),
+            opened=self._opened,
+        )
 
     async def _open(self, names: Iterable[str]) -> None:
         for name in names:
-            spec = SimulatedNodeSpec(
-                name=name,
-                native=(SimulatedAgent, {"conductor": self._conductor, "run": self._run}),
-                device=device_of(self._app, name),
-                opened=self._opened,
-            )
-            self._nodes[name] = (await self.world.open(spec)).runtime
+            self._nodes[name] = (await self.world.open(self._make_spec(name))).runtime
             self._conductor.joined(name)
+
+    def _open_dormant(self, name: str) -> None:
+        try:
+            self.world.open_dormant(self._make_spec(name), self._start_dormant)
+        except RolecallError as error:  # of the constructor of a role
+            self._run.end(not_deployed(name, error))
+            raise
+
+    def _start_dormant(self, node: Node) -> None:
+        self._nodes[node.name] = node
+        self._conductor.opened(node.name, cast(SimulatedAgent, node.native.role).deploy_at_once())
 
     def _opened(self, node: SimulatedNode) -> None:
         agent = cast(SimulatedAgent, node.runtime.native.role)
         agent.links, agent.simulated = node.links, node
         node.runtime.cache = self._run.cache
-        agent.address_of = lambda name: self.world.node(name).address
+        agent.world = self.world
 
     async def join(self, name: str) -> None:
         """See `LocalEngine.join`."""
@@ -222,7 +237,7 @@ class WorldEngine(LocalEngine):
 
     def close(self) -> None:
         """See `Connections`."""
-        self.world.roles.closing = True
+        self.world.end_together()
 
     # ------------------------------------------------------------------------------------------ faults
 
@@ -313,8 +328,6 @@ class ConductedWorld(WorldEngine):
         self._run.application = await anyio.to_thread.run_sync(portable, self._app)
         async with self._make_world() as self.world:
             home, loop = self._run.conductor.home, self.world.loop
-            if self._network is None:
-                self.world.network.model.attach(home, network_for(DEFAULT_NETWORK, home))
             node = await self.world.open(SimulatedNodeSpec(name=home, told_by_links=True))
             self._conducting: asyncio.Task[RunResult] = loop.create_task(
                 self._conduct(node), name="conductor", context=loop.context(home)
@@ -386,7 +399,7 @@ class ConductedWorld(WorldEngine):
         await self._conductor.admitted(name)
 
     @property
-    def nodes(self) -> list[str]:
+    def nodes(self) -> Collection[str]:
         """The nodes that faults can hit."""
         return [*super().nodes, self._run.conductor.home]
 

@@ -47,7 +47,7 @@ class Schedule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def check(self, nodes: Iterable[str]) -> None:
         """Raise `ConfigError` for a fault that names an unknown node."""
-        known = list(nodes)
+        known = nodes if isinstance(nodes, Mapping) else dict.fromkeys(nodes)
         for fault in (timed.fault for timed in self.faults):
             for node in fault.nodes:
                 if node not in known:

@@ -145,6 +145,11 @@ class VirtualLoop(NumberingLoop):
             found[1].run(DAEMON.set, True)
         return found
 
+    def release(self, node: str) -> None:
+        """Free the contexts of a node; they are made again on use."""
+        self._contexts.pop(node, None)
+        self._shared.pop(node, None)
+
     def _schedule(
         self, when_s: float, shown_s: float, callback: Callable[..., Any], args: Sequence[Any], context: Context | None
     ) -> asyncio.TimerHandle:

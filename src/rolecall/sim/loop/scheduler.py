@@ -240,6 +240,10 @@ class Scheduler:
         """Hold back all callbacks of a node until `resume`."""
         self._held.setdefault(node, [])
 
+    def is_paused(self, node: str) -> bool:
+        """Return whether the callbacks of a node are held back."""
+        return node in self._held
+
     def resume(self, node: str) -> None:
         """Run the callbacks that were held back, in order, and end the pause."""
         self._ready.extend(self._held.pop(node, ()))

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from heapq import heappop, heappush
+from itertools import islice
 from math import ceil, inf, nextafter, sqrt
 from typing import Any, Final, TypeAlias
 
@@ -183,14 +184,16 @@ class Pair:
     """One direction between two nodes; created by `NetworkModel.pair`."""
 
     __slots__ = (
-        "_count", "_cut", "_free_s", "_jitter_s", "_key", "_last_s", "_network", "_timeout_s", "_version", "dst",
+        "_cut", "_free_s", "_jitter_s", "_key", "_last_s", "_network", "_timeout_s", "_version", "draws", "dst",
         "latency_s", "lines", "loss", "rate", "src",
     )  # fmt: skip
 
-    def __init__(self, network: NetworkModel, src: str, dst: str) -> None:
+    def __init__(self, network: NetworkModel, src: str, dst: str, draws: int = 0) -> None:
         self._network, self.src, self.dst = network, src, dst
         self._key, self._free_s = -1, 0.0
-        self._count, self._version, self._last_s, self._cut = 0, -1, 0.0, False
+        self._version, self._last_s, self._cut = -1, 0.0, False
+        self.draws = draws
+        """How many random numbers it has drawn."""
         self.configure()
 
     def configure(self) -> None:
@@ -283,8 +286,8 @@ class Pair:
         """Return the next random number of this pair in [0, 1), which no other traffic changes (splitmix64)."""
         if self._key < 0:
             self._key = self._network.key(self.src, self.dst)
-        self._count += 1
-        z = (self._key + self._count * 0x9E3779B97F4A7C15) & _MASK
+        self.draws += 1
+        z = (self._key + self.draws * 0x9E3779B97F4A7C15) & _MASK
         z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
         z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & _MASK
         return ((z ^ (z >> 31)) >> 11) / (1 << 53)
@@ -337,6 +340,11 @@ class _Cut(msgspec.Struct, frozen=True):
     pairs: frozenset[tuple[str, str]] = frozenset()
     groups: dict[str, int] = {}
 
+    @property
+    def nodes(self) -> set[str]:
+        """The nodes that it names."""
+        return {*self.groups, *(node for pair in self.pairs for node in pair)}
+
     def blocks(self, src: str, dst: str) -> bool:
         """Return whether messages from `src` to `dst` are blocked."""
         return (src, dst) in self.pairs or self.groups.get(src) != self.groups.get(dst)
@@ -347,58 +355,90 @@ class _Cut(msgspec.Struct, frozen=True):
         return not nodes or alone or any(nodes <= set(pair) for pair in self.pairs)
 
 
+class _Port:
+    """A node that is in use: its access line with both directions, and its pairs by the other node."""
+
+    __slots__ = ("access", "lines", "pairs")
+
+    def __init__(self, access: AccessLine) -> None:
+        self.access = access
+        up, down = (
+            Line(Rate(bps, access.trace, access.period_s)) if bps is not None else None
+            for bps in (access.up_bps, access.down_bps)
+        )
+        self.lines = up, down
+        self.pairs: dict[str, Pair] = {}
+
+
 class NetworkModel:
     """Nodes with their access lines, and the links between them.
 
-    `default` is the link between every two nodes, or a function that returns it for two names.
+    `default` is the link between every two nodes, or a function that returns it for two names. `access` returns the
+    line of a node that has none attached; it is called whenever that is needed, and must always return the same.
     """
 
-    def __init__(self, seed: int = 0, default: LinkModel | Callable[[str, str], LinkModel] | None = None) -> None:
-        self.seed, self._default = seed, default or LinkModel()
+    def __init__(
+        self,
+        seed: int = 0,
+        default: LinkModel | Callable[[str, str], LinkModel] | None = None,
+        access: Callable[[str], AccessLine] = lambda node: _DIRECT,
+    ) -> None:
+        self.seed, self._default, self._find_access = seed, default or LinkModel(), access
         self.version = 0
         """Changes with each cut and each healing."""
-        self._access: dict[str, AccessLine] = {}
-        self._lines: dict[str, tuple[Line | None, Line | None]] = {}
-        self._pairs: dict[str, dict[str, Pair]] = {}
+        self._attached: dict[str, AccessLine] = {}
+        self._ports: dict[str, _Port] = {}
+        self._drawn: dict[tuple[str, str], int] = {}  # by released pairs, which continue their random numbers
         self._cuts: dict[int, _Cut] = {}
+        self._cuts_of: dict[str, dict[int, _Cut]] = {}
         self._tokens = 0
 
     # ------------------------------------------------------------------------------------------------ layout
 
     def attach(self, node: str, access: AccessLine) -> None:
         """Set the access line of a node; messages under way are not affected."""
-        self._access[node] = access
-        up, down = (
-            Line(Rate(bps, access.trace, access.period_s)) if bps is not None else None
-            for bps in (access.up_bps, access.down_bps)
-        )
-        if up is None and down is None:
-            self._lines.pop(node, None)
-        else:
-            self._lines[node] = up, down
-        self._configure(node)
-
-    def _configure(self, node: str) -> None:
-        for pairs in self._pairs.values():
-            if node in pairs:
-                pairs[node].configure()
-        for pair in self._pairs.get(node, {}).values():
-            pair.configure()
+        self._attached[node] = access
+        if (before := self._ports.pop(node, None)) is not None:
+            self._port(node).pairs = before.pairs
+            for peer, pair in before.pairs.items():
+                pair.configure()
+                self._ports[peer].pairs[node].configure()
 
     def begin(self) -> None:
         """Forget the traffic of an earlier simulation, whose clock began at 0 as well."""
-        self._pairs.clear()
-        for node, access in self._access.items():
-            self.attach(node, access)
+        self._ports.clear()
+        self._drawn.clear()
+
+    def release(self, node: str) -> tuple[Line | None, Line | None]:
+        """Free the lines and pairs of a node without connections, and return the lines; they are made again on use."""
+        port = self._ports.get(node)
+        if port is None:
+            return None, None
+        for peer, there in list(port.pairs.items()):
+            for pair in (there, self._ports[peer].pairs.pop(node)):
+                if pair.draws:
+                    self._drawn[pair.src, pair.dst] = pair.draws
+        del self._ports[node]
+        return port.lines
+
+    def _access(self, node: str) -> AccessLine:
+        port = self._ports.get(node)
+        return port.access if port is not None else self._attached.get(node) or self._find_access(node)
+
+    def _port(self, node: str) -> _Port:
+        port = self._ports.get(node)
+        if port is None:
+            port = self._ports[node] = _Port(self._access(node))
+        return port
 
     def parts(self, src: str, dst: str) -> tuple[AccessLine, LinkModel, AccessLine]:
         """Return the access line of `src`, the link to `dst`, and the access line of `dst`."""
         link = self._default if isinstance(self._default, LinkModel) else self._default(src, dst)
-        return self._access.get(src, _DIRECT), link, self._access.get(dst, _DIRECT)
+        return self._access(src), link, self._access(dst)
 
     def lines(self, node: str) -> tuple[Line | None, Line | None]:
         """Return the directions of a node's access line, out and in; None where its bandwidth has no limit."""
-        return self._lines.get(node, (None, None))
+        return self._port(node).lines
 
     def key(self, src: str, dst: str) -> int:
         """Return the seed of the random numbers of a pair."""
@@ -409,11 +449,11 @@ class NetworkModel:
 
     def pair(self, src: str, dst: str) -> Pair:
         """Return one direction between two nodes."""
-        pairs = self._pairs.setdefault(src, {})
-        found = pairs.get(dst)
-        if found is None:
-            found = pairs[dst] = Pair(self, src, dst)
-        return found
+        pairs = self._port(src).pairs
+        if dst not in pairs:
+            self._port(dst).pairs[src] = Pair(self, dst, src, self._drawn.pop((dst, src), 0))
+            pairs[dst] = Pair(self, src, dst, self._drawn.pop((src, dst), 0))
+        return pairs[dst]
 
     def deliver_at(self, src: str, dst: str, size_bytes: int, now_s: float) -> float | None:
         """Return when a message of `src` reaches `dst`, or None while a cut blocks it; see `Pair.deliver_at`."""
@@ -421,7 +461,8 @@ class NetworkModel:
 
     def round_trip_s(self, a: str, b: str) -> float:
         """Return the shortest round trip."""
-        return self.pair(a, b).latency_s + self.pair(b, a).latency_s
+        there, back = self.parts(a, b), self.parts(b, a)
+        return sum(part.latency_s for part in there) + sum(part.latency_s for part in back)
 
     # -------------------------------------------------------------------------------------------------- cuts
 
@@ -448,8 +489,12 @@ class NetworkModel:
 
     def mend(self, token: int) -> None:
         """Undo one cut, isolation or partition; the others stay."""
-        if self._cuts.pop(token, None) is not None:
+        if (cut := self._cuts.pop(token, None)) is not None:
             self.version += 1
+            for node in cut.nodes:
+                del self._cuts_of[node][token]
+                if not self._cuts_of[node]:
+                    del self._cuts_of[node]
 
     def heal(self, a: str | None = None, b: str | None = None) -> None:
         """Undo every cut between two nodes, or every cut and isolation of one node, or everything.
@@ -457,18 +502,31 @@ class NetworkModel:
         Only healing everything undoes a partition.
         """
         nodes = {node for node in (a, b) if node is not None}
-        self._cuts = {token: cut for token, cut in self._cuts.items() if not cut.concerns(nodes)}
+        for token in [token for token, cut in self._cuts.items() if cut.concerns(nodes)]:
+            self.mend(token)
         self.version += 1
 
     def blocked(self, src: str, dst: str) -> bool:
         """Return whether a cut blocks messages from one node to another."""
-        return any(cut.blocks(src, dst) for cut in self._cuts.values())
+        cuts = self._cuts_of
+        return any(cut.blocks(src, dst) for node in (src, dst) if node in cuts for cut in cuts[node].values())
+
+    def distinguish(self, nodes: Collection[str]) -> list[str]:
+        """Return one node for each way in which the cuts treat some nodes."""
+        kinds = {
+            tuple((token, cut.groups.get(node, node)) for token, cut in cuts.items()): node
+            for node, cuts in self._cuts_of.items()
+            if node in nodes
+        }
+        return [*islice((node for node in nodes if node not in self._cuts_of), 1), *kinds.values()]
 
     def _add(self, cut: _Cut) -> int:
         self._tokens += 1
         self._cuts[self._tokens] = cut
+        for node in cut.nodes:
+            self._cuts_of.setdefault(node, {})[self._tokens] = cut
         self.version += 1
         return self._tokens
 
 
-_DIRECT: Final = AccessLine()
+_DIRECT: Final[AccessLine] = AccessLine()

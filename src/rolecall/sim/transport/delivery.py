@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from math import inf
+from sys import maxsize
 from typing import Any, Literal, Protocol, TypeAlias
 
 import msgspec
@@ -37,8 +38,8 @@ class Transport(Protocol):
 
 
 def link_limits(limits: LinkLimits | None = None) -> LinkLimits:
-    """Return link limits for simulated nodes: these share no memory, since they stand for machines."""
-    return msgspec.structs.replace(limits or LinkLimits(), shared_memory=None)
+    """Return link limits for simulated nodes: they share no memory, like machines, and need no sockets."""
+    return msgspec.structs.replace(limits or LinkLimits(), shared_memory=None, links=maxsize, connections=maxsize)
 
 
 class PacketLog(Protocol):
@@ -306,6 +307,13 @@ class SimulatedNetwork:
         if found is None:
             found = self._timers[line] = _LineTimer(line, self.loop)
         return found
+
+    def release(self, node: str) -> None:
+        """Free what is kept for a node without connections; it is made again on use."""
+        for line in self.model.release(node):
+            if line is not None:
+                self._timers.pop(line, None)
+        self.loop.release(node)
 
     def connect(self, a: str, b: str, broken: Callable[[str, str], None]) -> SimulatedConnection:
         """Return a new connection; `broken(node, reason)` is called as each side when it breaks."""

@@ -233,11 +233,11 @@ class _Connecting:
         self.connection = transport.network.connect(src, self.dst, self._broken)
         self.mine = FramesConnection(transport, self.connection, src, self.dst, self.connection.there)
         self.theirs: FramesConnection | None = None
-        self.answered: asyncio.Future[None] | None = asyncio.get_running_loop().create_future()
+        self.answered: asyncio.Future[None] | None = None
 
     async def made(self) -> FramesConnection:
         """Return this side's end once the other side has accepted; raise `OSError` if it refuses."""
-        assert self.answered is not None
+        self.answered = asyncio.get_running_loop().create_future()
         self.connection.there.carry(OVERHEAD_BYTES, self._request)
         try:
             await self.answered
@@ -248,13 +248,17 @@ class _Connecting:
             self.answered = None
         return self.mine
 
+    def accept(self) -> FramesConnection:
+        """Make the other side's end, and return it."""
+        self.theirs = FramesConnection(self._transport, self.connection, self.dst, self.src, self.connection.back)
+        self.mine.join(self.theirs)
+        return self.theirs
+
     def _request(self) -> None:
         manager = self._transport.managers.get(self.dst)
         if manager is not None:
-            self.theirs = FramesConnection(self._transport, self.connection, self.dst, self.src, self.connection.back)
-            self.mine.join(self.theirs)
             self.connection.back.carry(OVERHEAD_BYTES, self._resolve, None)
-            self._transport.serve(manager, self.theirs)
+            self._transport.serve(manager, self.accept())
         elif self.dst not in self._transport.silent:
             refused = ConnectionRefusedError(errno.ECONNREFUSED, f"nothing listens on node {self.dst!r}")
             self.connection.back.carry(OVERHEAD_BYTES, self._resolve, refused)
@@ -289,6 +293,10 @@ class FramesTransport:
 
     async def open(self, manager: LinkManager) -> str:
         """Make a node reachable, and return its address."""
+        return self.open_at_once(manager)
+
+    def open_at_once(self, manager: LinkManager) -> str:
+        """See `open`."""
         name = manager.me.name
         manager.connect_by(partial(self._connect, name))
         self.managers[name] = manager
@@ -320,6 +328,11 @@ class FramesTransport:
 
     async def _connect(self, src: str, address: str) -> Connection:
         return cast(Connection, await _Connecting(self, src, address).made())
+
+    def connect_at_once(self, src: str, address: str) -> tuple[FramesConnection, FramesConnection]:
+        """Return both ends of a new connection, for which nothing is sent."""
+        connecting = _Connecting(self, src, address)
+        return connecting.mine, connecting.accept()
 
     def serve(self, manager: LinkManager, connection: FramesConnection) -> None:
         """Let a link manager accept a connection."""
