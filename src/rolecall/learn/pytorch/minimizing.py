@@ -26,6 +26,7 @@ from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.residence import copy_values
 
 
 class Minimization:
@@ -62,7 +63,7 @@ class Minimization:
         self.changes_gradients = bool(self._adjusting or mu)
         shared = {name: value.detach() for name, value in net.named_parameters() if name in entries.shared}
         if start is not None:
-            received, values = start, start.torch()
+            received, values = start, copy_values(start)
             shared = {name: values[name].to(value) for name, value in shared.items()}
         self.context = ObjectiveContext(
             round=settings.round,
@@ -156,7 +157,9 @@ def _freeze(
     frozen = {name: value for name, value in template.named_parameters() if name not in changing and name in own}
     module = duplicate(template, {id(value): own[name] for name, value in frozen.items()}).to(device)
     copied = {*changing, *dict(template.named_buffers())}
-    module.load_state_dict({k: v for k, v in {**received.torch(), **values}.items() if k in copied}, strict=False)
+    module.load_state_dict(
+        {k: v for k, v in (copy_values(received) | dict(values)).items() if k in copied}, strict=False
+    )
     for name, parameter in module.named_parameters():
         if name not in frozen:
             parameter.requires_grad_(False)
