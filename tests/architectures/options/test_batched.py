@@ -147,8 +147,52 @@ def test_what_users_bring_is_stacked(name: str, caplog: pytest.LogCaptureFixture
     assert not caplog.text
 
 
-def test_each_client_draws_its_own_augmentation() -> None:
-    data = [Noisy(share) for share in shares(*[40] * 4)]
+UNEQUAL = (1, 2, 5, 7, 8, 9, 13, 16, 17, 23, 26, 31, 45, 60, 300)
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("name", [*(name for name in BROUGHT if name != "batch normalisation"), "momentum"])
+def test_unequal_partitions_share_a_stack(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    options = {"module": Net, **BROUGHT.get(name, {"momentum": 0.9, "weight_decay": 0.1})}
+
+    def app(batched: bool) -> rc.App:
+        model, data = TorchModel(**options, batched=batched), shares(*UNEQUAL[:-1])
+        return fedavg.app(model, data, rounds=2, epochs=2, batch_size=8, keep_optimizer=True)
+
+    assert saved_passes(app) > 1.5
+    assert not caplog.text
+
+
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("architecture", [scaffold, fedprox, fednova, dpsgd])
+def test_architectures_learn_the_same_from_unequal_partitions(architecture: Any) -> None:
+    data = shares(*UNEQUAL)
+    assert saved_passes(lambda batched: architecture.app(TorchModel(Net, batched=batched), data, rounds=2)) > 1.3
+
+
+class Gated(nn.Module):
+    """Mixes the samples of a batch, which no output shows while the gate is 0, nor any gradient but the gate's."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.gate = nn.Parameter(torch.zeros(()))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.gate * x.mean(0)
+
+
+@pytest.mark.parametrize("layer", [Gated, partial(nn.BatchNorm1d, 6)])
+def test_batches_are_not_padded_if_their_samples_affect_each_other(
+    layer: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = shares(4, 4, 8, 11, 11)
+    saved_passes(lambda batched: fedavg.app(TorchModel(partial(Net, layer), batched=batched), data, rounds=2))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("sizes", [(40, 40, 40, 40), (40, 40, 37, 21, 70)])
+def test_each_client_draws_its_own_augmentation(sizes: tuple[int, ...]) -> None:
+    data = [Noisy(share) for share in shares(*sizes)]
     assert saved_passes(lambda batched: fedavg.app(TorchModel(Net, batched=batched), data, rounds=2)) > 1.5
 
 

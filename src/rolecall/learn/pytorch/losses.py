@@ -29,6 +29,8 @@ class Criterion:
     _needs_tensor: ClassVar[bool] = False
     is_causal = False
     """Whether the module is a causal language model."""
+    ignored_label: int | None = None
+    """The label of samples that add nothing to the loss of a tensor of scores, if there is one."""
 
     def __init__(self, name: str, function: Loss) -> None:
         self.name, self._function = name, function
@@ -155,7 +157,7 @@ class Classes(Criterion):
     def __init__(self, name: str, function: Loss) -> None:
         super().__init__(name, function)
         ignored = _option(function, "ignore_index")
-        self._ignored = -100 if ignored is None else int(ignored)
+        self.ignored_label = self._ignored = -100 if ignored is None else int(ignored)
 
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         if targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] > 1 and not targets.is_floating_point():
@@ -228,6 +230,7 @@ class OwnLoss(Criterion):
         super().__init__("cross_entropy", F.cross_entropy)
         self._has_token_scores = has_token_scores
         self._classes = Classes(self.name, self._function)
+        self.ignored_label = self._classes.ignored_label
 
     def __call__(self, outputs: Any, targets: Any) -> torch.Tensor:
         own = _part(outputs, "loss")

@@ -6,18 +6,23 @@ The step of a small model is mostly Python and torch's dispatcher, which then ru
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from operator import itemgetter
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import nn
 from torch.func import functional_call, vmap
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
+from rolecall.core.tensor_buffers import layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.data.items import ItemDataset
@@ -25,7 +30,7 @@ from rolecall.learn.model import NO_TENSORS, Trained, TrainingContext, Update, p
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
 from rolecall.learn.pytorch.entries import Entries
-from rolecall.learn.pytorch.internals import has_step_hooks, tree_map
+from rolecall.learn.pytorch.internals import has_step_hooks, tree_leaves, tree_map
 from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Measurement, Metrics, accumulators
 from rolecall.learn.pytorch.minimizing import Minimization
@@ -33,12 +38,14 @@ from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, Steering, Steps
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.technique import Technique
-from rolecall.learn.pytorch.training import Batch, one_thread
+from rolecall.learn.pytorch.training import Batch, one_thread, sample_inputs
 
 STACK_BYTES: Final = 16 << 20
 """Size of the parameters of one stack at most: larger ones leave the processor's cache, and gain nothing."""
 STACK_SAMPLES: Final = 4096
 """Samples in one step of a stack at most, which bounds the memory of activations."""
+STEP_RATIO: Final = 4
+"""How many times the steps of one client another of its stack may make: the optimizer steps all rows to the end."""
 _ELEMENTWISE: Final = (SGD, torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
 
 logger = logging.getLogger(__name__)
@@ -87,14 +94,14 @@ class ClientTraining:
         """Whether it trains for epochs, and not on a few batches."""
         size = model.batching.batch_size(data, settings["batch_size"])
         self.batches = [*model.batching.batches(data, settings["epochs"], settings["steps"], size, settings["seed"])]
+        self.sizes = tuple(len(batch) for _, batch, _ in self.batches)
 
     def key(self) -> Hashable:
-        """Return a value that is equal for trainings that can share a stack."""
+        """Return a value that is equal for trainings that can share a stack, if their `sizes` allow it."""
         counts = tuple(value.item() for name, value in (self.memory or {}).items() if _is_common(name))
         specs = tuple(None if found is None else found.spec for found in (self.state, self.memory, self.control))
-        sizes = tuple((epoch, len(batch)) for epoch, batch, _ in self.batches)
         settings = tuple(self.settings[name] for name in ("lr", "mu", "keep_optimizer"))
-        return _kind_of(self.model), settings, self.is_whole, sizes, specs, counts
+        return _kind_of(self.model), settings, self.is_whole, specs, counts
 
 
 def train_together(calls: Sequence[partial[Trained]]) -> list[Trained | None]:
@@ -115,51 +122,101 @@ def train_together(calls: Sequence[partial[Trained]]) -> list[Trained | None]:
             _warn_once(model.stackable, error)
     results: dict[int, Trained] = {}
     for group in (group for group in groups.values() if len(group) > 1):
-        places, first = [*group], next(iter(group.values()))
-        most = min(STACK_BYTES // first.state.nbytes, STACK_SAMPLES // len(first.batches[0][1]))
         try:
-            if most < 2:
-                raise CallerError("the model or its batches are too large to gain anything")
-            for some in (places[at : at + most] for at in range(0, len(places), most)):
-                results.update(zip(some, _train_stack([group[at] for at in some]), strict=True))
+            _require_stackable(next(iter(group.values())))
+            for places in _plan_stacks(group):
+                try:
+                    results.update(zip(places, _train_stack([group[at] for at in places]), strict=True))
+                except Exception as error:
+                    _warn_once(group[places[0]].model, error)
         except Exception as error:
-            _warn_once(first.model, error)
+            _warn_once(next(iter(group.values())).model, error)
     return [results.get(at) for at in range(len(calls))]
+
+
+def _require_stackable(client: ClientTraining) -> None:
+    model = client.model
+    if client.batches[0][2].may_draw:
+        raise CallerError("the module draws random numbers, as dropout does, or has hooks")
+    if any(getattr(part, "padding_idx", None) is not None for part in model.module.modules()):
+        raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
+    if model.batching.writes_constants(client.data):
+        raise CallerError("`forward` writes to frozen parameters, which the clients of a stack share")
+    if model.loss.is_causal:
+        raise CallerError("the module is a language model")
+
+
+def _plan_stacks(group: Mapping[int, ClientTraining]) -> Iterator[list[int]]:
+    """Yield the places of the trainings in each stack, those with the most steps first."""
+    order = sorted(group, key=lambda at: (len(group[at].sizes), group[at].sizes), reverse=True)
+    longest = group[order[0]]
+    may_pad = longest.sizes != group[order[-1]].sizes and _may_pad(longest)
+    alike: list[list[int]] = []
+    for at in reversed(order):
+        sizes, shortest = group[at].sizes, group[alike[-1][0]].sizes if alike else ()
+        if sizes != shortest and not (may_pad and len(sizes) <= STEP_RATIO * len(shortest)):
+            alike.append([])
+        alike[-1].append(at)
+    for places in (each[::-1] for each in alike if len(each) > 1):
+        most = min(STACK_BYTES // longest.state.nbytes, STACK_SAMPLES // max(group[at].sizes[0] for at in places))
+        if most < 2:
+            raise CallerError("the model or its batches are too large to gain anything")
+        yield from (places[at : at + most] for at in range(0, len(places), most))
+
+
+def _may_pad(client: ClientTraining) -> bool:
+    """Return whether short batches may be filled up, since the other samples of a batch change no output or buffer."""
+    model, known = client.model, _kind_of(client.model).may_pad
+    if len(client.data) < 3 or any(entry.part in ("statistics", "counter") for entry in client.state.spec):
+        return False
+    if type(client.data) not in known:
+        known[type(client.data)] = False
+        with suppress(Exception), model.copies.trial_copy(device_here(model.device)) as module:
+            known[type(client.data)] = _treats_samples_alone(module, sample_inputs(client.data, module, count=5))
+    return known[type(client.data)]
+
+
+@torch.no_grad()
+def _treats_samples_alone(module: nn.Module, inputs: Inputs) -> bool:
+    """Return whether two samples get the same outputs with three others as without; changes the module."""
+    if any(len(leaf) != 5 for leaf in tree_leaves(inputs)):
+        return False
+    generator = torch.Generator().manual_seed(0)
+    for parameter in (each for each in module.parameters() if each.requires_grad):  # weights of 0 would hide a layer
+        parameter += 0.1 * torch.randn(parameter.shape, generator=generator).to(parameter)
+    two = run(module.train(), tree_map(lambda leaf: leaf[:2].clone(), inputs))
+    five = run(module, inputs)
+    if not isinstance(five, torch.Tensor) or len(five) != 5 or five[:2].shape != two.shape:
+        return False
+    return bool((five[:2] - two).abs().max() <= 1e-5 * two.abs().max())
 
 
 def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
     """Train a copy of the module each of whose changing tensors has one row for each client."""
-    first, model, count = clients[0], clients[0].model, len(clients)
-    if first.batches[0][2].computing is not None:
-        raise CallerError("the module draws random numbers, as dropout does, or has hooks")
-    if any(getattr(part, "padding_idx", None) is not None for part in model.module.modules()):
-        raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
-    if model.batching.writes_constants(first.data):
-        raise CallerError("`forward` writes to frozen parameters, which the clients of a stack share")
-    if model.loss.is_causal:
-        raise CallerError("the module is a language model")
+    first, model, results = clients[0], clients[0].model, list[Trained]()
     device, mu = device_here(model.device), first.settings["mu"]
     with model.copies.borrowed(first.state, device, reuse=False) as module:
-        readers = [BatchReader(client.data, module) for client in clients]
-        optimizer = model.optimizer([*module.parameters()], first.settings["lr"])  # its maker may look at shapes
+        parameters = [*module.parameters()]
+        readers = [BatchReader(client.data, module, parameters=parameters) for client in clients]
+        optimizer = model.optimizer(parameters.copy(), first.settings["lr"])  # its maker may look at shapes
         tensors = module.state_dict(keep_vars=True)
         state = {name: tensors[name] for name in first.state}
         for name, tensor in state.items():
-            rows = torch.from_numpy(np.stack([client.state[name] for client in clients]))
+            rows = torch.from_numpy(np.array([client.state[name] for client in clients]))
             tensor.data = rows.to(device)
         memory, control = _stacked([c.memory for c in clients]), _stacked([c.control for c in clients])
         resumed = Resumed(optimizer, memory) if first.settings["keep_optimizer"] else None
         settings = TrainingContext.of(first.data, None, device, round=0, epochs=1, lr=first.settings["lr"], seed=0)
         proximal = Minimization((), mu, module, model.module, model.entries, first.state, settings, 0) if mu else None
         steering = Steering(module, proximal, control) if mu or control is not None else None
-        losses, metrics = _descend(module, state, clients, readers, optimizer, steering)
-        params = _rows(model.entries.state(module), count)
-        memories = _rows((resumed.state() if resumed else NO_TENSORS) | model.entries.personal(module), count)
-        means = _rows(steering.mean() if steering else NO_TENSORS, count)
-    read = sum(len(batch) for _, batch, _ in first.batches)
-    samples = [len(client.data) if client.is_whole else read for client in clients]
-    updates = map(Update, params, samples, losses, metrics, means)
-    return [Trained(update, memory, len(first.batches)) for update, memory in zip(updates, memories, strict=True)]
+        for done, losses, metrics in _descend(module, state, clients, readers, optimizer, steering):
+            params = _rows(model.entries.state(module), done)
+            memories = _rows((resumed.state() if resumed else NO_TENSORS) | model.entries.personal(module), done)
+            means = _rows(steering.mean() if steering else NO_TENSORS, done)
+            samples = [len(clients[at].data) if first.is_whole else sum(clients[at].sizes) for at in done]
+            updates, steps = map(Update, params, samples, losses, metrics, means), len(clients[done[0]].sizes)
+            results[:0] = [Trained(update, kept, steps) for update, kept in zip(updates, memories, strict=True)]
+    return results
 
 
 def _descend(
@@ -169,8 +226,11 @@ def _descend(
     readers: Sequence[BatchReader],
     optimizer: Steps,
     steering: Steering | None,
-) -> tuple[list[float], list[dict[str, float]]]:
-    """Make all steps; return the loss and the metrics of each client in its last epoch."""
+) -> Iterator[tuple[range, list[float], list[dict[str, float]]]]:
+    """Make all steps. After the last one of some clients, yield their rows, and loss and metrics of their last epoch.
+
+    Their rows have to be read then, since further steps of the optimizer may move them.
+    """
 
     def forward(own: dict[str, torch.Tensor], inputs: Inputs) -> Any:
         by_place, by_name = ((), inputs) if isinstance(inputs, dict) else (inputs, None)
@@ -183,36 +243,41 @@ def _descend(
     first, model, parameters = clients[0], clients[0].model, [*module.parameters()]
     loss, metrics = model.loss.on(parameters[0].device), accumulators(model.metrics) if first.is_whole else {}
     measurements = [Measurement(metrics, model.loss) for _ in clients if metrics]
-    total, samples, is_checked = torch.zeros(len(clients), dtype=torch.float64), 0, False
+    totals, samples = [0.0] * len(clients), [0] * len(clients)
     module.train()
-    for (epoch, batch, _), (inputs, targets) in zip(first.batches, _steps(clients, readers), strict=True):
+    for step, (inputs, targets) in enumerate(_steps(clients, readers)):
         stop_if_cancelled()
-        outputs = vmap(forward)(state, inputs if is_checked else tree_map(torch.clone, inputs))  # it may write to them
-        losses = _losses(loss, outputs, targets, len(clients))
+        sizes = [client.sizes[step] for client in clients if step < len(client.sizes)]
+        active = state if len(sizes) == len(clients) else {name: rows[: len(sizes)] for name, rows in state.items()}
+        outputs = vmap(forward)(active, inputs if step else tree_map(torch.clone, inputs))  # it may write to them
+        losses = _losses(loss, outputs, targets, sizes)
         for parameter in parameters:
             parameter.grad = None
         losses.sum().backward()  # type: ignore[no-untyped-call]
-        if not is_checked:
-            _require_same(clients[-1], loss, state, *_row((inputs, targets), -1))
-            is_checked = True
+        if not step:
+            at = min(reversed(range(len(sizes))), key=lambda at: (sizes[at] == 1, sizes[at]))  # the most padded
+            _require_same(clients[at], loss, state, at, *_row((inputs, targets), at, sizes))
         if model.technique.clip_norm is not None:
             _clip(parameters, model.technique.clip_norm)
         if steering is not None:
             steering.add(parameters)
         optimizer.step()
-        if epoch == first.batches[-1][0]:
-            total, samples = total + losses.detach().cpu().double() * len(batch), samples + len(batch)
-            for at, measurement in enumerate(measurements):
-                measurement.add(*_row((outputs, targets), at))
-    if total.isnan().any():  # of a batch without labels that count, which a single training leaves out of its mean
-        raise CallerError("the loss of a batch is not a number")
-    return (total / samples).tolist(), [each.values() for each in measurements] or [{} for _ in clients]
+        for at, value in enumerate(losses.tolist()):
+            if clients[at].batches[step][0] == clients[at].batches[-1][0]:
+                totals[at], samples[at] = totals[at] + value * sizes[at], samples[at] + sizes[at]
+                if metrics:
+                    measurements[at].add(*_row((outputs, targets), at, sizes))
+        if done := range(sum(len(client.sizes) > step + 1 for client in clients), len(sizes)):
+            means = [totals[at] / samples[at] for at in done]
+            if any(map(math.isnan, means)):  # of a batch without labels that count, which a single training excludes
+                raise CallerError("the loss of a batch is not a number")
+            yield done, means, [measurements[at].values() if metrics else {} for at in done]
 
 
 def _require_same(
-    client: ClientTraining, loss: Criterion, state: dict[str, torch.Tensor], inputs: Inputs, targets: Any
+    client: ClientTraining, loss: Criterion, state: dict[str, torch.Tensor], at: int, inputs: Inputs, targets: Any
 ) -> None:
-    """Raise `CallerError` unless the first step has given the last client of a stack the gradients that it gets alone.
+    """Raise `CallerError` unless the first step has given the client in row `at` the gradients that it gets alone.
 
     `vmap` refuses much, and not all: a parameter that a module also keeps in a list is the whole stack there.
     """
@@ -222,26 +287,35 @@ def _require_same(
         largest = max(gradient.abs().max() for gradient in alone.values())
         for name, gradient in alone.items():
             stacked = state[name].grad
-            if stacked is None or (stacked[-1] - gradient).abs().max() > 1e-4 * largest:
+            if stacked is None or (stacked[at] - gradient).abs().max() > 1e-4 * largest:
                 raise CallerError(f"a stack gives {name!r} another gradient than a single module does")
 
 
 def _steps(clients: Sequence[ClientTraining], readers: Sequence[BatchReader]) -> Iterator[tuple[Any, Any]]:
-    """Yield the stacked inputs and targets of each step.
+    """Yield the stacked inputs and targets of each step; a short batch is filled up with its first sample.
 
     Arrays are read for many steps at once: a read for each client and step would take as long as the steps.
     """
-    sizes, count = [len(batch) for _, batch, _ in clients[0].batches], 1
+    count = 1
     if not any(isinstance(client.data, ItemDataset) for client in clients):
-        count = max(1, STACK_BYTES // (len(clients) * np.asarray(clients[0].data.x[: sizes[0]]).nbytes))
-    for some in (slice(at, at + count) for at in range(0, len(sizes), count)):
-        read = [_read(reader, client.batches[some]) for reader, client in zip(readers, clients, strict=True)]
-        inputs, targets = (_joined(part) for part in zip(*read, strict=True))
-        if count == 1:
+        largest = max(client.sizes[0] for client in clients)
+        count = max(1, STACK_BYTES // (len(clients) * largest * np.asarray(clients[0].data.x[:1]).nbytes))
+    for at in range(0, len(clients[0].sizes), count):
+        some, active = slice(at, at + count), [client for client in clients if at < len(client.sizes)]
+        read = [_read(reader, client.batches[some]) for reader, client in zip(readers, active, strict=False)]
+        table = [client.sizes[some] for client in active]
+        is_even = count == 1 and len(set(table)) == 1
+        inputs, targets = (_joined(part, torch.stack if is_even else torch.cat) for part in zip(*read, strict=True))
+        if is_even:
             yield inputs, targets
-        else:
-            steps = zip(inputs.split(sizes[some], 1), targets.split(sizes[some], 1), strict=True)
-            yield from ((x.contiguous(), y.contiguous()) for x, y in steps)
+            continue
+        starts = np.cumsum([0, *map(sum, table)])
+        for step in range(len(table[0])):
+            sizes = np.array([row[step] for row in table if step < len(row)])
+            columns = np.arange(sizes.max())
+            places = starts[: len(sizes), None] + columns * (columns < sizes[:, None])
+            starts[: len(sizes)] += sizes
+            yield tree_map(itemgetter(torch.from_numpy(places)), (inputs, targets))
 
 
 def _read(reader: BatchReader, batches: Sequence[Batch]) -> tuple[Inputs, Any]:
@@ -249,13 +323,20 @@ def _read(reader: BatchReader, batches: Sequence[Batch]) -> tuple[Inputs, Any]:
         return reader.read(np.concatenate([indices for _, indices, _ in batches]))
 
 
-def _losses(loss: Criterion, outputs: Any, targets: Any, count: int) -> torch.Tensor:
-    """Return the loss of each client."""
+def _losses(loss: Criterion, outputs: Any, targets: Any, sizes: Sequence[int]) -> torch.Tensor:
+    """Return the loss of each client, on the first of its samples that `sizes` counts."""
+    if min(sizes) != max(sizes):
+        label = loss.ignored_label
+        if label is None or outputs.ndim != 3 or getattr(targets, "ndim", 0) != 2 or targets.is_floating_point():
+            rows = enumerate(zip(outputs.unbind(), sizes, strict=True))  # each index would need a gradient of all rows
+            return torch.stack([loss(row[:size], _row(targets, at, sizes)).reshape(()) for at, (row, size) in rows])
+        is_padding = torch.arange(max(sizes)) >= torch.tensor(sizes)[:, None]
+        targets = targets.masked_fill(is_padding.to(targets.device), label)
     try:
         found: torch.Tensor = vmap(loss)(outputs, targets)
     except (RuntimeError, ValueError, CallerError):  # it looks at values, as that of `bce` does, or has no targets
-        found = torch.stack([loss(*_row((outputs, targets), at)) for at in range(count)])
-    return found.reshape(count)
+        found = torch.stack([loss(*_row((outputs, targets), at, sizes)) for at in range(len(sizes))])
+    return found.reshape(len(sizes))
 
 
 def _clip(parameters: Sequence[nn.Parameter], limit: float) -> None:
@@ -270,15 +351,17 @@ def _clip(parameters: Sequence[nn.Parameter], limit: float) -> None:
 # ----------------------------------------------------------------------------------------------------- stacks and rows
 
 
-def _joined(values: Sequence[Any]) -> Any:
-    """Stack tensors, or those in tuples and dicts."""
+def _joined(values: Sequence[Any], join: Callable[[Any], torch.Tensor]) -> Any:
+    """Join tensors, or those in tuples and dicts."""
     if isinstance(values[0], torch.Tensor):
-        return torch.stack([*values])
-    return None if values[0] is None else tree_map(lambda *leaves: torch.stack(leaves), *values)
+        return join(values)
+    return None if values[0] is None else tree_map(lambda *leaves: join(leaves), *values)
 
 
-def _row(values: Any, at: int) -> Any:
-    return tree_map(lambda value: value[at] if isinstance(value, torch.Tensor) else value, values)
+def _row(values: Any, at: int, sizes: Sequence[int]) -> Any:
+    """Return one client's part of a step, without its padding."""
+    index = at if sizes[at] == max(sizes) else (at, slice(sizes[at]))
+    return tree_map(lambda value: value[index] if isinstance(value, torch.Tensor) else value, values)
 
 
 def _is_common(name: str) -> bool:
@@ -294,12 +377,16 @@ def _stacked(values: Sequence[Tensors | None]) -> Tensors | None:
     return Tensors({name: arrays[0] if _is_common(name) else np.stack(arrays) for name, arrays in rows.items()})
 
 
-def _rows(stacked: Tensors, count: int) -> list[Tensors]:
+def _rows(stacked: Tensors, rows: range) -> list[Tensors]:
     if not stacked:
-        return [stacked] * count
-    parts, own = {entry.name: entry.part for entry in stacked.spec}, {name for name in stacked if not _is_common(name)}
-    arrays = [*stacked.items()]
-    return [Tensors({name: rows[at] if name in own else rows for name, rows in arrays}, parts) for at in range(count)]
+        return [stacked] * len(rows)
+    own = {name for name in stacked if not _is_common(name)}
+    layout = layout_of(
+        tuple(replace(each, shape=each.shape[1:]) if each.name in own else each for each in stacked.spec)
+    )
+    arrays = [(name, array, name in own) for name, array in stacked.items()]
+    values = ({name: array[at] if is_own else array for name, array, is_own in arrays} for at in rows)
+    return [Tensors._of(layout, layout.filled(each)) for each in values]
 
 
 # -------------------------------------------------------------------------------------------------------- equal models
@@ -310,6 +397,7 @@ class _ModelKind:
 
     def __init__(self, description: object) -> None:
         self.description, self.has_warned = description, False
+        self.may_pad: dict[type, bool] = {}  # by the class of the data
 
 
 _KINDS: Final = WeakKeyDictionary[ModulePool, _ModelKind]()
