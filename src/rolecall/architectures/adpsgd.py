@@ -73,6 +73,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     state = rc.State(ExchangeState)
     exchange_sharing: Sharing | None = rc.element(optional=True)
     transform_stages: ClassVar = ("on_server", "on_result")
+    _sharing_element = "exchange_sharing"
     averaging = False
 
     mode: Mode = rc.option("both", "the side that the node takes")
@@ -185,9 +186,6 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         state = self.state
         state.params = await self._merge_received(self.params, theirs, merge, state.added, state.merged)
         state.merged += 1
-
-    def _get_sharing(self) -> Sharing:
-        return cast(Sharing, self.exchange_sharing)
 
     @property
     def params(self) -> Tensors:

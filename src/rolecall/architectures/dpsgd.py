@@ -164,10 +164,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     async def finish_round(self, params: Tensors) -> None:
         if self._sent_round == self.state.round:
-            self._require_merged()
-            if self.neighbourhood_rule is not None and not self._has_merged:
-                problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses `combine_models`"
-                raise ConfigError("rule", problem, hint="Call it, or remove rule=")
+            self._require_merged(self.neighbourhood_rule)
         await super().finish_round(params)
 
     def check_sharing_method(self) -> None:
@@ -336,10 +333,8 @@ class _Order(Configurable):
 
 def assemble_mixing(build: Build, related: Related | None = None, **worker_options: Any) -> rc.App:
     """Return an application whose workers mix with their neighbours in `topology`; `related` has more relationships."""
-    graph = refer_to_graph(build["topology"], "worker", build.parameters)
-    related = dict(related or {})
-    related["worker"] = {**related.get("worker", {}), "neighbours": graph.relationship}
-    elements = {**graph.elements, **mixing_elements(build, is_static=not graph.changes)}
+    related, elements, is_static = _add_neighbours(build["topology"], build.parameters, related or {})
+    elements |= mixing_elements(build, is_static=is_static)
     extensions = [SecureMixing] if "secure" in elements else []
     app = assemble_peers(build, related, elements, extensions=extensions, **worker_options)
     hint = "Choose a denser topology, such as regular(4)"
@@ -350,11 +345,21 @@ def assemble_mixing(build: Build, related: Related | None = None, **worker_optio
     return app
 
 
+def _add_neighbours(
+    topology: AnyTopology, parameters: BuilderParameters, related: Related
+) -> tuple[Related, dict[str, rc.ElementSpec], bool]:
+    """Return `related` with the workers' neighbours, the elements of the graph, and whether that is static."""
+    graph = refer_to_graph(topology, "worker", parameters)
+    worker = {**related.get("worker", {}), "neighbours": graph.relationship}
+    return {**related, "worker": worker}, graph.elements, not graph.changes
+
+
 def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpec]:
     """Return the elements for `sharing`, `rule` and `secure` of a worker that mixes in lockstep."""
     elements = sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
+    method = read_sharing(build["sharing"], build.get("upload"))
     if (rule := instance("rule", build.get("rule"))) is not None:
-        _check_rule(rule, read_sharing(build))
+        _check_rule(rule, method)
         elements["neighbourhood_rule"] = rc.ElementSpec(value=rule)
     if build.get("secure") is not None:
         if (secure := make_secure(build["secure"])) is not None:
@@ -362,7 +367,7 @@ def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpe
                 problem = f"{worker.__name__} lacks `share`, which secure aggregation replaces"
                 raise ConfigError("secure", problem, hint="Derive the trainer from DPSGDNode")
             _require_kept(worker.__mro__, *_REPLACED_HOOKS)
-            check_mixing(secure, read_sharing(build), rule, has_on_server(build))
+            check_mixing(secure, method, rule, has_on_server(build))
         given = build.parameters.refer(secure=to_text(secure))["secure"]
         elements["secure"] = rc.ElementSpec(factory=make_secure, options={"given": given})
     return elements
@@ -412,34 +417,20 @@ def mixing_app(
     options: Mapping[str, Any] | None = None,
     elements: Mapping[str, rc.ElementSpec] | None = None,
     beside: Mapping[str, rc.RoleSpec] | None = None,
-    related: Mapping[str, Mapping[str, rc.Topology | str]] | None = None,
+    related: Related | None = None,
 ) -> rc.App:
     """Build an application whose workers mix with their neighbours; the other arguments are those of `peers_app`.
 
     With `topology=None`, the caller configures the workers' relationship `neighbours`, which must be a fixed graph.
     """
-    related = dict(related or {})
-    elements = dict(elements or {})
-    is_static = True
+    related, graph, is_static = related or {}, dict[str, rc.ElementSpec](), True
     if topology is not None:
-        graph = refer_to_graph(topology, "worker", parameters)
-        related["worker"] = {**related.get("worker", {}), "neighbours": graph.relationship}
-        elements |= graph.elements
-        is_static = not graph.changes
-    if not (isinstance(sharing, str) and "$" in sharing):
-        guarantees = {"static_graph": is_static, "lockstep": True, "reliable": deadline_s is None}
-        check_method(make_optional_sharing(sharing), parameters.builder, False, **guarantees)
-    given = {"given": parameters.refer(sharing=sharing)["sharing"]}
-    elements["sharing_method"] = rc.ElementSpec(factory=make_optional_sharing, options=given)
-    return peers_app(
-        parameters.builder,
-        worker,
-        model,
-        data,
-        common,
-        options=parameters.refer(deadline_s=deadline_s) | dict(options or {}),
-        elements=elements,
-        beside=beside,
-        related=related,
-        parameters=parameters,
-    )
+        related, graph, is_static = _add_neighbours(topology, parameters, related)
+    guarantees = {"static_graph": is_static, "lockstep": True, "reliable": deadline_s is None}
+    check_method(read_sharing(sharing), parameters.builder, False, **guarantees)
+    given = parameters.refer(sharing=sharing)["sharing"]
+    method = rc.ElementSpec(factory=make_optional_sharing, options={"given": given})
+    elements = {**(elements or {}), **graph, "sharing_method": method}
+    options = parameters.refer(deadline_s=deadline_s) | dict(options or {})
+    more: dict[str, Any] = {"options": options, "elements": elements, "beside": beside, "parameters": parameters}
+    return peers_app(parameters.builder, worker, model, data, common, related=related, **more)

@@ -426,9 +426,10 @@ class ChangedHook(Struct, frozen=True):
         required = [name for name, p in signature.parameters.items() if p.default is p.empty]
         added = required[1 + len(self.parameters) :]
         old_keywords = set(self.parameters) - set(signature.parameters)
+        names = list(signature.parameters)[1:]
 
         def method(obj: Any, *args: Any, **kwargs: Any) -> Any:
-            given = dict(zip(list(signature.parameters)[1:], args, strict=False), **kwargs)
+            given = dict(zip(names, args, strict=False), **kwargs)
             is_old_call = any(given.get(name) is None for name in added) or old_keywords & kwargs.keys()
             if not is_old_call and (added or _in_old_override.get() != (obj, self.name)):
                 return function(obj, *args, **kwargs)

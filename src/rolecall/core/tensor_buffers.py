@@ -55,6 +55,7 @@ Part: TypeAlias = Literal["trained", "frozen", "statistics", "counter"]
 training updates by itself, such as the running mean of batch normalisation; `counter` is any other buffer.
 """
 _PARTS: tuple[Part, ...] = get_args(Part)
+_AVERAGED = frozenset(("trained", "statistics"))
 
 
 class TensorSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -85,7 +86,7 @@ Spec: TypeAlias = tuple[TensorSpec, ...]
 class Layout:
     """The place of each tensor of a spec: its buffer, its range there, and its shape."""
 
-    __slots__ = ("_chosen", "_names", "places", "signature", "sizes", "spec")
+    __slots__ = ("_chosen", "_names", "nbytes", "parts", "places", "signature", "sizes", "spec")
 
     def __init__(self, spec: Spec) -> None:
         self.spec = spec
@@ -100,6 +101,8 @@ class Layout:
             start = self.sizes.get(entry.dtype, 0)
             self.sizes[entry.dtype] = stop = start + entry.size
             self.places[entry.name] = (list(self.sizes).index(entry.dtype), start, stop, entry.shape)
+        self.nbytes = sum(size * DTYPES[dtype].itemsize for dtype, size in self.sizes.items())
+        self.parts = frozenset(entry.part for entry in spec)
 
     def filled(self, arrays: Mapping[str, Array]) -> tuple[Array, ...]:
         """Return new buffers that hold copies of these arrays."""
@@ -246,12 +249,14 @@ def mean_of(layout: Layout, dtype: str, arrays: Sequence[Array], weights: Sequen
     """Return the weighted mean of the buffers of one dtype; `accumulated` is the dtype of the sums."""
     at, total = list(layout.sizes).index(dtype), sum(weights)
     counting = [(array, weight) for array, weight in zip(arrays, weights, strict=True) if weight]
+    kind = DTYPES["float32" if accumulated == "float32" and dtype in _IN_FLOAT32 else "float64"]
+    if len({weight for _, weight in counting}) == 1:
+        counting, total = [(array, 1.0) for array, _ in counting], len(counting)
+    if layout.parts <= _AVERAGED and arrays[0].dtype == kind and arrays[0].size <= _SUMMED:
+        return _weighted_mean(counting, total, np.empty_like(arrays[0]), None)  # splitting it would take longer
     mean = arrays[0].copy() if layout.runs(("frozen",))[at] else np.empty_like(arrays[0])
     for run in layout.runs(("counter",))[at]:
         mean[run] = narrow(dtype, np.maximum.reduce([widen(dtype, array[run]) for array, _ in counting]))
-    kind = np.dtype(np.float32 if accumulated == "float32" and dtype in _IN_FLOAT32 else np.float64)
-    if len({weight for _, weight in counting}) == 1:
-        counting, total = [(array, 1.0) for array, _ in counting], len(counting)
     reused = np.empty((2, min(mean.size, _SUMMED)), kind)  # new memory for each part would take longer than the sums
     for run in layout.runs(("trained", "statistics"))[at]:
         for part in chunks(run, _SUMMED):
@@ -259,16 +264,14 @@ def mean_of(layout: Layout, dtype: str, arrays: Sequence[Array], weights: Sequen
             summed, weighted = reused[:, : stored.size]
             if stored.dtype == kind:
                 summed = stored
-            _weighted_sum([(widen(dtype, array[part]), weight) for array, weight in counting], summed, weighted)
-            if total != 1:
-                summed /= total
+            _weighted_mean([(widen(dtype, array[part]), weight) for array, weight in counting], total, summed, weighted)
             if summed is not stored:
                 stored[:] = narrow(dtype, summed)
     return mean
 
 
-def _weighted_sum(terms: Sequence[tuple[Array, float]], summed: Array, weighted: Array) -> None:
-    """Add up arrays in `summed`, in its dtype; `weighted` is memory to use."""
+def _weighted_mean(terms: Sequence[tuple[Array, float]], total: float, summed: Array, weighted: Array | None) -> Array:
+    """Add up arrays in `summed`, in its dtype, and divide by `total`; `weighted` is memory to use."""
     (so_far, first), *others = terms
     if first != 1 or not others:
         so_far = np.multiply(so_far, first, out=summed, dtype=summed.dtype)
@@ -276,11 +279,16 @@ def _weighted_sum(terms: Sequence[tuple[Array, float]], summed: Array, weighted:
         if weight != 1:
             array = np.multiply(array, weight, out=weighted, dtype=summed.dtype)
         so_far = np.add(so_far, array, out=summed, dtype=summed.dtype)
+    if total != 1:
+        summed /= total
+    return summed
 
 
 def add_difference(dtype: str, base: Array, after: Array, before: Array) -> Array:
     """Return `base + (after - before)` of the buffers of one dtype, without a temporary array of their size."""
     result = np.empty_like(base)
+    if result.dtype.kind == "f" and result.size <= _SUMMED:
+        return np.add(base, np.subtract(after, before, out=result), out=result)
     for part in chunks(slice(0, result.size), _SUMMED):
         if result.dtype.kind == "f":
             np.add(base[part], np.subtract(after[part], before[part], out=result[part]), out=result[part])

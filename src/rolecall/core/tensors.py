@@ -256,7 +256,7 @@ class Tensors(Mapping[str, Array]):
     @property
     def nbytes(self) -> int:
         """The number of bytes in all tensors."""
-        return sum(size * DTYPES[dtype].itemsize for dtype, size in self._layout.sizes.items())
+        return self._layout.nbytes
 
     @property
     def flat(self) -> Array:
@@ -451,7 +451,8 @@ class Tensors(Mapping[str, Array]):
     def _require_equal_spec(self, other: Tensors, where: str) -> None:
         if not isinstance(other, Tensors):
             raise WrongType(where, "Tensors", type(other).__name__)
-        other.require_spec(self.spec, where)
+        if other._layout is not self._layout:
+            other.require_spec(self.spec, where)
 
     # ------------------------------------------------------------------------------------------ a value
 

@@ -9,6 +9,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import dpsgd
 from rolecall.architectures.base import Peer
+from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.peers import peers_app
 from rolecall.learn import LogisticRegression
 from rolecall.learn.codecs import Encoded
@@ -48,6 +49,23 @@ def passing(rounds=3, **options):
 
 def logged(history, node, name):
     return [m.values[name] for m in history.metrics if m.role == f"{node}/worker" and name in m.values]
+
+
+def build_mixing(topology, sharing):
+    common, parameters = {"rounds": 2, "lr": 0.3}, BuilderParameters("own")
+    options = {"topology": topology, "deadline_s": None, "sharing": sharing}
+    return dpsgd.mixing_app(dpsgd.DPSGDNode, MODEL, shares(4), common, parameters, **options)
+
+
+@pytest.mark.parametrize(("topology", "sharing"), [("ring", None), ("dynamic(regular(2))", "half")])
+def test_mixing_app_builds_dpsgd(topology, sharing):
+    packaged = dpsgd.app(MODEL, shares(4), rounds=2, topology=topology, sharing=sharing)
+    assert rc.run_sync(build_mixing(topology, sharing), seed=1).final == rc.run_sync(packaged, seed=1).final
+
+
+def test_mixing_app_refuses_a_method_that_needs_a_fixed_graph():
+    with pytest.raises(rc.errors.ConfigError, match="own"):
+        build_mixing("dynamic(regular(2))", "choco")
 
 
 def test_values_arrive_with_their_type_and_all_nodes_draw_the_same():

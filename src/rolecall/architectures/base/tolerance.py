@@ -246,12 +246,9 @@ class Tolerant(rc.Role):
 
     async def averageable(self, models: Mapping[rc.RoleId, Tensors], like: Tensors, round: int) -> list[rc.RoleId]:
         """Return the members whose models can be averaged with `like`; report the others."""
-        odd = await merging(self, like, _odd, models, like)
-        if not odd:
-            return list(models)
-        good, invalid = split_updates({who: Update(params, 1, 0.0) for who, params in odd.items()}, like)
-        self.leave_out(invalid, round)
-        return [who for who in models if who in good or who not in odd]
+        if invalid := await merging(self, like, _find_invalid, models, like):
+            self.leave_out(invalid, round)
+        return [who for who in models if who not in invalid]
 
     def log_means(self, round: int, prefix: str, measured: Iterable[Measured], **more: int) -> None:
         """Log each metric's mean over all samples and its spread, such as `train_loss` and `train_loss_std`."""
@@ -323,13 +320,14 @@ def _split_by_own_shapes(
     return good, invalid
 
 
-def _odd(models: Mapping[rc.RoleId, Any], like: Tensors) -> dict[rc.RoleId, Tensors]:
-    """Return the models that are not at first sight such as `like`, and finite."""
-    return {
-        who: params
+def _find_invalid(models: Mapping[rc.RoleId, Any], like: Tensors) -> dict[rc.RoleId, InvalidUpdate]:
+    """Return why some models cannot be averaged with `like`; only unusual ones get the slower, complete check."""
+    unusual = {
+        who: Update(params, 1, 0.0)
         for who, params in models.items()
         if not (isinstance(params, Tensors) and params.spec == like.spec and params.isfinite())
     }
+    return split_updates(unusual, like)[1] if unusual else {}
 
 
 async def answered(role: rc.Role, call: Awaitable[rc.Replies[Answer]]) -> rc.Replies[Answer]:

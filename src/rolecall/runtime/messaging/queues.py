@@ -299,6 +299,10 @@ class BoundedQueue(Generic[M]):
         entries = await self._receive(key, sources, alive)
         return {entry.source: entry.item for entry in entries}
 
+    def holds(self, sources: Iterable[RoleId], key: Hashable = None) -> bool:
+        """Return whether `collect` would return without waiting."""
+        return {entry.source for entry in self._items if _fits(entry, key, None)}.issuperset(sources)
+
     def list_awaited(self) -> list[RoleId]:
         """Return the sources for whose items somebody is waiting."""
         return [source for receipt in self._receipts for source in receipt.missing]

@@ -165,13 +165,16 @@ class RoundExchange(PeerCaller):
         At the deadline, `poll` takes the message of a source if it has arrived.
         """
         key = round if phase is None else _Key(round, phase)
-        expected = list(sources)
+        expected, buffer = list(sources), cast(Any, inbox).buffer
         due_s = inf if self.deadline_s is None else anyio.current_time() + self.deadline_s
         found: dict[rc.RoleId, M] | None = None
         while found is None:
             if self.has_met_again():
                 expected = [who for who in expected if not self.is_out_of_step(who, round)]
-            waiting = self.waiting_for(lambda: cast(Any, inbox).buffer.list_awaited(), round + 1, "exchange")
+            if buffer.holds(expected, key):  # they were sent while this peer trained, so there is no wait to record
+                found = await inbox.collect(expected, key=key)
+                break
+            waiting = self.waiting_for(buffer.list_awaited, round + 1, "exchange")
             with waiting, anyio.CancelScope(deadline=due_s) as self._wait:
                 try:
                     found = await inbox.collect(expected, key=key)

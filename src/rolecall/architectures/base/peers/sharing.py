@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, ClassVar, TypeAlias, cast
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
@@ -41,11 +40,12 @@ class SharingRole(Tolerant):
     The role's state needs the fields `sharing_state` and `sharing_name`.
     """
 
+    _sharing_element: ClassVar[str] = "sharing_method"
     _next_sharing_state: SharingState | None = None  # stored at the merge, so that a round counts whole
     _has_merged = False
 
-    @abstractmethod
-    def _get_sharing(self) -> Sharing: ...
+    def _get_sharing(self) -> Sharing:
+        return cast(Sharing, getattr(self, self._sharing_element))
 
     async def _start_sharing(self, params: Tensors) -> None:
         """Start the method's state from a model, unless the role has been resumed with the state of this method."""
@@ -169,15 +169,17 @@ class SharingPeer(SharingRole, Peer):
             return await self.merge_decoded(params, models, weights)
         return await self._merge_received(params, models, mean, self.state.round)
 
-    def _require_merged(self) -> None:
-        """Raise `ConfigError` if an override has merged models without the transforms."""
+    def _require_merged(self, rule: object = None) -> None:
+        """Raise `ConfigError` if an override has merged models without the transforms, or without a rule."""
+        if self._has_merged:
+            return
+        problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses"
         for stage in ("on_server", "on_result"):
-            if not self._has_merged and has_transforms(self, stage):
-                problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses `{stage}`"
-                raise ConfigError("transforms", problem, hint="Call the overridden method with super(), or remove it")
-
-    def _get_sharing(self) -> Sharing:
-        return cast(Sharing, self.sharing_method)
+            if has_transforms(self, stage):
+                hint = "Call the overridden method with super(), or remove it"
+                raise ConfigError("transforms", f"{problem} `{stage}`", hint=hint)
+        if rule is not None:
+            raise ConfigError("rule", f"{problem} `combine_models`", hint="Call it, or remove rule=")
 
     async def _start_sharing(self, params: Tensors) -> None:
         self.check_sharing_method()  # a subclass may have replaced `setup`
@@ -216,9 +218,8 @@ def _describe(value: object, depth: int = 3) -> str:
     return f"{type(value).__name__}({', '.join(sorted(parts))})"
 
 
-def read_sharing(build: Build) -> Sharing | None:
-    """Return the method of a call; None if full models are sent, or if the application has yet to expand its name."""
-    given = build["sharing"], build.get("upload")
+def read_sharing(*given: AnySharing) -> Sharing | None:
+    """Return the method of `sharing` and `upload`; None for full models, or for a name that has yet to be expanded."""
     return None if any(isinstance(each, str) and "$" in each for each in given) else make_optional_sharing(*given)
 
 
@@ -231,7 +232,7 @@ def has_on_server(build: Build) -> bool:
 
 def sharing_elements(build: Build, **guarantees: bool) -> dict[str, rc.ElementSpec]:
     """Return the element for `sharing` or `upload`; raise `ConfigError` if the method needs more guarantees."""
-    check_method(read_sharing(build), build.name, has_on_server(build), **guarantees)
+    check_method(read_sharing(build["sharing"], build.get("upload")), build.name, has_on_server(build), **guarantees)
     given = build.refer(*(name for name in ("sharing", "upload") if name in build.defaults))
     options = {"given": given.pop("sharing"), **given}
     return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options=options)}
