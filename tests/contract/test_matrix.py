@@ -273,7 +273,7 @@ def expected(kind: type, fault: str | None) -> str:
 
 
 def test_the_matrix_has_every_kind_of_frame() -> None:
-    assert set(get_args(f.Frame)) == set(SCENARIOS)
+    assert set(get_args(f.Frame)) - f.GROUP_FRAMES == set(SCENARIOS)  # simulated nodes never send those
     assert set(SCENARIOS) == set(EXPECTED)
 
 

@@ -19,6 +19,7 @@ from rolecall.wire.link import frames as f
 from rolecall.wire.link.handshake import DiallingHandshake
 from rolecall.wire.link.link import Link
 from rolecall.wire.link.manager import LinkLimits, LinkManager
+from rolecall.wire.serialization.bundles import bundle
 from rolecall.wire.transport.grpc import connect
 from rolecall.wire.transport.identity import NodeIdentity
 
@@ -64,6 +65,10 @@ class Nonsense:
         one_of = self.chance.choice
         names = ["add", "never", "work", "numbers", "news", "box", "setup", "_host", "", "add" * 100, "\u2603"]
         roles = ["a/target"] * 6 + ["a/node", "a/nobody", "x", "", me]
+
+        def members() -> list[f.GroupMember]:
+            return [f.GroupMember(self.id(), one_of(roles), self.size()) for _ in range(2)]
+
         self.makers = [
             lambda: f.CallFrame(self.id(), one_of(roles), one_of(names), self.who(),
                            one_of([None, -1.0, 1e18]), one_of([[], ["a:1:2 a/target.add"], ["x"] * 50]),
@@ -74,6 +79,9 @@ class Nonsense:
                                 one_of([[], [("x__lt", 1)], [("number", [[1]])], [("", None)]]),
                                 one_of([0, 1, 2**31 - 1]), one_of(["wait", "drop_oldest", "latest"])),
             lambda: f.PayloadFrame(self.id(), one_of(roles), one_of(names), self.who()),
+            lambda: f.GroupCallFrame(members(), one_of(names), self.who(), is_task=one_of([False, True])),
+            lambda: f.GroupPayloadFrame(members(), one_of(names), self.who()),
+            lambda: f.GroupReadyFrame([self.id(), self.id()]),
             lambda: f.CreditFrame(self.id(), one_of([0, 1, 2**31 - 1])),
             lambda: f.EventCreditFrame(self.id(), one_of([0, 1, 2**31 - 1])),
             lambda: f.FailedFrame(self.id(), f.WireError("builtins:KeyError", "x", {"a": [1]}, "", "x")),
@@ -93,6 +101,8 @@ class Nonsense:
 
     def frame(self) -> tuple[Any, list[Any]]:
         payload = self.chance.choice([[], encode(1), encode(([1, 2],)), encode(([1], {"more": 2})), encode("text")])
+        if payload and self.chance.random() < 0.15:
+            payload = bundle([payload, payload])
         if self.chance.random() < 0.3:
             payload = [self.chance.randbytes(self.chance.randrange(60)) for _ in range(self.chance.randrange(4))]
         return self.chance.choice(self.makers)(), list(payload)

@@ -38,6 +38,7 @@ values = st.recursive(
 )
 seconds = st.floats(-1e18, 1e18)
 errors = st.builds(WireError, names, names, st.dictionaries(names, values, max_size=3), names, names)
+members = st.lists(st.builds(frames.GroupMember, ids, names, ids, st.booleans()), min_size=1, max_size=3)
 SPECIAL: dict[type[Any], st.SearchStrategy[Frame]] = {
     CallFrame: st.builds(
         CallFrame,
@@ -70,6 +71,9 @@ SPECIAL: dict[type[Any], st.SearchStrategy[Frame]] = {
     HeartbeatFrame: st.builds(HeartbeatFrame, seconds),
     frames.HeartbeatReplyFrame: st.builds(frames.HeartbeatReplyFrame, seconds),
     GoodbyeFrame: st.builds(GoodbyeFrame, names),
+    frames.GroupCallFrame: st.builds(frames.GroupCallFrame, members, names, names, seconds, is_task=st.booleans()),
+    frames.GroupReadyFrame: st.builds(frames.GroupReadyFrame, st.lists(ids, max_size=3)),
+    frames.GroupPayloadFrame: st.builds(frames.GroupPayloadFrame, members, names, names),
 }
 any_frame = st.one_of([SPECIAL[kind] if kind in SPECIAL else st.builds(kind, ids) for kind in get_args(Frame)])
 
@@ -99,6 +103,9 @@ def test_the_number_of_a_kind_never_changes() -> None:
         "UnsubscribeFrame": 16,
         "EventFrame": 17,
         "EventCreditFrame": 18,
+        "GroupCallFrame": 19,
+        "GroupReadyFrame": 20,
+        "GroupPayloadFrame": 21,
         "HeartbeatFrame": 30,
         "HeartbeatReplyFrame": 31,
         "GoodbyeFrame": 32,

@@ -24,6 +24,7 @@ from rolecall.runtime.hosting.waits import OpenWait
 from rolecall.runtime.messaging.directory import NATIVE, LocalRole
 from rolecall.runtime.messaging.endpoints import request
 from rolecall.runtime.messaging.invocation import Invocation, cancel_and_wait, yield_to_deadline
+from rolecall.runtime.remote.grouping import sending_together
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -146,11 +147,13 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         if self._within.late == "cancel" and not self._within.wait_for_transfers:
             deadline = min(deadline, self._end)
         payloads: dict[int, Any] = {}  # one serialisation for all members that get the same arguments
-        for role, bound in self._calls.items():
-            try:
-                self._send_one(role, bound, deadline, payloads)
-            except RolecallError as error:
-                self.failures[role] = error
+        network = getattr(self._host.node, "network", None)
+        with sending_together(network) if network is not None and network.has_hosts else nullcontext():
+            for role, bound in self._calls.items():
+                try:
+                    self._send_one(role, bound, deadline, payloads)
+                except RolecallError as error:
+                    self.failures[role] = error
         self._raise_mistake()
 
     def _send_one(self, role: RoleId, bound: Bound[Any, T], deadline: float, payloads: dict[int, Any]) -> None:

@@ -20,7 +20,15 @@ from rolecall.runtime.messaging.invocation import BLOCKED, ENDED, RUNNING, CallT
 from rolecall.runtime.remote.inboxes import MOVED
 from rolecall.runtime.remote.sending import OrderedSender, PeerLinks
 from rolecall.wire import ArgsCodec, Codec, Segment, decode
-from rolecall.wire.link.frames import CallFrame, CallKind, CancelFrame, CreditFrame, PayloadFrame
+from rolecall.wire.link.frames import (
+    CallFrame,
+    CallKind,
+    CancelFrame,
+    CreditFrame,
+    GroupCallFrame,
+    GroupMember,
+    PayloadFrame,
+)
 
 REPEATS = 3
 """How often a message of an idempotent channel is sent again, to a later life of its role, and ..."""
@@ -50,7 +58,7 @@ class RemoteChannel(CallTarget):
     """A channel of a role on another node; to its callers it is what a `Mailbox` is."""
 
     __slots__ = (
-        "_codec", "_compress", "_declared", "_kind", "_lines", "_network", "_patience", "_remote", "_results", "_to",
+        "_codec", "_compress", "_declared", "_kind", "_lines", "_network", "_patience", "_remote", "_results", "to",
         "under_way",
     )  # fmt: skip
 
@@ -63,11 +71,16 @@ class RemoteChannel(CallTarget):
         self._remote, self._network, self._declared = remote, remote.network, (owner, declared)
         self._codec = ArgsCodec.of(self.signature)
         self._results: Codec[Any] | None = None
-        self._to = str(remote.id)  # exactly a str, which takes no detour when it is encoded
+        self.to = str(remote.id)  # exactly a str, which takes no detour when it is encoded
         self._kind, self._compress = KINDS[declared.kind], options.compress
         self._lines: dict[RoleId, OrderedSender[Invocation]] = {}
         self.under_way: dict[int, Invocation] = {}
         self._patience: dict[Invocation, asyncio.TimerHandle] = {}  # for those to be sent again
+
+    @property
+    def host(self) -> str:
+        """The host that its messages go to."""
+        return self._remote.host
 
     def node_for(self, caller: RoleId) -> NodeServices:
         return self._network.node_of(caller)
@@ -85,18 +98,25 @@ class RemoteChannel(CallTarget):
             raise self._remote.lost_error("none")
         if not invocation.segments:
             invocation.segments = self._codec.encode(invocation.args, invocation.kwargs)
-        self._submit(invocation)
+        line, gathered = self._lines.get(invocation.caller) or self.line(invocation.caller), self._network.gathered
+        if gathered is not None and line.is_free and self._network.has_many_nodes(self._remote.host):
+            gathered.append((self, invocation))
+        elif not line.submit(invocation):
+            self.park(invocation)
 
-    def _submit(self, invocation: Invocation) -> None:
-        if not self._line(invocation.caller).submit(invocation):
-            self._park(invocation)
+    def submit_or_fail(self, invocation: Invocation) -> None:
+        """Submit a message whose caller is no longer there to catch an error."""
+        try:
+            self.submit(invocation)
+        except RolecallError as error:
+            invocation.fail(error)
 
     def forget(self, invocation: Invocation) -> None:
         """Drop a message that is kept here."""
         if invocation in self._patience:
             self._patience.pop(invocation).cancel()
             self._network.not_bound(self.role, invocation)
-        elif self._line(invocation.caller).forget(invocation):
+        elif self.line(invocation.caller).forget(invocation):
             self._take_back(invocation.call_id)
 
     def interrupt(self, invocation: Invocation) -> None:
@@ -106,8 +126,7 @@ class RemoteChannel(CallTarget):
 
     def _take_back(self, number: int) -> None:
         """Cancel a call that was only announced; it has had no effect, so that its answer does not matter."""
-        del self.under_way[number]
-        self._network.forget(number)
+        self.unexpect(number)
         self._network.send(self._remote.host, CancelFrame(number))
 
     def _cancel(self, number: int) -> None:
@@ -115,13 +134,15 @@ class RemoteChannel(CallTarget):
         self._network.withdraw(self._remote.host, ("call", number))
         self._network.send(self._remote.host, CancelFrame(number))
 
-    def _line(self, caller: RoleId) -> OrderedSender[Invocation]:
+    def line(self, caller: RoleId) -> OrderedSender[Invocation]:
+        """Return the line from a local role to this channel."""
         line = self._lines.get(caller)
         if line is None:
             line = self._lines[caller] = self._remote.line(caller, self.name)
         return line
 
-    def _park(self, invocation: Invocation) -> None:
+    def park(self, invocation: Invocation) -> None:
+        """Mark a message as kept here."""
         invocation.state = BLOCKED
         if invocation.admission is None:
             invocation.admission = asyncio.get_running_loop().create_future()
@@ -134,29 +155,53 @@ class RemoteChannel(CallTarget):
         """Send a call, or the payload of an announced one; raise `LinkOverflow` where the link has no room."""
         number = invocation.call_id
         if self.under_way.get(number) is invocation:
-            frame = PayloadFrame(number, self._to, self.name, str(invocation.caller))
+            frame = PayloadFrame(number, self.to, self.name, str(invocation.caller))
             host, between = self._remote.host, (invocation.caller, self.role)
             self._network.send(host, frame, invocation.segments, compress=self._compress, between=between)
         else:
             self._request(invocation, invocation.segments, confirm=confirm)
+        self.note_sent(invocation)
+
+    def note_sent(self, invocation: Invocation) -> None:
+        """Mark a call as sent with its payload."""
         invocation.state, invocation.worker = RUNNING, self
         if self.kind == "task" and invocation.admission is None:
             invocation.admission = asyncio.get_running_loop().create_future()
 
+    def expect(self, invocation: Invocation) -> int:
+        """Route the answers to a call here; return its id."""
+        number = invocation.call_id = self._network.expect(self, self._remote.host, invocation.call_id)
+        self.under_way[number] = invocation
+        return number
+
+    def unexpect(self, number: int) -> None:
+        """Undo `expect`."""
+        del self.under_way[number]
+        self._network.forget(number)
+
+    def group_frame(self, invocation: Invocation, members: list[GroupMember]) -> GroupCallFrame:
+        """Return the frame for calls that have the caller, the deadline and the parent of this one."""
+        call = self._frame(invocation, 0, 0, False)
+        return GroupCallFrame(members, call.channel, call.caller, call.remaining_s, call.chain, self.kind == "task")
+
     def _request(
         self, invocation: Invocation, segments: Sequence[Segment], *, size: int = 0, confirm: bool = False
     ) -> None:
-        host = self._remote.host
-        number = self._network.expect(self, host, invocation.call_id)
-        invocation.call_id = number
-        self.under_way[number] = invocation
-        window = 0
+        host, number, window = self._remote.host, self.expect(invocation), 0
         if invocation.items is not None:
             invocation.items.on_read = partial(self._grant, number)
             window = invocation.items.window
-        frame = CallFrame(
-            number,
-            self._to,
+        frame = self._frame(invocation, window, size, confirm)
+        try:
+            self._network.send(host, frame, segments, compress=self._compress, between=(invocation.caller, self.role))
+        except RolecallError:
+            self.unexpect(number)
+            raise
+
+    def _frame(self, invocation: Invocation, window: int, size: int, confirm: bool) -> CallFrame:
+        return CallFrame(
+            invocation.call_id,
+            self.to,
             self.name,
             str(invocation.caller),
             None if invocation.deadline == inf else max(0.0, invocation.deadline - anyio.current_time()),
@@ -166,12 +211,6 @@ class RemoteChannel(CallTarget):
             size,
             confirm,
         )
-        try:
-            self._network.send(host, frame, segments, compress=self._compress, between=(invocation.caller, self.role))
-        except RolecallError:
-            del self.under_way[number]
-            self._network.forget(number)
-            raise
 
     def recall(self, invocation: Invocation) -> None:
         """Cancel the announcement of a call, which is kept and will be announced again."""
@@ -193,7 +232,7 @@ class RemoteChannel(CallTarget):
         """Send the payload of an announced call."""
         if number in self.under_way:
             invocation = self.under_way[number]
-            self._line(invocation.caller).reserved(invocation)
+            self.line(invocation.caller).reserved(invocation)
 
     def _grant(self, number: int) -> None:
         if number in self.under_way:
@@ -237,8 +276,8 @@ class RemoteChannel(CallTarget):
         if invocation is not None and invocation.cancel_asked:
             invocation.end_cancelled()
         elif invocation is not None:
-            self._park(invocation)
-            self._line(invocation.caller).take_back(invocation)
+            self.park(invocation)
+            self.line(invocation.caller).take_back(invocation)
         self._remote.check()
 
     def cancelled(self, number: int) -> None:
@@ -265,7 +304,7 @@ class RemoteChannel(CallTarget):
         """Renew the credit of the line, and resolve the admission of a task."""
         if number in self.under_way:
             invocation = self.under_way[number]
-            self._line(invocation.caller).confirm(invocation)
+            self.line(invocation.caller).confirm(invocation)
             if invocation.admission is not None and not invocation.admission.done():
                 invocation.admission.set_result(True)
 
@@ -306,7 +345,7 @@ class RemoteChannel(CallTarget):
         for number, invocation in under_way.items():
             self._network.forget(number)
             if invocation.state == BLOCKED:  # it was only announced
-                self._line(invocation.caller).take_back(invocation)
+                self.line(invocation.caller).take_back(invocation)
             else:
                 invocation.mark_lost(error.why, NodeLost)
 
@@ -343,7 +382,7 @@ class RemoteChannel(CallTarget):
         self._network.forget(number)
         if invocation is not None:
             invocation.segments = ()
-            self._line(invocation.caller).answered(invocation)
+            self._lines[invocation.caller].answered(invocation)
             if self._network.turning:
                 self._remote.check()
         return invocation

@@ -28,6 +28,7 @@ WAITING_BYTES = 256 << 20
 
 _CAN_WAIT: Final = frozenset(
     {f.CallFrame, f.PutFrame, f.PayloadFrame, f.EventFrame, f.ItemFrame, f.ProgressFrame, f.ReplyFrame}
+    | {f.GroupCallFrame, f.GroupPayloadFrame}
 )
 """Frames that their senders keep, or do without, while the link has no room."""
 _MESSAGES: Final = frozenset({*_CAN_WAIT, f.FailedFrame})
@@ -69,7 +70,7 @@ class PeerLinks:
 
     __slots__ = (
         "_asked", "_bound_wanted", "_hosts", "_last", "_links", "_placed", "_reach", "_subscribing", "_unlinked",
-        "node", "on_sent", "sent_bytes", "sent_messages", "turning",
+        "gathered", "node", "on_sent", "sent_bytes", "sent_messages", "turning",
     )  # fmt: skip
 
     def __init__(self, node: LocalNode, reach: Callable[[str], bool]) -> None:
@@ -82,6 +83,8 @@ class PeerLinks:
         """Called with the bytes of each such message."""
         self.turning = 0
         """How many roles have moved while messages were under way to where they were."""
+        self.gathered: list[Any] | None = None
+        """The calls of a group call that is being made; see `sending_together`."""
         self._hosts: dict[str, str] = {}
         self._placed: dict[str, list[str]] = {}
         """The nodes that were ever placed on each host."""
@@ -98,7 +101,17 @@ class PeerLinks:
         """Record that some nodes are on a host, which speaks for them from now on."""
         placed = dict.fromkeys(nodes, host)
         self._hosts.update(placed)
-        self._placed.setdefault(host, []).extend(placed)
+        if len(placed) > (host in placed):
+            self._placed.setdefault(host, []).extend(placed)
+
+    @property
+    def has_hosts(self) -> bool:
+        """Whether any host has other nodes than its own."""
+        return bool(self._placed)
+
+    def has_many_nodes(self, host: str) -> bool:
+        """Return whether a host has other nodes than its own; only such a host is known to take group frames."""
+        return host in self._placed
 
     def host_of(self, node: str) -> str:
         """Return the host of a node; one that was not placed is a host of its own."""
@@ -158,11 +171,12 @@ class PeerLinks:
                 if self.node.tracer is not None:
                     self.node.tracer.count_sent(peer, sum(map(len, segments)), link)
             elif between is not None:
-                self._trace(*between, sum(map(len, segments)), link)
+                self.trace(peer, *between, sum(map(len, segments)))
 
-    def _trace(self, sender: RoleId, receiver: RoleId, size: int, link: Wire | None) -> None:
+    def trace(self, peer: str, sender: RoleId, receiver: RoleId, size: int) -> None:
+        """Trace a message from the node of one role to that of another, which is on the host `peer`."""
         if (tracer := self.node_of(sender).tracer) is not None:
-            tracer.count_sent(self.home_of(receiver) or receiver.home, size, link)
+            tracer.count_sent(self.home_of(receiver) or receiver.home, size, self._links.get(peer))
 
     def _send_waiting(self, peer: str, link: Wire) -> None:
         """Send what has waited for a link, as far as it has room; what comes meanwhile goes after that."""
@@ -204,8 +218,9 @@ class PeerLinks:
         self._links.pop(peer, None)
         waiting = self._unlinked.pop(peer, None)
         for frame, *_ in waiting.frames if waiting is not None else ():
-            if isinstance(frame, f.CallFrame | f.PutFrame) and frame.id in self._asked:
-                self._asked[frame.id][0].never_left(frame.id)
+            for request in frame.members if isinstance(frame, f.GroupCallFrame) else (frame,):
+                if isinstance(request, f.CallFrame | f.PutFrame | f.GroupMember) and request.id in self._asked:
+                    self._asked[request.id][0].never_left(request.id)
 
     def when_room(self, peer: str, go_on: Callable[[], None]) -> None:
         """Call a function once, when there is room again for a node; never, if that is lost before."""
@@ -369,6 +384,34 @@ class OrderedSender(Generic[M]):
             return False
         return True
 
+    @property
+    def is_free(self) -> bool:
+        """Whether the next message could be sent or announced at once."""
+        return not self._kept and not self.held and self._sent - self._confirmed < WINDOW
+
+    @property
+    def wants_confirmation(self) -> bool:
+        """Whether the receiver is to confirm the next message."""
+        return self._sent - self._confirmed >= _CONFIRM and self._sent % _CONFIRM == 0
+
+    def may_send_payload(self, message: M) -> bool:
+        """Return whether a message is the announced one, and its payload could be sent at once."""
+        return message is self._announced and not self.held
+
+    def note_announced(self, message: M) -> None:
+        """Keep a message that was announced together with those of other lines."""
+        self._kept.append(message)
+        message.order, self._announced, self._reserved = -1, message, False
+
+    def note_sent(self, message: M) -> None:
+        """Count a message that was sent together with those of other lines."""
+        message.order = self._sent
+        self._sent += 1
+        if message is self._announced:
+            self._kept.popleft()
+            self._announced = None
+            self._flush()
+
     def answered(self, message: M) -> None:
         """Confirm a message that has ended, perhaps because it was refused before its payload was sent."""
         if message is self._announced:
@@ -453,7 +496,7 @@ class OrderedSender(Generic[M]):
             return False
         try:
             if message is not self._announced:
-                size = _size(message.segments)
+                size = sum(map(len, message.segments))
                 if size > ANNOUNCED_BYTES:
                     message.target.announce(message, size)
                     message.order = -1  # it confirms nothing if it is answered now
@@ -462,7 +505,7 @@ class OrderedSender(Generic[M]):
             elif not self._reserved:
                 return False
             message.order = self._sent
-            message.target.send(message, confirm=unconfirmed >= _CONFIRM and self._sent % _CONFIRM == 0)
+            message.target.send(message, confirm=unconfirmed >= _CONFIRM and self.wants_confirmation)
         except LinkOverflow:
             if not self._waits:
                 self._waits = True
@@ -475,7 +518,3 @@ class OrderedSender(Generic[M]):
     def _has_room(self) -> None:
         self._waits = False
         self._flush()
-
-
-def _size(segments: Sequence[Segment]) -> int:
-    return len(segments[0]) if len(segments) == 1 else sum(map(len, segments))

@@ -18,12 +18,16 @@ from rolecall.runtime.messaging.invocation import CallTarget, Invocation
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import QueueAdmission
 from rolecall.runtime.messaging.topics import LocalInbox
+from rolecall.runtime.remote.client import KINDS
+from rolecall.runtime.remote.grouping import send_payloads
 from rolecall.runtime.remote.inboxes import moved
 from rolecall.runtime.remote.requests import REQUESTS_MAX, AnnouncedMessage, EarlyRequest, RemoteAnswer, RoleNotOnPeer
 from rolecall.runtime.remote.sending import Between, PeerLinks
 from rolecall.runtime.remote.subscriptions import RemoteItems, RemoteReports, RemoteSubscriber
 from rolecall.wire import ArgsCodec, Segment, decode, encode, size_bytes
 from rolecall.wire.link import frames as f
+from rolecall.wire.serialization.bundles import unbundle
+from rolecall.wire.serialization.extensions import sharing_arrays
 from rolecall.wire.serialization.limits import LinkOverflow, Malformed
 
 _WITH_PAYLOAD: Final[dict[type, str]] = {
@@ -49,13 +53,15 @@ _PARKED_OVERHEAD: Final = 1 << 10
 class PeerRequestServer:
     """Takes the frames of one peer: its answers, and its requests, which it keeps while they are under way here."""
 
-    __slots__ = ("_lost", "_network", "_parked_bytes", "_peer", "_requests", "_sinks")
+    __slots__ = ("_lost", "_network", "_parked_bytes", "_peer", "_ready_now", "_requests", "_sinks")
 
     def __init__(self, network: PeerLinks, peer: str) -> None:
         self._network, self._peer = network, peer
         self._requests: dict[int, Invocation | AnnouncedMessage | QueueAdmission] = {}
         """Running calls, messages whose payload has not come, and messages that wait for room in an inbox."""
         self._sinks: dict[int, RemoteSubscriber] = {}
+        self._ready_now: list[int] | None = None
+        """The calls of the group call at hand for which there is room."""
         self._parked_bytes = 0
         self._lost = False
 
@@ -104,6 +110,12 @@ class PeerRequestServer:
                 self.put(frame, segments)
             case f.PayloadFrame(id=number):
                 self.payload(number, segments)
+            case f.GroupCallFrame():
+                self.group_call(frame, segments)
+            case f.GroupReadyFrame(ids=numbers):
+                send_payloads(self._network, self._peer, numbers)
+            case f.GroupPayloadFrame():
+                self.group_payload(frame, segments)
             case f.CancelFrame(id=number):
                 self.cancel(number)
             case f.CreditFrame(id=number, count=count):
@@ -133,7 +145,10 @@ class PeerRequestServer:
     def call(self, frame: f.CallFrame, segments: Sequence[memoryview]) -> None:
         """Submit a call to its mailbox, or reserve room for an announced one."""
         try:
-            caller, mailbox = self._parties(frame)
+            caller = self._sender(frame.caller, frame.to, frame.channel)
+            mailbox = self._network.node.directory.mailbox(RoleId(frame.to), frame.channel)
+            if mailbox.guarded:
+                mailbox.instance.require_allowed(caller, frame.channel)
             remaining_s = frame.remaining_s
             if remaining_s is not None and remaining_s <= 0:
                 self._send(f.CancelledFrame(frame.id))
@@ -151,6 +166,47 @@ class PeerRequestServer:
         except BaseException as error:
             pass_interrupt(error)
             self.fail(frame.id, error, f"{frame.to}.{frame.channel}")
+
+    def group_call(self, frame: f.GroupCallFrame, segments: Sequence[memoryview]) -> None:
+        """Take the calls of a group frame one by one; ask at once for all announced payloads that have room."""
+        members, kind = frame.members, KINDS["task" if frame.is_task else "service"]
+        payloads = [()] * len(members) if members[0].size else self._unbundle(frame, segments)
+        ready = self._ready_now = []
+        with sharing_arrays():
+            for member, payload in zip(members, payloads, strict=False):
+                call = f.CallFrame(
+                    member.id, member.to, frame.channel, frame.caller, frame.remaining_s, frame.chain, kind, 0,
+                    member.size, member.confirm,
+                )  # fmt: skip
+                self.receive(call, payload)
+        self._ready_now = None
+        for start in range(0, len(ready), f.ITEMS_MAX):
+            self._send(f.GroupReadyFrame(ready[start : start + f.ITEMS_MAX]))
+
+    def group_payload(self, frame: f.GroupPayloadFrame, segments: Sequence[memoryview]) -> None:
+        """Submit announced calls, whose common payload has come."""
+        with sharing_arrays():
+            for member, payload in zip(frame.members, self._unbundle(frame, segments), strict=False):
+                self.payload(member.id, payload)
+
+    def _unbundle(
+        self, frame: f.GroupCallFrame | f.GroupPayloadFrame, segments: Sequence[memoryview]
+    ) -> Sequence[Sequence[memoryview]]:
+        """Return the payload of each member; if there are none, fail the calls and return nothing."""
+        try:
+            return unbundle(segments, len(frame.members), self._network.node.wire_limits)
+        except Malformed as error:
+            for member in frame.members:
+                if isinstance(announced := self._requests.get(member.id), AnnouncedMessage):
+                    self._drop_announced(member.id, announced)
+                self.fail(member.id, error, f"{member.to}.{frame.channel}")
+            return ()
+
+    def _drop_announced(self, number: int, announced: AnnouncedMessage) -> None:
+        del self._requests[number]
+        if announced.reserved:
+            announced.keeper.release(announced.size)
+            announced.keeper.admit_waiting()
 
     def _announce(self, number: int, announced: AnnouncedMessage, reserve: Callable[[], object]) -> None:
         if len(self._requests) >= REQUESTS_MAX:
@@ -173,7 +229,10 @@ class PeerRequestServer:
         if not isinstance(announced, AnnouncedMessage):
             return False
         announced.reserved = reserved
-        self._send(f.ReadyFrame(number))
+        if self._ready_now is None:
+            self._send(f.ReadyFrame(number))
+        else:
+            self._ready_now.append(number)
         return True
 
     def payload(self, number: int, segments: Sequence[memoryview]) -> None:
@@ -196,12 +255,10 @@ class PeerRequestServer:
         if isinstance(waiting := self._requests.get(number), Invocation):
             waiting.stop()
             return
-        self._requests.pop(number, None)
         if isinstance(waiting, AnnouncedMessage):
-            if waiting.reserved:
-                waiting.keeper.release(waiting.size)
-                waiting.keeper.admit_waiting()
+            self._drop_announced(number, waiting)
         elif waiting is not None:
+            del self._requests[number]
             waiting.withdraw()
             waiting.future.cancel()
         else:  # it was answered, or withdrawn before it was sent
@@ -213,14 +270,6 @@ class PeerRequestServer:
         invocation = self._requests.get(number)
         if isinstance(invocation, Invocation) and isinstance(invocation.items, RemoteItems):
             invocation.items.grant(count)
-
-    def _parties(self, frame: f.CallFrame) -> tuple[RoleId, Mailbox]:
-        """Return the caller's id and the channel's mailbox; raise if there is none, or the call is not allowed."""
-        caller = self._sender(frame.caller, frame.to, frame.channel)
-        found: Mailbox = self._network.node.directory.mailbox(RoleId(frame.to), frame.channel)
-        if found.guarded:
-            found.instance.require_allowed(caller, frame.channel)
-        return caller, found
 
     def _submit_announced(
         self, mailbox: Mailbox, caller: RoleId, frame: f.CallFrame, deadline: float, segments: Sequence[memoryview],

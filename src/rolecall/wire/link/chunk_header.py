@@ -133,11 +133,27 @@ def _put(frame: Any) -> tuple[Flow, ...]:
     return () if frame.size else ((frame.caller, frame.to, frame.inbox), ("call", frame.id))
 
 
+def _group_call(frame: Any) -> tuple[Flow, ...]:
+    # Not "call": a member cannot be withdrawn from this frame, so its cancellation has to stay behind it.
+    return () if frame.members[0].size else _members(frame, "member")
+
+
+def _members(frame: Any, kind: str) -> tuple[Flow, ...]:
+    return tuple(flow for each in frame.members for flow in ((frame.caller, each.to, frame.channel), (kind, each.id)))
+
+
+def is_call(flow: Flow) -> bool:
+    """Return whether a flow is that of one call, by which its payload is withdrawn."""
+    return isinstance(flow, tuple) and len(flow) == 2 and flow[0] == "call"
+
+
 _FLOWS: Final[dict[type[f.Frame], Callable[[Any], tuple[Flow, ...]]]] = {
     f.CallFrame: _call,
     f.PayloadFrame: _payload,
     f.PutFrame: _put,
-    f.CancelFrame: lambda frame: (("call", frame.id),),
+    f.GroupCallFrame: _group_call,
+    f.GroupPayloadFrame: lambda frame: _members(frame, "call"),
+    f.CancelFrame: lambda frame: (("call", frame.id), ("member", frame.id)),
     **dict.fromkeys(
         (f.ReplyFrame, f.FailedFrame, f.ProgressFrame, f.ItemFrame, f.CancelledFrame),
         lambda frame: (("answer", frame.id),),

@@ -186,6 +186,50 @@ class EventCreditFrame(_Frame, frozen=True, tag=18):
     count: Count
 
 
+# ----------------------------------------------------------------------- group calls, to hosts of many nodes
+
+
+class GroupMember(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """One call of a group frame; the fields are those of `CallFrame`."""
+
+    id: Id
+    to: Name
+    size: Id = 0
+    confirm: bool = False
+
+
+Members: TypeAlias = Annotated[list[GroupMember], Meta(min_length=1, max_length=ITEMS_MAX)]
+
+
+class GroupCallFrame(_Frame, frozen=True, tag=19):
+    """A `CallFrame` for each member; the payload is a bundle of their arguments, unless they are announced."""
+
+    members: Members
+    channel: Name
+    caller: Name
+    remaining_s: Seconds | None = None
+    chain: Chain = []
+    is_task: bool = False
+
+
+class GroupReadyFrame(_Frame, frozen=True, tag=20):
+    """A `ReadyFrame` for each id."""
+
+    ids: Annotated[list[Id], Meta(max_length=ITEMS_MAX)]
+
+
+class GroupPayloadFrame(_Frame, frozen=True, tag=21):
+    """A `PayloadFrame` for each member; the payload is a bundle of theirs."""
+
+    members: Members
+    channel: Name
+    caller: Name
+
+
+GROUP_FRAMES: Final = frozenset({GroupCallFrame, GroupReadyFrame, GroupPayloadFrame})
+"""An extension of the protocol. Only a host on which several nodes were placed is sent a group call."""
+
+
 # --------------------------------------------------------------------------- about the connection, unnumbered
 
 
@@ -225,6 +269,9 @@ Frame: TypeAlias = (
     | UnsubscribeFrame
     | EventFrame
     | EventCreditFrame
+    | GroupCallFrame
+    | GroupReadyFrame
+    | GroupPayloadFrame
     | HeartbeatFrame
     | HeartbeatReplyFrame
     | GoodbyeFrame
@@ -234,7 +281,7 @@ Frame: TypeAlias = (
 ConnectionFrame: TypeAlias = HeartbeatFrame | HeartbeatReplyFrame | GoodbyeFrame
 CONNECTION_FRAMES: Final = frozenset(get_args(ConnectionFrame))
 """Frames about the connection: they are neither numbered nor sent again."""
-URGENT_FRAMES: Final = frozenset({ReadyFrame, AdmittedFrame, CreditFrame, EventCreditFrame})
+URGENT_FRAMES: Final = frozenset({ReadyFrame, GroupReadyFrame, AdmittedFrame, CreditFrame, EventCreditFrame})
 """Frames that others wait for; they go before all others."""
 
 
@@ -253,7 +300,9 @@ _encoder = msgspec.msgpack.Encoder(enc_hook=_plain)
 _encode: Final = _encoder.encode
 _decoder: msgspec.msgpack.Decoder[Frame] = msgspec.msgpack.Decoder(Frame)
 _facts_decoder = msgspec.msgpack.Decoder(dict[Name, Any])
-_SURELY_FINE: Final = frozenset(get_args(Frame)) - {FailedFrame, SubscribeFrame, HeartbeatFrame, HeartbeatReplyFrame}
+_SURELY_FINE: Final = (
+    frozenset(get_args(Frame)) - {FailedFrame, SubscribeFrame, HeartbeatFrame, HeartbeatReplyFrame} - GROUP_FRAMES
+)
 
 
 def encode_frame(frame: Frame) -> bytes:

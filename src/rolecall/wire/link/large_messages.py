@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from rolecall.wire.link.chunk_header import Flow, entry_header, piece_header, shared_header
+from rolecall.wire.link.chunk_header import Flow, entry_header, is_call, piece_header, shared_header
 from rolecall.wire.link.limits import SessionLimits
 from rolecall.wire.link.shared_lane import PIECE_SEGMENTS, Share
 from rolecall.wire.serialization.extensions import Segment
@@ -236,9 +236,19 @@ class LargeMessages:
     # ------------------------------------------------------------------------------------------------- ending
 
     def withdraw(self, flow: Flow) -> LargeMessage | None:
-        """Drop the message of a flow, and return it; withdraw it at the receiver if some pieces have been written."""
+        """Drop the message of a flow, and return it; withdraw it at the receiver if some pieces have been written.
+
+        The payload of a group call only leaves the flow, until the last of its calls is withdrawn.
+        """
         message = next((message for message in self._messages if flow in message.flows), None)
         if message is None:
+            return None
+        if is_call(flow) and any(is_call(other) and other != flow for other in message.flows):
+            at = message.flows.index(flow)
+            message.flows = message.flows[:at] + message.flows[at + 1 :]
+            self.flows[flow] -= 1
+            if not self.flows[flow]:
+                del self.flows[flow]
             return None
         begun = self._begun and message is self._messages[0]
         self._remove(message)

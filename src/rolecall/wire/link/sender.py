@@ -27,6 +27,7 @@ _NONE: Final[list[SendEntry]] = []
 
 _FILLS: Final = {
     **dict.fromkeys((f.CallFrame, f.PutFrame, f.PayloadFrame, f.EventFrame, f.ItemFrame, f.ProgressFrame), 1),
+    **dict.fromkeys((f.GroupCallFrame, f.GroupPayloadFrame), 1),
     f.ReplyFrame: 2,
 }
 """How often a kind of frame may fill the limits: frames that can wait leave room to results, and both leave room to the
@@ -165,7 +166,7 @@ class Sender:
     def withdraw(self, flow: Flow) -> bool:
         """Drop the large frame of a flow, also if some of its pieces have been written.
 
-        Return False if there is none, or all of it has been written.
+        Return False if there is none, all of it has been written, or it also carries other calls.
         """
         message = self._large.withdraw(flow) if self._large is not None else None
         if message is not None:

@@ -302,7 +302,7 @@ class ArgsCodec:
         positional, keywords = _astuple(call)
         args = _astuple(positional)
         if args and args[-1] is UNSET:  # the caller left some out
-            args = args[: next(i for i, value in enumerate(args) if value is UNSET)]
+            args = args[: list(map(id, args)).index(id(UNSET))]
         kwargs = {} if keywords is UNSET else self._named(keywords)
         self._check_names(len(args), kwargs)
         return args, kwargs

@@ -132,6 +132,7 @@ def widened(bits: npt.NDArray[Any]) -> npt.NDArray[np.float32]:
 
 
 Segment: typing.TypeAlias = bytes | memoryview
+_T = typing.TypeVar("_T")
 
 _TENSORS, _ARRAY, _TORCH, _ON_DEVICE = 1, 2, 3, 4  # codes of extensions; MessagePack itself has those below zero
 _COPIED_BYTES = 256 << 10  # as large as a payload can be that shares its chunk with others
@@ -175,6 +176,7 @@ class EncodingContext(threading.local):
     segments: list[Segment] | None = None
     dtypes: list[str] | None = None  # of the segments after the first, where someone wants to know
     keeps_torch = False
+    shared: dict[int, tuple[Any, Any]] | None = None  # see `sharing_arrays`
 
 
 outgoing = EncodingContext()
@@ -188,6 +190,29 @@ def keeping_torch() -> Iterator[None]:
         yield
     finally:
         outgoing.keeps_torch = before
+
+
+@contextmanager
+def sharing_arrays() -> Iterator[None]:
+    """Encode and decode values that have arrays in common, and that do not change meanwhile.
+
+    The same array or `Tensors` becomes the same segments, and the same segments become the same `Tensors`.
+    """
+    before = outgoing.shared, incoming.shared
+    outgoing.shared, incoming.shared = {}, {}
+    try:
+        yield
+    finally:
+        outgoing.shared, incoming.shared = before
+
+
+def _once(convert: typing.Callable[[Any], _T], value: Any) -> _T:
+    shared = outgoing.shared
+    if shared is None:
+        return convert(value)
+    if id(value) not in shared:
+        shared[id(value)] = value, convert(value)  # the value is kept, so that no other gets its id
+    return typing.cast(_T, shared[id(value)][1])
 
 
 def enc_hook(value: Any) -> Any:
@@ -214,17 +239,22 @@ def is_torch(value: object) -> bool:
 
 def _packed_tensors(value: Tensors) -> Ext:
     # Empty Tensors have no segment, and then it does not matter which one they name.
-    first = [_leave(dtype, raw) for dtype, raw in value.buffers()][:1] or [0]
+    first = [_leave(dtype, raw) for dtype, raw in _once(Tensors.buffers, value)][:1] or [0]
     return Ext(_TENSORS, _pack_header(_TensorsHeader(first[0], value.spec)))
 
 
 def _packed_array(value: Any) -> Ext:
-    dtype, array = raw_parts(value)
+    dtype, shape, raw = _once(_array_parts, value)
     code = _TORCH if outgoing.keeps_torch and is_torch(value) else _ARRAY
-    fields = _leave(dtype, raw_bytes(array)), dtype, array.shape
+    fields = _leave(dtype, raw), dtype, shape
     if code == _TORCH and not value.is_cpu:
         return Ext(_ON_DEVICE, _pack_header(_DeviceHeader(*fields, str(value.device))))
     return Ext(code, _pack_header(_ArrayHeader(*fields)))
+
+
+def _array_parts(value: Any) -> tuple[str, tuple[int, ...], memoryview]:
+    dtype, array = raw_parts(value)
+    return dtype, array.shape, raw_bytes(array)
 
 
 def _leave(dtype: str, raw: memoryview) -> int:
@@ -245,6 +275,7 @@ class Incoming(threading.local):
     """What a hook is to look at: msgspec has no other way to tell it."""
 
     message = DecodingContext((), DEFAULT_LIMITS)
+    shared: dict[bytes, tuple[slice, Sequence[Segment], Tensors]] | None = None  # see `sharing_arrays`
 
 
 incoming = Incoming()
@@ -254,8 +285,7 @@ def ext_hook(code: int, data: memoryview) -> Any:
     """Return the array or `Tensors` that an extension stands for; raise `Malformed` or `LimitExceeded`."""
     try:
         if code == _TENSORS:
-            header, dtypes = _known_header(bytes(data)) if len(data) < _CACHED_MAX else _checked_header(data)
-            return _unpacked_tensors(header, dtypes)
+            return _tensors_of(bytes(data))
         if code in (_ARRAY, _TORCH):
             array = _unpacked_array(_array_header.decode(data))
             return _as_torch(array) if code == _TORCH and "torch" in sys.modules else array
@@ -279,6 +309,21 @@ def _checked_header(data: bytes | memoryview) -> tuple[_TensorsHeader, tuple[str
 # A model comes again and again with the same header. Long ones are left out: nobody shall fill our memory.
 _known_header = lru_cache(maxsize=32)(_checked_header)
 _CACHED_MAX = 8_192
+
+
+def _tensors_of(data: bytes) -> Tensors:
+    shared, segments = incoming.shared, incoming.message.segments
+    if shared is not None and data in shared:
+        place, made_of, tensors = shared[data]
+        if list(map(id, segments[place])) == list(map(id, made_of)):
+            _count_tensors(len(tensors))
+            return tensors
+    header, dtypes = _known_header(data) if len(data) < _CACHED_MAX else _checked_header(data)
+    tensors = _unpacked_tensors(header, dtypes)
+    if shared is not None:
+        place = slice(header.first, header.first + len(dtypes))
+        shared[data] = place, segments[place], tensors
+    return tensors
 
 
 def _unpacked_tensors(header: _TensorsHeader, dtypes: tuple[str, ...]) -> Tensors:
