@@ -192,6 +192,8 @@ class Limits(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 
     `message_bytes` (4 GiB) and `message_arrays` (8,192) limit one message between nodes. They do not limit states,
     checkpoints and final models, which are sent in parts.
+
+    `links` (1,024) is the number of other processes that one process may be linked with, except in a simulation.
     """
 
     mailbox_messages: int | None = None
@@ -199,6 +201,7 @@ class Limits(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
     compute_threads: int | None = None
     message_bytes: int | None = None
     message_arrays: int | None = None
+    links: int | None = None
 
 
 class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

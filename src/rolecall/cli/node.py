@@ -81,6 +81,15 @@ def node(
     ] = None,
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
+    max_links: Annotated[
+        int | None,
+        typer.Option(
+            "--max-links",
+            metavar="N",
+            min=1,
+            help="The most links that each node keeps; by default the application's limits.links, or 1,024.",
+        ),
+    ] = None,
 ) -> None:
     """Start a node that waits for applications and runs the roles assigned to it.
 
@@ -115,7 +124,7 @@ def node(
                     join=join,
                     access=Credentials(certs=certs, secret_file=secret_file),
                     packages=tuple(allow or ()),
-                    limits=LIMITS.with_heartbeat_timeout(heartbeat_timeout_s),
+                    limits=LIMITS.with_heartbeat_timeout(heartbeat_timeout_s).with_max_links(max_links),
                     audit=audit or _audit_file(name),
                     files=save_dir,
                 )

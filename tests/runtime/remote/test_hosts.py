@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import random
+from typing import Any
 
 import anyio
 import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.core.errors import NodeLost, NotAllowed, RoleLost
+from rolecall.core.errors import ConfigError, NodeLost, NotAllowed, RoleLost
 from rolecall.core.ids import select
 from rolecall.core.records import Audited, DeadLetter
 from rolecall.runtime.messaging import directory as directories
 from rolecall.runtime.messaging.tracing import NodeTracer, TraceBuffer
 from rolecall.runtime.remote import requests
+from rolecall.wire.link.limits import LinkLimits
 from tests.runtime.remote.hosts import Follower, Worker, hosts, until
 
 
@@ -137,3 +139,29 @@ async def test_calls_and_events_keep_their_order_while_a_role_moves(to: str, siz
             await moved.news.emit(7)
             assert await news.take() == (role, 7)
         assert await moved.boss.who() == role
+
+
+@pytest.mark.parametrize("full", ["s", "even"], ids=["the caller", "the callee"])
+async def test_reaching_the_limit_of_links_is_an_error_that_names_the_option(full: str, caplog: Any) -> None:
+    async with hosts() as found:
+        found["s"].links.on_unknown = pytest.fail  # which would find a relay
+        await found.boss.workers[rc.RoleId("w1/worker")].note(0)
+        await found["even"].links.dial("odd", found["odd"].links.manager.me.address)
+        found[full].links.manager.limit_links(1)
+        with pytest.raises(NodeLost, match=f"'{full}' has 1 links already.*--max-links.*limits.links"):
+            await found.boss.workers[rc.RoleId("w2/worker")].note(0)
+        await until(lambda: "refused" in caplog.text)
+        assert "limits.links" in next(line for line in caplog.messages if "refused" in line)
+
+
+@pytest.mark.parametrize(("own", "allowed"), [(None, 5_000), (3, 3)])
+async def test_an_application_limits_links_unless_the_node_has_its_own_limit(own: int | None, allowed: int) -> None:
+    async with hosts(limits=LinkLimits().with_max_links(own)) as found:
+        manager = found["s"].links.manager
+        manager.limit_links(5_000)
+        manager.require_links(allowed, "processes")
+        with pytest.raises(ConfigError, match=f"its limit is {allowed:,}.*--set limits.links="):
+            manager.require_links(allowed + 1, "processes")
+        manager.limit_links(None)
+        with pytest.raises(ConfigError, match=f"its limit is {own or 1_024:,}"):
+            manager.require_links(1_025, "processes")

@@ -17,7 +17,7 @@ from rolecall.runtime.remote.relinking import Relinker
 from rolecall.runtime.remote.roles import RemoteRole
 from rolecall.runtime.remote.sending import PeerLinks, Wire
 from rolecall.runtime.remote.server import PeerRequestServer
-from rolecall.wire.link.limits import LinkLimits
+from rolecall.wire.link.limits import LINKS_HINT, LinkLimits
 from rolecall.wire.link.link import PROTOCOL_VIOLATION, Link
 from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.transport.identity import LinkRefused, NodeIdentity, TlsFiles, Unreachable
@@ -243,6 +243,11 @@ class RemoteNodes(PeerLinks):
 # --------------------------------------------------------------------------------------------------------------- links
 
 
+def _is_full(error: RolecallError) -> bool:
+    """Return whether a dial has failed because one of the two sides has reached its limit of links."""
+    return LINKS_HINT in str(error)
+
+
 class LinkedNode(LocalNode, Protocol):
     """A node that gets a network."""
 
@@ -346,15 +351,16 @@ class NodeNetwork:
             await self.dial(peer, address)
         except RolecallError as error:
             is_gone = isinstance(error, LinkRefused) and error.code in GONE_CODES
-            if peer in self.manager.links or (not is_gone and self.on_unknown(peer)):
+            is_final = is_gone or _is_full(error)  # a relay would hide that a limit is too low
+            if peer in self.manager.links or (not is_final and self.on_unknown(peer)):
                 return
             try:
-                if is_gone:
+                if is_final:
                     raise
                 await self.dial_patiently(peer, address)
             except RolecallError as problem:
                 if peer not in self.manager.links:
-                    self._mark_lost(peer, str(problem), may_return=not is_gone)
+                    self._mark_lost(peer, str(problem), may_return=not is_final)
 
     async def dial_patiently(self, peer: str, address: str) -> None:
         """Make a link to a node that may be silent for a while.
@@ -362,7 +368,7 @@ class NodeNetwork:
         Raises:
             RolecallError: nobody listens there, there can be no link, or the heartbeat timeout has passed.
         """
-        await self._dial(peer, address, attempts=None, go_on=lambda error: not error.is_refused)
+        await self._dial(peer, address, attempts=None, go_on=lambda error: not (error.is_refused or _is_full(error)))
 
     async def _dial(
         self, peer: str, address: str, *, attempts: int | None, go_on: Callable[[Unreachable], bool]

@@ -11,6 +11,7 @@ import msgspec
 
 from rolecall.core.on_use import OnUse
 from rolecall.wire.link.handshake import AcceptingHandshake, Confirm, DiallingHandshake, Established, encode_refused
+from rolecall.wire.link.limits import LINKS_HINT
 from rolecall.wire.link.link import Link
 from rolecall.wire.link.shared_memory import SharedMemory
 from rolecall.wire.serialization.limits import Malformed
@@ -41,13 +42,13 @@ class LinkTable:
     dial abandons its own, so the two never both hold a link that they have dialled.
     """
 
-    __slots__ = ("_confirming_", "_fenced_", "_links_max", "_me", "_replaces", "links")
+    __slots__ = ("_confirming_", "_fenced_", "_me", "_replaces", "links", "links_max")
 
     _fenced = OnUse(dict[tuple[str, int], str])
     _confirming = OnUse(list[tuple[str, int]])
 
     def __init__(self, me: NodeIdentity, links_max: int, *, replaces: bool = True) -> None:
-        self._me, self._links_max, self._replaces = me, links_max, replaces
+        self._me, self.links_max, self._replaces = me, links_max, replaces
         self.links: dict[str, Link] = {}
 
     # ---------------------------------------------------------------------------------------------- what there is
@@ -102,10 +103,9 @@ class LinkTable:
                 f"node {self._me.name!r} considers node {peer.name!r} lost ({why}). It can rejoin as a new "
                 "incarnation only: start it again",
             )
-        if peer.name not in self.links and len(self.links) >= self._links_max:
-            raise LinkRefused(
-                address, "limit", f"node {self._me.name!r} has {len(self.links)} links already, which is its limit"
-            )
+        if peer.name not in self.links and len(self.links) >= self.links_max:
+            problem = f"node {self._me.name!r} has {len(self.links):,} links already, which is its limit"
+            raise LinkRefused(address, "limit", f"{problem}. {LINKS_HINT}")
 
     def admit(self, peer: NodeIdentity, confirm: Confirm, address: str) -> AdmissionDecision:
         """Return what becomes of a connection that `peer`, having proven who it is, asks for; or `LinkRefused`."""

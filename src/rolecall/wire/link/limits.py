@@ -43,6 +43,13 @@ HEARTBEAT_TIMEOUT_S: Final = 90.0
 a new incarnation are noticed at once, so that only a machine that fails without a word has others wait for so long."""
 
 
+LINKS_HINT: Final = (
+    "Raise it with `--max-links` if that `rolecall node` was started with the option, and otherwise with the "
+    "application's `limits.links`"
+)
+"""Ends the reason of a refusal for lack of links, which shares its code with one that is worth another attempt."""
+
+
 class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Limits of a `LinkManager`."""
 
@@ -52,8 +59,11 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of memory shared with nodes on the same machine; None sends everything over sockets."""
     links: int = 1_024
     """The maximum number of links of this node."""
+    fixes_links: bool = False
+    """Whether `links` also holds for an application that sets another limit."""
     connections: int = 2_048
-    """The maximum number of incoming connections, including those that are not links yet."""
+    """The maximum number of incoming connections, including those that are not links yet. It grows in proportion
+    where `links` is raised."""
     handshake_s: float = 5.0
     """The first timeout for a step of a handshake. It doubles with each timeout, up to a third of the heartbeat
     timeout."""
@@ -71,6 +81,18 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     """
     close_s: float = 1.0
     """How long closing waits for data in flight."""
+
+    def connections_for(self, links: int) -> int:
+        """Return the maximum number of incoming connections for another number of links."""
+        return max(self.connections, self.connections * links // max(self.links, 1))
+
+    def with_max_links(self, links: int | None) -> LinkLimits:
+        """Return the same limits with a number of links that no application changes, if one is given."""
+        return (
+            self
+            if links is None
+            else replace(self, links=links, connections=self.connections_for(links), fixes_links=True)
+        )
 
     def with_heartbeat_timeout(self, heartbeat_timeout_s: float | None) -> LinkLimits:
         """Return the same limits with another timeout, if one is given."""

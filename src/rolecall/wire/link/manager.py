@@ -173,7 +173,7 @@ class LinkManager:
             self.services,
             self.check_request,
             tls=tls,
-            connections=limits.connections,
+            connections=limits.connections_for(self._table.links_max),
             handshake_s=self._patience,
         )
         try:
@@ -203,6 +203,18 @@ class LinkManager:
         or is not the right one, `Unreachable` when there is none after so many attempts (`LinkLimits`).
         """
         return await self._connector.dial(address, name, attempts)
+
+    def limit_links(self, links: int | None) -> None:
+        """Apply an application's limit of links, unless this node fixes its own; None restores that."""
+        self._table.links_max = self.limits.links if links is None or self.limits.fixes_links else links
+        for listener in self._listeners:
+            listener.connections_max = self.limits.connections_for(self._table.links_max)
+
+    def require_links(self, count: int, what: str) -> None:
+        """Raise `ConfigError` if this node may not have a link to each of `count` peers, which `what` names."""
+        if count > self._table.links_max:
+            problem = f"{self.me.name!r} needs links to {count:,} {what}, and its limit is {self._table.links_max:,}"
+            raise ConfigError("limits.links", problem, hint=f"Raise it, as with `--set limits.links={2 * count}`")
 
     def fence(self, name: str, incarnation: int, why: str) -> None:
         """Refuse an incarnation of a node from now on, whether or not there has been a link to it."""

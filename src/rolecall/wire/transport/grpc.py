@@ -132,7 +132,7 @@ class Listener:
         self._server = TunedServer([_LinkService(accept), *services], config=configuration())
         if check_request is not None:
             listen(self._server, RecvRequest, check_request)
-        self._tls, self._limit = tls, connections
+        self._tls, self.connections_max = tls, connections
         self._patience = handshake_s if isinstance(handshake_s, Patience) else Patience(handshake_s)
         self._plain: asyncio.Server | None = None
         self._socket: socket.socket | None = None
@@ -231,9 +231,9 @@ class Listener:
         return protocol
 
     def _too_many(self, remote: str) -> bool:
-        if len(self._protocols) + len(self._tasks) < self._limit:
+        if len(self._protocols) + len(self._tasks) < self.connections_max:
             return False
-        logger.warning("%s: refused: there are %d connections already", remote, self._limit)
+        logger.warning("%s: refused: there are %d connections already", remote, self.connections_max)
         return True
 
     def _made(self, protocol: TunedProtocol) -> None:
