@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import secrets
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from msgspec import UNSET
 from rolecall.app import importing, structure
 from rolecall.app.conversion import app_of, is_numbers, is_packed, shown, tree_of
 from rolecall.app.files import merged
-from rolecall.app.population import LARGE, Population
+from rolecall.app.population import LARGE, Population, RolesByName
 from rolecall.app.spec import (
     App,
     Call,
@@ -30,11 +31,12 @@ from rolecall.app.spec import (
     Members,
     NodeSpec,
     RoleSpec,
+    SourceMap,
     Topology,
     with_fields,
     with_source,
 )
-from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
+from rolecall.app.values import Substitution, ValueScope, is_form, overridden, plain, resolved, separate_own_parameters
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern
@@ -163,6 +165,8 @@ class _Expansion:
         self.ranges: dict[str, list[str]] = {}
         self.ordinals: dict[str, dict[str, int]] = {}
         """For each key of `roles`, the nodes that it matches and their positions."""
+        self.stencils: dict[tuple[str, ...], dict[str, _Stencil]] = {}
+        """In a large application, the roles of the first node that some keys of `roles` match."""
 
     def app(self) -> App:
         """Return the expanded application, its source map pointing to where things were written."""
@@ -207,8 +211,9 @@ class _Expansion:
         found: dict[str, NodeSpec] = {}
         for key, node in self.written.nodes.items():
             names = self.ranges[key] = self.names(key)
-            twice = [name for name, count in Counter(names).items() if count > 1 or name in found]
-            if twice:
+            own: dict[str, Any] = dict.fromkeys(names)
+            if len(own) < len(names) or not own.keys().isdisjoint(found):
+                twice = [name for name, count in Counter(names).items() if count > 1 or name in found]
                 other = next(other for other, made in self.ranges.items() if twice[0] in made)
                 raise self.source.error(("nodes", key), f"the node {twice[0]!r} is also defined by {other!r}")
             is_uniform = len(names) > LARGE and "$" not in repr(node)
@@ -216,7 +221,7 @@ class _Expansion:
                 found[name] = self.node(node, ValueScope(ordinal, len(names), name, name, self.seed), ("nodes", key))
                 self.origins["nodes", name] = ("nodes", key)
             if is_uniform:
-                found |= dict.fromkeys(names, found[names[0]])
+                found |= dict.fromkeys(own, found[names[0]])
         return found
 
     def names(self, key: str) -> list[str]:
@@ -247,35 +252,48 @@ class _Expansion:
         for key, specs in self.written.roles.items():
             matched = self.matched(key, nodes)
             self.ordinals[key] = dict(zip(matched, range(len(matched)), strict=True))
-            alone = (key,)
-            for node in matched if specs else ():
-                keys[node] += alone
-        keys = {node: found for node, found in keys.items() if found}
+            for before, alike in groupby(matched if specs else (), keys.__getitem__):
+                keys |= dict.fromkeys(alike, (*before, key))
+        if () in keys.values():
+            keys = {node: found for node, found in keys.items() if found}
         if len(nodes) <= LARGE:
             return {node: self.roles_of(node, keys) for node in keys}
         varying = {key for key, specs in self.written.roles.items() if _varies(tree_of(specs))}
         first: dict[tuple[str, ...], str] = {}
-        samples = {node: first.setdefault(of, node) if varying.isdisjoint(of) else node for node, of in keys.items()}
+        samples: dict[str, str] = {}
+        for of, alike in groupby(keys, keys.__getitem__):
+            run = list(alike)
+            samples |= (
+                dict.fromkeys(run, first.setdefault(of, run[0]))
+                if varying.isdisjoint(of)
+                else zip(run, run, strict=True)
+            )
         template = None if _has_form(tree_of(self.written.roles)) else self.written
         population = Population(samples, lambda node: self.roles_of(node, keys), self.origin, template)
-        for node in dict.fromkeys(samples.values()):
+        for node in population.groups:
             _ = population[node]  # raises what is wrong with any of them
         return population
 
     def roles_of(self, node: str, keys: Mapping[str, tuple[str, ...]]) -> dict[str, RoleSpec]:
         """Return the roles of one node; `keys` has the keys of `roles` that match each node."""
-        given: dict[str, list[tuple[str, ValueScope]]] = {}
+        if (stencils := self.stencils.get(keys[node])) is not None:
+            return {name: stencil.fill(node, f"{node}/{name}", self.seed) for name, stencil in stencils.items()}
+        given: dict[str, list[str]] = {}
         for key in keys[node]:
-            ordinals = self.ordinals[key]
             for name in self.written.roles[key]:
-                scope = ValueScope(ordinals[node], len(ordinals), node, f"{node}/{name}", self.seed)
-                given.setdefault(name, []).append((key, scope))
+                given.setdefault(name, []).append(key)
         found: dict[str, RoleSpec] = {}
+        stencils = {}
         for name, places in given.items():
-            key, scope = self.place(node, name, places)
-            path = ("roles", key, name)
-            found[name] = self.role(self.written.roles[key][name], scope, path)
+            key, counted = self.place(node, name, places)
+            path, written, ordinals = ("roles", key, name), self.written.roles[key][name], self.ordinals[counted]
+            scope = ValueScope(ordinals[node], len(ordinals), node, f"{node}/{name}", self.seed)
+            found[name] = self.role(written, scope, path)
             self.origins["roles", node, name] = path
+            if len(keys) > LARGE and _Stencil.fits(written):
+                stencils[name] = _Stencil(written, found[name], path, ordinals, self.source)
+        if len(stencils) == len(found):
+            self.stencils[keys[node]] = stencils
         return found
 
     def matched(self, key: str, nodes: dict[str, NodeSpec]) -> list[str]:
@@ -288,26 +306,26 @@ class _Expansion:
             raise self.source.error(("roles", key), f"there is no node {missing[0]!r}", hint)
         return found
 
-    def place(self, node: str, name: str, places: list[tuple[str, ValueScope]]) -> tuple[str, ValueScope]:
-        """Return the key that a role is written under, and the scope of its values; check its name.
+    def place(self, node: str, name: str, places: list[str]) -> tuple[str, str]:
+        """Return the key that a role is written under, and the one whose nodes `$ordinal` counts; check its name.
 
         The name of the node is stronger than a pattern, whose role it replaces: `$ordinal` and `$count` stay those of
         the pattern, so that the role gets the same part of the data.
         """
-        path = ("roles", places[-1][0], name)
+        path = ("roles", places[-1], name)
         try:
             RoleId.of(node, name)
         except ValueError as error:
             raise self.source.error(path, str(error)) from None
         if name == NATIVE:
             raise self.source.error(path, f"the name {name!r} is reserved on every node", "Choose another name")
-        patterns = [place for place in places if is_pattern(place[0])]
+        patterns = [key for key in places if is_pattern(key)]
         if len(patterns) > 1:
-            before, path = (("roles", key, name) for key, _ in patterns[:2])
+            before, path = (("roles", key, name) for key in patterns[:2])
             problem = f"the role {name!r} on the node {node!r} is already defined in {self.source.where(before)}"
             raise self.source.error(path, problem, "Give one of them another name")
-        own = next((key for key, _ in places if not is_pattern(key)), places[0][0])
-        return own, (patterns or places)[0][1]
+        own = next((key for key in places if not is_pattern(key)), places[0])
+        return own, (patterns or places)[0]
 
     def role(self, spec: RoleSpec, scope: ValueScope, path: KeyPath) -> RoleSpec:
         """Return a role with its values resolved."""
@@ -363,7 +381,7 @@ class _Expansion:
         start = self.written.start
         if start is None:
             return None
-        ids = structure.role_ids(with_fields(self.written, roles=roles))
+        ids = RolesByName(with_fields(self.written, roles=roles))
         found: list[str | Call] = []
         for index, item in enumerate(start if isinstance(start, list) else [start]):
             path: KeyPath = ("start", index) if isinstance(start, list) else ("start",)
@@ -372,7 +390,7 @@ class _Expansion:
                 found.append(call)
         return found
 
-    def call(self, call: Call, ids: list[str], path: KeyPath) -> list[str | Call]:
+    def call(self, call: Call, ids: Collection[str], path: KeyPath) -> list[str | Call]:
         """Return the calls that one item of `start` stands for."""
         structure.check_call(call, self.source, path)
         matched = [call.role]
@@ -385,6 +403,54 @@ class _Expansion:
             name = f"{role}.{call.channel}"
             found.append(Call(name, arguments) if arguments else name)
         return found
+
+
+class _Stencil:
+    """Makes the role of one node from that of another, and resolves only the options that depend on the node."""
+
+    def __init__(
+        self, written: RoleSpec, first: RoleSpec, path: KeyPath, ordinals: Mapping[str, int], source: SourceMap
+    ) -> None:
+        self._first, self._path, self._ordinals, self._source = first, path, ordinals, source
+        self._options = _select_scoped(written.options)
+        scoped = {slot: _select_scoped(element.options) for slot, element in written.elements.items()}
+        self._elements = {slot: options for slot, options in scoped.items() if options}
+
+    @staticmethod
+    def fits(written: RoleSpec) -> bool:
+        """Return whether nothing else depends on the node than single options."""
+        elements = written.elements.values()
+        has_files = any(element.save or element.restore for element in elements)
+        return not has_files and not any(is_form(each.options) for each in (written, *elements))
+
+    def fill(self, node: str, role: str, seed: int) -> RoleSpec:
+        """Return the role for a node."""
+        scope, source = ValueScope(self._ordinals[node], len(self._ordinals), node, role, seed), self._source
+
+        def resolve(first: Mapping[str, Any], scoped: dict[str, Any], *key: str) -> dict[str, Any]:
+            path = (*self._path, *key)
+            own = {name: resolved(value, scope, (*path, name), source, (*key, name)) for name, value in scoped.items()}
+            return {**first, **own}
+
+        first, elements = self._first, dict(self._first.elements)
+        for slot, scoped in self._elements.items():
+            options = resolve(elements[slot].options, scoped, "elements", slot, "options")
+            elements[slot] = msgspec.structs.replace(elements[slot], options=options)
+        options = resolve(first.options, self._options, "options") if self._options else first.options
+        return msgspec.structs.replace(first, options=options, elements=elements)
+
+
+def _select_scoped(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options whose values may depend on the node."""
+    return {name: value for name, value in options.items() if _is_scoped(value)}
+
+
+def _is_scoped(value: Any) -> bool:
+    if isinstance(value, dict):
+        return not is_packed(value) and (_has_form(value) or any(map(_is_scoped, value.values())))
+    if type(value) in (list, tuple):
+        return not is_numbers(value) and any(map(_is_scoped, value))
+    return isinstance(value, str) and "$" in value
 
 
 def _varies(value: Any) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
+from itertools import groupby
 from typing import Final, Generic, TypeVar
 
 from rolecall.app.spec import App, RoleSpec, Topology, with_fields
@@ -14,19 +16,28 @@ LARGE: Final = 1_000
 
 
 class OnDemand(Mapping[str, V], Generic[V]):
-    """A mapping with the keys of another, whose values are computed when they are first read."""
+    """A mapping with the keys of another, whose values are computed when they are read.
 
-    def __init__(self, keys: Mapping[str, object], compute: Callable[[str], V]) -> None:
+    With `samples`, only the values of the keys that stand for themselves are kept, so that memory does not grow.
+    """
+
+    def __init__(
+        self, keys: Mapping[str, object], compute: Callable[[str], V], samples: Mapping[str, str] | None = None
+    ) -> None:
         self._keys = keys
         self._compute = compute
+        self._samples = samples or {}
         self._values: dict[str, V] = {}
 
     def __getitem__(self, key: str) -> V:
-        if key not in self._values:
-            if key not in self._keys:
-                raise KeyError(key)
-            self._values[key] = self._compute(key)
-        return self._values[key]
+        if key in self._values:
+            return self._values[key]
+        if key not in self._keys:
+            raise KeyError(key)
+        value = self._compute(key)
+        if self._samples.get(key, key) == key:
+            self._values[key] = value
+        return value
 
     def __contains__(self, key: object) -> bool:
         return key in self._keys
@@ -59,10 +70,18 @@ class Population(OnDemand[Mapping[str, RoleSpec]]):
         origin: App,
         template: App | None = None,
     ) -> None:
-        super().__init__(samples, compute)
+        super().__init__(samples, compute, samples)
         self.template = template
         self.origin = origin
         self.samples = samples
+
+    @cached_property
+    def groups(self) -> dict[str, list[str]]:
+        """The nodes that each sample stands for, itself first."""
+        groups: dict[str, list[str]] = {}
+        for sample, nodes in groupby(self.samples, self.samples.__getitem__):
+            groups.setdefault(sample, []).extend(nodes)
+        return groups
 
 
 def samples_of(app: App) -> Mapping[str, str]:
@@ -70,9 +89,38 @@ def samples_of(app: App) -> Mapping[str, str]:
     return app.roles.samples if isinstance(app.roles, Population) else {node: node for node in app.roles}
 
 
+def groups_of(app: App) -> Mapping[str, list[str]]:
+    """Return the nodes that each of the nodes of `samples_of` stands for, itself first."""
+    return app.roles.groups if isinstance(app.roles, Population) else {node: [node] for node in app.roles}
+
+
 def sample_roles(app: App) -> dict[str, Mapping[str, RoleSpec]]:
     """Return the roles of the nodes that stand for all others."""
-    return {node: app.roles[node] for node in dict.fromkeys(samples_of(app).values())}
+    return {node: app.roles[node] for node in (app.roles.groups if isinstance(app.roles, Population) else app.roles)}
+
+
+class RolesByName(Mapping[str, str]):
+    """For the id of each role, in the order of the nodes, that of the role which stands for it; nothing is listed."""
+
+    def __init__(self, app: App) -> None:
+        self._samples, self._roles = samples_of(app), sample_roles(app)
+
+    def __getitem__(self, role: str) -> str:
+        node, _, name = role.partition("/")
+        if name not in self._roles[self._samples[node]]:
+            raise KeyError(role)
+        return f"{self._samples[node]}/{name}"
+
+    def __iter__(self) -> Iterator[str]:
+        roles = self._roles
+        return (f"{node}/{name}" for node, sample in self._samples.items() for name in roles[sample])
+
+    def __len__(self) -> int:
+        return sum(len(self._roles[sample]) for sample in self._samples.values())
+
+    def list_on(self, node: str) -> list[str]:
+        """Return the roles of a node."""
+        return [f"{node}/{name}" for name in self._roles[self._samples[node]]] if node in self._samples else []
 
 
 def fold_population(app: App) -> App:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import msgspec
@@ -13,7 +13,7 @@ import msgspec
 from rolecall.app import importing
 from rolecall.app.conversion import is_packed, shown
 from rolecall.app.expansion import expand
-from rolecall.app.population import OnDemand, Population, sample_roles, samples_of
+from rolecall.app.population import OnDemand, Population, groups_of, sample_roles
 from rolecall.app.portable import imported
 from rolecall.app.spec import App, ElementSpec, KeyPath, NodeSpec, RoleSpec, SourceMap, with_source
 from rolecall.app.structure import Relationships, few
@@ -53,8 +53,8 @@ class Deployment(msgspec.Struct, frozen=True):
         for hosting in self.samples():
             if condition(hosting.role_class):
                 names.setdefault(hosting.id.home, []).append(hosting.id.name)
-        alike = samples_of(self.app).items() if names else ()
-        return {RoleId(f"{node}/{name}") for node, sample in alike for name in names.get(sample, ())}
+        groups = groups_of(self.app)
+        return {RoleId(f"{node}/{name}") for sample, of in names.items() for name in of for node in groups[sample]}
 
 
 def deployment(app: App, nodes: Iterable[str] | None = None, *, on_demand: bool = False) -> Deployment:
@@ -67,15 +67,22 @@ def deployment(app: App, nodes: Iterable[str] | None = None, *, on_demand: bool 
         DeclarationError: a role class is declared in a way that cannot work.
     """
     configured = Relationships(app)
+    is_lazy = on_demand or (nodes is None and isinstance(app.roles, Population))
+    samples = app.roles.samples if is_lazy and isinstance(app.roles, Population) else {}
 
     def hostings(node: str) -> list[ResolvedRole]:
-        return [_resolved(app, node, name, spec) for name, spec in app.roles.get(node, {}).items()]
+        roles, sample = app.roles.get(node, {}), samples.get(node, node)
+        if sample == node:
+            return [_resolved(app, node, name, spec) for name, spec in roles.items()]
+        alike = zip(roles.items(), deployed.hostings[sample], app.roles[sample].values(), strict=True)
+        return [_resolve_like(app, f"{node}/{name}", spec, like, of) for (name, spec), like, of in alike]
 
     def relationships(node: str) -> dict[str, dict[str, Target]]:
-        return {name: configured.resolved(f"{node}/{name}") for name in (*app.roles.get(node, {}), NATIVE)}
+        names = app.roles.get(samples.get(node, node), {})
+        return {name: configured.resolved(f"{node}/{name}") for name in (*names, NATIVE)}
 
-    if on_demand or (nodes is None and isinstance(app.roles, Population)):
-        deployed = Deployment(app, OnDemand(app.nodes, hostings), OnDemand(app.nodes, relationships))
+    if is_lazy:
+        deployed = Deployment(app, OnDemand(app.nodes, hostings, samples), OnDemand(app.nodes, relationships, samples))
         if not on_demand:
             deployed.samples()  # raises what cannot be imported
         return deployed
@@ -139,6 +146,42 @@ def _resolved(app: App, node: str, name: str, spec: RoleSpec) -> ResolvedRole:
     )
 
 
+def _resolve_like(app: App, role: str, spec: RoleSpec, like: ResolvedRole, sample: RoleSpec) -> ResolvedRole:
+    """Resolve a role of a population from `like`, which `sample` was resolved to; only values can differ."""
+
+    def locate(*key: str) -> str:
+        return app.source.where(("roles", like.id.home, like.id.name, *key))
+
+    search, elements = tuple(app.import_from), dict(like.elements)
+    for slot, element in spec.elements.items():
+        first, source = sample.elements[slot], elements[slot]
+        own = _select_own(element.options, first.options, source.options)
+        if source.shared or source.save or source.restore or any(type(value) in (dict, list) for value in own.values()):
+            elements[slot] = _element_source(slot, element, locate("elements", slot), search)
+        elif own:
+            identity = source.identity and partial(_identify, slot, element)
+            elements[slot] = msgspec.structs.replace(source, options={**source.options, **own}, identity=identity)
+    options = like.options
+    if own := _select_own(spec.options, sample.options, options, is_decoded=True):
+        options = {**options, **imported(own, locate("options"), search)}
+    return msgspec.structs.replace(like, id=RoleId(role), options=options, elements=elements)
+
+
+def _select_own(
+    given: Mapping[str, Any], sample: Mapping[str, Any], resolved: Mapping[str, Any], *, is_decoded: bool = False
+) -> dict[str, Any]:
+    """Return the options that a role cannot share with its sample: other values, and copies that it may change."""
+    return {
+        name: value
+        for name, value in given.items()
+        if value is not sample[name] or type(resolved[name]) in (dict, list) or (is_decoded and is_packed(value))
+    }
+
+
+def _identify(slot: str, spec: ElementSpec) -> str:
+    return repr((slot, _identified(msgspec.structs.asdict(spec))))
+
+
 def _element_source(slot: str, spec: ElementSpec, where: str, search: tuple[str, ...]) -> ElementSource:
     def found(value: Any) -> Any:
         return imported(value, where, search) if is_packed(value) else importing.load(value, where, search)
@@ -147,9 +190,7 @@ def _element_source(slot: str, spec: ElementSpec, where: str, search: tuple[str,
         decode = partial(imported, value, f"{where}.{name}", search)
         return EncodedOption(value["$object"], decode) if is_packed(value) else decode()
 
-    def identity() -> str:
-        return repr((slot, _identified(msgspec.structs.asdict(spec))))
-
+    identity = cache(partial(_identify, slot, spec))
     is_live = spec.value is not msgspec.UNSET and not is_packed(spec.value)  # roles get that very object
     if spec.value is msgspec.UNSET:
         make = found(spec.factory if spec.class_ is None else spec.class_)

@@ -10,6 +10,7 @@ import types
 import typing
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Mapping
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
@@ -151,6 +152,13 @@ def _check(role: str, name: str, wanted: Any, value: Any) -> None:
     raise ElementError(role, name, f"it is of type {found}, but the role declares {type_name(wanted)}")
 
 
+@lru_cache(maxsize=256)
+def _list_members(protocol: type) -> list[str]:
+    import typing_extensions  # the one use of it, and slow to import
+
+    return sorted(typing_extensions.get_protocol_members(protocol))
+
+
 def _fits(value: Any, wanted: Any) -> bool:
     return not _missing(value, wanted) and isinstance(value, accepted_classes(wanted))
 
@@ -158,11 +166,7 @@ def _fits(value: Any, wanted: Any) -> bool:
 def _missing(value: Any, wanted: Any) -> list[str]:
     """Return the members of a protocol that a value does not have."""
     protocol = typing.get_origin(wanted) or wanted
-    if not is_protocol(protocol):
-        return []
-    import typing_extensions  # the one use of it, and slow to import
-
-    return sorted(name for name in typing_extensions.get_protocol_members(protocol) if not hasattr(value, name))
+    return [name for name in _list_members(protocol) if not hasattr(value, name)] if is_protocol(protocol) else []
 
 
 # ----------------------------------------------------------------------------------------------------------- factories
@@ -188,6 +192,20 @@ def factory(name: str) -> Callable[[F], F]:
         return function
 
     return register
+
+
+def copies_only(count_bytes: Callable[..., int | None]) -> Callable[[F], F]:
+    """Declare that a function which makes or initializes an element only copies memory, after its first call.
+
+    `count_bytes` takes the function's options. It returns about how much is copied, or None if the function does more.
+    The runtime builds a small such element without a thread, and may release it and build it again.
+    """
+
+    def declare(function: F) -> F:
+        vars(function)["count_copied_bytes"] = count_bytes
+        return function
+
+    return declare
 
 
 def factories() -> Mapping[str, Callable[..., Any]]:

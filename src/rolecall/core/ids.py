@@ -64,7 +64,8 @@ class _Span(NamedTuple):
     width: int
 
     def texts(self) -> Iterator[str]:
-        return (str(number).zfill(self.width) for number in range(self.low, self.high + 1))
+        numbers = map(str, range(self.low, self.high + 1))
+        return (number.zfill(self.width) for number in numbers) if self.width else numbers
 
     def regex(self) -> str:
         shortest, longest = len(str(self.low).zfill(self.width)), len(str(self.high).zfill(self.width))
@@ -113,7 +114,7 @@ def _number_key(digits: str) -> tuple[int, str]:
 
 def is_pattern(text: str) -> bool:
     """Say whether `text` may stand for more than one name (it has a `*`, a `?` or a range)."""
-    return any(sign in text for sign in "*?[")
+    return "*" in text or "?" in text or "[" in text
 
 
 def has_range(text: str) -> bool:
@@ -208,8 +209,11 @@ def matches(pattern: str, name: str) -> bool:
 def select(pattern: str, names: Iterable[_Name]) -> list[_Name]:
     """Return those of `names` that `pattern` stands for, in natural order."""
     found = list(filter(_compiled(pattern).match, names))
-    if found and (numbered := _LAST_NUMBER.fullmatch(found[0])):
-        alike = re.compile(f"{re.escape(numbered[1])}[1-9][0-9]*{re.escape(numbered[2])}")
-        if all(map(alike.fullmatch, found)):  # they differ in one number: the same order, in a tenth of the time
+    if len(found) < 2:
+        return found
+    if numbered := _LAST_NUMBER.fullmatch(found[0]):
+        alike = f"(?:{re.escape(numbered[1])}[1-9][0-9]*+{re.escape(numbered[2])}\n)*+"
+        if re.fullmatch(alike, "\n".join(found) + "\n"):
+            # They differ in one number, so this is the same order, in a tenth of the time.
             return sorted(sorted(found), key=len)
     return sorted(found, key=natural_key)

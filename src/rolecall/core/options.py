@@ -59,7 +59,7 @@ class Option(msgspec.Struct, frozen=True):
     def _is_valid(self, value: Any) -> bool:
         if self.choices:
             return value is self.default or value in self.choices
-        if not isinstance(value, Real):
+        if value is None or (type(value) not in (int, float) and not isinstance(value, Real)):
             return True
         number = float(value)
         if (self.minimum, self.above, self.maximum, self.below) != (None,) * 4 and not (
@@ -268,15 +268,19 @@ def _add_constructor(cls: type) -> None:
         return
     signature = _make_signature(options, inner)
     is_outermost = inner is None or not any(_describe_generated(vars(base).get("__init__")) for base in inner.__mro__)
+    required = {name for name, each in options.items() if each.default is REQUIRED}
 
     def __init__(self: Configurable, *args: Any, **kwargs: Any) -> None:
-        try:
-            bound = signature.bind(self, *args, **kwargs)
-        except TypeError as error:
-            raise TypeError(f"{cls.__name__}(): {error}") from None
+        if inner is None and not args and required <= kwargs.keys() <= options.keys():  # as a run calls it
+            given = kwargs
+        else:
+            try:
+                bound = signature.bind(self, *args, **kwargs)
+            except TypeError as error:
+                raise TypeError(f"{cls.__name__}(): {error}") from None
+            given = bound.arguments
         for name, declared in options.items():
-            is_given = name in bound.arguments
-            value = bound.arguments.pop(name) if is_given else _copy_default(type(self), name, declared)
+            value = given.pop(name) if name in given else _copy_default(type(self), name, declared)
             declared.check(self, name, value)
             if declared.is_late:
                 setattr(self, f"_given_{name}", value)

@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -189,13 +190,15 @@ async def run(
 
 def _engine_for(app: App, engine: str, workers: int | str | None) -> tuple[str, dict[str, Any]]:
     """Return the engine that runs an application whose nodes may name their own, and its options."""
-    places = {} if engine == "sim" else {name: node.engine or engine for name, node in app.nodes.items()}
-    if places:
-        engine = next(iter(places.values())) if len(set(places.values())) == 1 else "mixed"
+    given = engine
+    if engine != "sim" and (named := {each or given for each in set(map(attrgetter("engine"), app.nodes.values()))}):
+        engine = named.pop() if len(named) == 1 else "mixed"
     if workers is not None:
         _check_workers(workers, engine)
     options: dict[str, Any] = {"workers": workers} if engine in _WITH_WORKERS else {}
-    return engine, {**options, "places": places} if engine == "mixed" else options
+    if engine == "mixed":
+        options["places"] = {name: node.engine or given for name, node in app.nodes.items()}
+    return engine, options
 
 
 async def _run(state: RunState, engine: str, on_control: OnControl | None, options: dict[str, Any]) -> History:
@@ -249,6 +252,9 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         state.best = None
         if (training := sys.modules.get("rolecall.learn.pytorch.training")) is not None:
             training.give_back_threads()
+            sys.modules["rolecall.learn.pytorch.drawing"].forget_turns()
+        if (residence := sys.modules.get("rolecall.learn.pytorch.residence")) is not None:
+            residence.release_all()
 
 
 def _check_workers(workers: int | str, engine: str) -> None:

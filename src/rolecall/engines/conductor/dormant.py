@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from functools import lru_cache
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache, lru_cache
+from itertools import repeat
+from operator import add, attrgetter
 from types import FunctionType
+from typing import Any
 
-from rolecall.app.population import sample_roles, samples_of
+from msgspec import UNSET
+
+from rolecall.app.population import groups_of
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId, select
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
 from rolecall.engines.conductor.run_state import RunResult, RunState
-from rolecall.engines.node.reports import DeclaredState
+from rolecall.engines.node.reports import DeclaredState, TypedValue
+from rolecall.runtime.hosting.run_cache import ClosedRole
+from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
 
 _CONSTRUCTORS = frozenset(("__init__", "__post_init__"))
 
@@ -26,22 +34,19 @@ def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:
     resumed = run.checkpoints.resumed if run.checkpoints is not None else None
     needed = {RoleId(call.role).home for call in calls(run.app)}
     needed.update(role.home for role in (resumed.roles if resumed is not None else ()))
-    kinds = {}
-    for node in sample_roles(run.app):
-        hostings = run.deployed.hostings[node]
-        if all(hosting.may_be_dormant and not _may_set_state(hosting.role_class) for hosting in hostings):
-            kinds[node] = tuple(hosting.id.name for hosting in hostings), tuple(hosting.kind for hosting in hostings)
-    numbers = {kind: number for number, (_, kind) in enumerate(kinds.values())}
-    numbered = {node: (names, numbers[kind]) for node, (names, kind) in kinds.items()}
     found: dict[str, tuple[str, ...]] = {}
-    opened: set[int] = set()
-    nodes = run.app.nodes
-    for node, sample in samples_of(run.app).items():
-        if sample in numbered and nodes[node].join == "start":
-            names, kind = numbered[sample]
-            if kind in opened and node not in needed:
-                found[node] = names
+    opened: set[tuple[Hashable, ...]] = set()
+    specs = run.app.nodes
+    has_late = any(join != "start" for join in set(map(attrgetter("join"), specs.values())))
+    for sample, nodes in groups_of(run.app).items():
+        hostings = run.deployed.hostings[sample]
+        first = [node for node in nodes if specs[node].join == "start"] if has_late else nodes
+        if first and all(hosting.may_be_dormant and not _may_set_state(hosting.role_class) for hosting in hostings):
+            kind = tuple(hosting.kind for hosting in hostings)
+            found |= dict.fromkeys(first if kind in opened else first[1:], tuple(each.id.name for each in hostings))
             opened.add(kind)
+    for node in needed:
+        found.pop(node, None)
     return found
 
 
@@ -59,19 +64,55 @@ def _may_set_state(role_class: type[Role]) -> bool:
 
 
 def add_initial_states(run: RunState, dormant: Mapping[str, Iterable[str]], result: RunResult) -> None:
-    """Add to a result the states of the roles of nodes that were never opened: those that they start with."""
-    samples = samples_of(run.app)
-    by_sample: dict[str, list[str]] = {}
-    for node in dormant:
-        by_sample.setdefault(samples[node], []).append(node)
-    for sample, nodes in by_sample.items():
-        for hosting in run.deployed.hostings[sample]:
-            declared = declarations(hosting.role_class).state
-            if declared is None:
+    """Add to a result the states of the roles of dormant nodes: those that they start with, or had when closed."""
+    for sample, alike in groups_of(run.app).items():
+        nodes = list(filter(dormant.__contains__, alike))
+        for hosting in run.deployed.hostings[sample] if nodes else ():
+            if (initial := _find_initial(hosting.role_class)) is not None:
+                suffix = f"/{hosting.id.name}"
+                _add_state(run, list(map(RoleId, map(add, nodes, repeat(suffix)))), initial, result)
+    for role, state in _list_changed(run.cache.closed):
+        result.digests.pop(role, None)
+        _add_state(run, [role], state, result)
+
+
+def _add_state(run: RunState, roles: list[RoleId], state: DeclaredState, result: RunResult) -> None:
+    if digests := state.summary().digests:
+        result.digests |= dict.fromkeys(roles, digests)
+    for pattern in run.states:
+        result.states |= dict.fromkeys(roles if pattern == "*/*" else select(pattern, roles), state.value)
+
+
+def take_closed_snapshots(run: RunState) -> dict[RoleId, TypedValue]:
+    """Return the snapshots of the roles of nodes that are dormant again, except of those that are as they started."""
+    new = {role: closed for role, closed in run.cache.closed.items() if closed.saved is UNSET}
+    changed = {role for role, _ in _list_changed(new)}
+    for role, closed in new.items():
+        made, closed.saved = type(closed.role), None
+        if role in changed or closed.draws:
+            declared = declarations(made).state
+            state = None if declared is None else declared.read(closed.role)
+            snapshot = RoleSnapshot[Any, Any](state=state, extra=None, draws=closed.draws or {})
+            closed.saved = TypedValue.encoded(snapshot, snapshot_type(made), f"{role}: state")
+    return {role: closed.saved for role, closed in run.cache.closed.items() if closed.saved is not None}
+
+
+def _find_initial(role_class: type[Role]) -> DeclaredState | None:
+    declared = declarations(role_class).state
+    if declared is None:
+        return None
+    return DeclaredState(declared.read(object.__new__(role_class)), declared.type, has_main=False)
+
+
+def _list_changed(closed: Mapping[RoleId, ClosedRole]) -> Iterator[tuple[RoleId, DeclaredState]]:
+    """Yield the roles whose states differ from those that they start with."""
+    find_initial = cache(_find_initial)
+    for role, each in closed.items():
+        made = type(each.role)
+        if (declared := declarations(made).state) is None:
+            continue
+        state, initial = declared.read(each.role), find_initial(made)
+        with suppress(Exception):  # such as of arrays, which have no truth value
+            if initial is not None and state == initial.value:
                 continue
-            state = DeclaredState(declared.read(object.__new__(hosting.role_class)), declared.type, has_main=False)
-            roles = [RoleId(f"{node}/{hosting.id.name}") for node in nodes]
-            if digests := state.summary().digests:
-                result.digests |= dict.fromkeys(roles, digests)
-            for pattern in run.states:
-                result.states |= dict.fromkeys(roles if pattern == "*/*" else select(pattern, roles), state.value)
+        yield role, DeclaredState(state, declared.type, has_main=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Container, Coroutine, Iterable, Mapping
 from contextlib import ExitStack
+from itertools import filterfalse
 from typing import Any, Final, TypeVar, cast
 
 import anyio
@@ -11,23 +12,25 @@ import anyio.lowlevel
 
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.node_role import MovedRole, NodeRole
+from rolecall.app.population import LARGE
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, RoleSpec
-from rolecall.app.structure import first_nodes
 from rolecall.core.channels import Unbound
 from rolecall.core.context import CURRENT, set_library
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import PrivacyRelease, Spending
+from rolecall.core.records import Status, StatusChange
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.connections import AgentFailed
-from rolecall.engines.conductor.dormant import dormant_nodes
+from rolecall.engines.conductor.dormant import dormant_nodes, take_closed_snapshots
 from rolecall.engines.conductor.run_state import RunResult, RunState, not_deployed
 from rolecall.engines.handle import OnControl, require_joiner
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import DeployRequest, HostedRole, Reported, TypedValue
 from rolecall.runtime.hosting.computing import Threads
 from rolecall.runtime.hosting.event_loop import Blockage, Watchdog
+from rolecall.runtime.hosting.idle_nodes import IdleNodes
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import Directory, DormantNodes
@@ -38,6 +41,8 @@ T = TypeVar("T")
 _ANYTHING: Final = ImportPolicy()
 _WAITING: Final = frozenset({"set_up", "finish", "turn", "host_again", "start_again", "end_role", "roll_back"})
 """The services of agents that wait for code of roles; the others are done at once, and need no task."""
+_COLLECTING: Final = frozenset({"snapshots", "summarize_states"})
+"""The services that visit every open role. Idle nodes are closed first, so that each is visited once."""
 
 
 class LocalAgent(Agent):
@@ -113,6 +118,8 @@ class LocalEngine:
         self._nodes: dict[str, Node] = {}
         self._computing = Threads(run.app.limits.compute_threads)
         self._bulk = ExitStack()
+        self._idle = IdleNodes(self._forget_node)
+        self._closes_idle = False
         self._conductor = Conductor(run, self)
 
     async def run(self) -> RunResult:
@@ -142,8 +149,8 @@ class LocalEngine:
 
     async def _start(self) -> None:
         self._bulk.enter_context(self._directory.bulk())  # until `bind`: relationships are resolved once
-        dormant = self._leave_dormant()
-        await self._open([name for name in first_nodes(self._app) if name not in dormant])
+        dormant, nodes = self._leave_dormant(), self._app.nodes
+        await self._open([name for name in filterfalse(dormant.__contains__, nodes) if nodes[name].join == "start"])
         control = self._conductor.control(self.join)
         if self._on_control is not None:
             self._on_control(control)
@@ -152,8 +159,19 @@ class LocalEngine:
         """Choose the nodes that are opened only when they are needed, and return them."""
         dormant = self._conductor.dormant = dormant_nodes(self._run)
         self._directory.dormant = DormantNodes(dormant, self._open_dormant)
-        self._conductor.places.open_dormant = self._directory.open_node
+        self._conductor.places.open_dormant = self._keep_open
+        self._closes_idle = len(dormant) > LARGE and not self._run.policies.any_restarts  # a rollback visits open nodes
         return dormant
+
+    def _keep_open(self, name: str) -> None:
+        """Open a node that is managed from now on, if it is dormant."""
+        self._directory.open_node(name)
+        self._idle.keep_open(name)
+
+    def _forget_node(self, name: str) -> None:
+        """Forget a node that was idle, and is dormant again."""
+        del self._nodes[name]
+        del self._conductor._nodes[name], self._conductor.places.roles[name]
 
     async def _open(self, names: Iterable[str]) -> None:
         for name in names:
@@ -181,10 +199,12 @@ class LocalEngine:
         except RolecallError as error:  # of the constructor of a role
             self._run.end(not_deployed(name, error))
             raise
+        if self._closes_idle:
+            self._idle.add(self._nodes[name])
 
     async def join(self, name: str) -> None:
         """Open a node that joins later; return when its roles are ready."""
-        self._directory.open_node(name)
+        self._keep_open(name)
         require_joiner(self._app, name, self._nodes)
         await self._open([name])
         await self._conductor.admitted(name)
@@ -197,7 +217,7 @@ class LocalEngine:
 
     def agent(self, node: str) -> Agent:
         """Return a proxy that calls the services of an agent in the name of its node."""
-        self._directory.open_node(node)
+        self._keep_open(node)
         native = self._nodes[node].native
         return cast(Agent, RoleProxy(native, native.id, Agent))
 
@@ -211,8 +231,12 @@ class LocalEngine:
         """See `Connections`."""
         answers: dict[str, Any] = {}
         errors: dict[str, Exception] = {}
+        if channel.name in _COLLECTING and self._closes_idle:
+            self._idle.close_all()
 
         async def ask(node: str, args: tuple[Any, ...]) -> None:
+            if node not in self._nodes:  # it is dormant again
+                return
             asked = getattr(self._nodes[node].native.role, channel.name)(*args)
             try:
                 answers[node] = await (self._as_node(node, asked) if channel.name in _WAITING else asked)
@@ -231,6 +255,8 @@ class LocalEngine:
                 await ask(node, args)
                 if errors and failures is None:
                     break
+        if channel.name == "snapshots" and self._run.cache.closed:
+            answers[self._run.conductor.home] = take_closed_snapshots(self._run)
         for node, answer in answers.items():
             yield node, answer
         if failures is not None:
@@ -270,3 +296,6 @@ class LocalEngine:
         """See `Connections`."""
         self._directory.closing = True
         self._bulk.close()
+        stopped_s = self._run.elapsed_s
+        for role in self._run.cache.closed:
+            self._run.observe(StatusChange(stopped_s, role, Status.STOPPED.value))

@@ -84,7 +84,7 @@ class RoleStates:
             if roles is not None and instance.id not in roles:
                 continue
             # Such a role is as it would start, or has yet to be restored from the checkpoint that this would replace.
-            is_new = instance.is_dormant or instance.status is Status.DECLARED
+            is_new = (instance.is_dormant and not instance.is_reopened) or instance.status is Status.DECLARED
             if is_new and instance.hosting.snapshot is None:
                 continue
             snapshot = instance.snapshot()

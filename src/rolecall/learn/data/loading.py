@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -13,6 +14,7 @@ from weakref import ref
 
 import numpy as np
 
+from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices
 from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
@@ -109,6 +111,15 @@ def forget() -> None:
     _partitioned.cache_clear()
 
 
+def _count_shard_bytes(dataset: Any = None, partition: Any = "iid", of: Any = 1, **_: Any) -> int | None:
+    """Return the mean size of the arrays that `shard` copies; None if it may call the user's code."""
+    if not isinstance(partition, str) or not isinstance(of, int) or of < 1:
+        return None
+    if isinstance(dataset, str) and dataset in _known:
+        return _known[dataset].train * math.prod(_known[dataset].shape) // of
+    return dataset.x.nbytes // of if type(dataset) is ArrayDataset else None
+
+
 @overload
 def shard(
     dataset: str | ArrayDataset, partition: Partition = ..., index: int = ..., of: int = ..., seed: int = ...,
@@ -119,6 +130,7 @@ def shard(
     dataset: AnyDataset, partition: Partition = ..., index: int = ..., of: int = ..., seed: int = ...,
     *, data_dir: DataDir = ...,
 ) -> Dataset: ...  # fmt: skip
+@copies_only(_count_shard_bytes)
 def shard(
     dataset: str | AnyDataset,
     partition: Partition = "iid",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
 import numpy as np
 import numpy.typing as npt
 
+from rolecall.core.elements import copies_only
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, batches_of_epoch, class_labels, to_numpy
@@ -66,6 +67,7 @@ def sample(data: AnyDataset, count: int, *, replace: bool = False, seed: int = 0
 def hold_out(data: ArrayDataset, share: float = 0.2, seed: int = 0) -> ArrayDataset: ...
 @overload
 def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset: ...
+@copies_only(lambda: 0)  # no more than was copied to make the data
 def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset:
     """Return the dataset with a random fraction `share` of its samples moved to its `held_out`.
 

@@ -43,7 +43,7 @@ class ActivityProbe:
         """
         before, self._awaited = self._awaited, WeakSet[Any]()
         now_s = asyncio.get_running_loop().time()
-        scopes = [instance._tasks.cancel_scope for instance in instances if instance._tasks is not None]
+        scopes = [scope for instance in instances for scope in instance.scopes]
         try:
             tasks = [(task, end_s - now_s) for scope in scopes for task, end_s in list_tasks(scope, inf)]
             found = [self._is_busy(task, timeout_s, least_s) for task, timeout_s in tasks]
@@ -82,7 +82,7 @@ class ActivityProbe:
 def is_occupied(instance: Any) -> bool:
     """Return whether a role is in a computation, a sleep or the user's code, and so not only waiting for messages."""
     with suppress(AttributeError):
-        for task, _ in list_tasks(instance._tasks.cancel_scope, inf):
+        for task, _ in (found for scope in instance.scopes for found in list_tasks(scope, inf)):
             for frame in list(_list_frames(task))[-2:]:
                 module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
                 if (module, function) in _DURATIONS or function == _IN_THREAD:

@@ -71,6 +71,22 @@ class Baseline:
         self._anchors: dict[str, Callable[[], Any]] = {}
         self._devices: dict[str, dict[str, str]] = {}
 
+    @property
+    def fits_its_class(self) -> bool:
+        """Whether it has recorded nothing that would differ for another new object of the element's class."""
+        is_one_part = self._layouts == {self._name: None} and self._is_tracked
+        return is_one_part and not (self._digests or self._devices or self.settings or self.weights.digest)
+
+    def copy_for(self, value: Any) -> Baseline:
+        """Return the baseline of another new object; see `fits_its_class`."""
+        made = Baseline.__new__(Baseline)
+        for name in Baseline.__slots__:
+            setattr(made, name, getattr(self, name))
+        made._parts = {self._name: _refer_to(value)}
+        if hasattr(type(value), "track_changes"):
+            value.track_changes()
+        return made
+
     def after_setup(self, value: Any) -> Baseline:
         """Return this baseline, or a new one if the element has become another module, optimizer or the like."""
         if kind_of(value) not in ("methods", "state") or self._name in self.list_parts(value):

@@ -40,10 +40,22 @@ _DATA: Final = (
     Tensors, msgspec.Struct,
 )  # fmt: skip
 """The types of elements that are their own content, beside tensors and dataclasses that are no data sets."""
+_KINDS: Final[dict[type, ContentKind | None]] = {}
+"""The kinds that depend on the class alone; a population asks for them thousands of times."""
 
 
 def kind_of(value: Any) -> ContentKind | None:
     """Return the kind of an object's content, or None if it has none."""
+    made = type(value)
+    if made in _KINDS:
+        return _KINDS[made]
+    kind = _find_kind(value)
+    if made in SCALARS or (made.__module__.startswith("rolecall.learn.") and not hasattr(made, "__getattr__")):
+        _KINDS[made] = kind
+    return kind
+
+
+def _find_kind(value: Any) -> ContentKind | None:
     if content_methods(value) is not None and not is_module(value):
         return "methods"
     if _state_accessors(value) is not None:

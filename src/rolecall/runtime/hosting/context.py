@@ -15,8 +15,8 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, Literal, TypeAlias
 
-import anyio
 import msgspec
+from anyio.abc import TaskGroup
 
 from rolecall.core.context import context_of
 from rolecall.core.errors import RelationshipError, RolecallError, summary_of
@@ -34,6 +34,7 @@ from rolecall.wire.serialization.limits import DEFAULT_LIMITS, WireLimits
 from rolecall.wire.transport.identity import printable
 
 DEAD_LETTERS = 1000
+_LOGGER: Final = logging.getLogger("rolecall.node")
 
 
 How: TypeAlias = Literal["replace", "add", "remove"]
@@ -107,7 +108,7 @@ class NodeContext(ABC):
         "directory",
         "errors",
         "gate",
-        "incarnation",
+        "incarnation_",
         "logger",
         "loop",
         "name",
@@ -124,7 +125,9 @@ class NodeContext(ABC):
     )  # fmt: skip
 
     computing: ComputeBackend
+    _tasks: TaskGroup
     waits = OnUse(NodeWaits)
+    incarnation = OnUse(partial(secrets.randbits, 63))
 
     def __init__(
         self, name: str, directory: Directory | None, options: NodeOptions | None, observers: Sequence[Observer],
@@ -135,7 +138,7 @@ class NodeContext(ABC):
         self.observers = list(observers)
         self.auditor: Callable[..., None] | None = None
         """Called in place of the observers for each audited event, by nodes that keep a log of their own."""
-        self.logger = logging.getLogger("rolecall.node")
+        self.logger = _LOGGER
         self.checker: Checker | None = None
         self.gate: RoundGate | None = None
         """Holds routines between two rounds, if checkpoints are taken."""
@@ -147,12 +150,10 @@ class NodeContext(ABC):
         """Awaited with a role instance and the name of its routine that has come to a safe point."""
         self._computing = computing
         self.configure(options or NodeOptions())
-        self.incarnation = secrets.randbits(63)
         self.loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self.opened_s = self.loop.time()
         self.began_s = self.opened_s if began_s is None else began_s
-        self._tasks = anyio.create_task_group()
         self._last_call_id = 0
         self.computations = 0
         """How often its roles have called `compute`."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache, partial, update_wrapper
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -23,6 +23,7 @@ from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.hosting.contents import is_plain_object, is_private, kind_of
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
+from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 from rolecall.runtime.hosting.weights import record_weights
 from rolecall.runtime.messaging.failures import contained
@@ -30,6 +31,9 @@ from rolecall.runtime.messaging.failures import contained
 # ------------------------------------------------------------------------------------------------------------ elements
 
 Spawn: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, None]], str], None]
+
+_COPIES: Final = "count_copied_bytes"  # see `copies_only`
+_INSTANT_BYTES: Final = 1 << 18
 
 
 class ElementSource(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,8 +56,12 @@ class ElementSource(msgspec.Struct, frozen=True, kw_only=True):
 class ElementOwner(RoleLifecycle):
     """A role with elements."""
 
-    __slots__ = ("baselines_", "prepared_")
+    __slots__ = ("baselines_", "kept", "prepared_", "rebuildable_")
 
+    kept: Collection[str]
+    """The elements that the role still has from before its node was closed."""
+    rebuildable = OnUse(dict[str, tuple[Any, ...]])
+    """For the elements that are cheap to build again: `list_attributes` of each when it was built."""
     baselines = OnUse(dict[str, Baseline])
     """What its own elements were when they were built and set up."""
     prepared = OnUse(list[tuple[list[str], ElementContents]])
@@ -106,9 +114,50 @@ async def load_elements(instance: ElementOwner, sources: Mapping[str, ElementSou
         if name not in declared:
             raise ElementError(instance.id, name, f"the role declares no such element.{nearest(name, declared)}")
     for name, declaration in declared.items():
+        if name in instance.kept:
+            continue
+        if declaration.load == "eager" and name not in sources and declaration.optional and not declaration.default:
+            setattr(instance.role, name, None)
+            continue
         source = sources.get(name) or _default(instance, declaration)
         skips_file = has_moved and declaration.load == "eager" and source.shared is None
         setattr(instance.role, name, await _filled(instance, declaration, source, skips_file))
+
+
+def loads_at_once(instance: ElementOwner, sources: Mapping[str, ElementSource]) -> bool:
+    """Return whether `load_elements` will run no code of the user's, and take too little time to need a thread."""
+    for name, declared in instance.declared.elements.items():
+        if name in instance.kept:
+            continue
+        if name not in sources:
+            if declared.default or not declared.optional:
+                return False
+        elif (size := _count_copied_bytes(name, sources[name], instance.node.cache)) is None or size > _INSTANT_BYTES:
+            return False
+    return True
+
+
+def _count_copied_bytes(name: str, source: ElementSource, cache: RunCache) -> int | None:
+    """Return the size of an element that is a copy of memory, 0 for a replica of a packaged one, and else None."""
+    if source.save or source.restore:
+        return None
+    if (name, id(source.make)) not in cache.built:
+        template = None if source.identity is None else cache.find_template(name, source.identity)
+        return 0 if template is not None and is_packaged(type(template)) else None
+    if source.initialize is not None and not (is_packaged(source.initialize) and hasattr(source.initialize, _COPIES)):
+        return None
+    options = {
+        key: cache.find_decoded(value.table) if type(value) is EncodedOption else value
+        for key, value in source.options.items()
+    }
+    size: int | None = getattr(source.make, _COPIES)(**options)
+    return size
+
+
+def list_attributes(value: Any) -> tuple[Any, ...]:
+    """Return an object and the values of its attributes, by which a later change of one is noticed."""
+    names = getattr(type(value), "__slots__", ())
+    return value, *getattr(value, "__dict__", {}).values(), *(getattr(value, n) for n in names if n != "__weakref__")
 
 
 def loaded_elements(instance: ElementOwner, sources: Mapping[str, ElementSource]) -> RoleElements:
@@ -262,10 +311,13 @@ class LoadedOnce:
         self._loading = asyncio.get_running_loop().create_future()
         self._loading.set_result(value)
 
-    async def get(self) -> Any:
-        """Return it; several askers share one loading."""
+    async def get(self, *, at_once: bool = False) -> Any:
+        """Return it; several askers share one loading, which needs no task of its own if it is done `at_once`."""
         if self._loading is None or (self._loading.done() and not self.loaded):
-            self._loading = asyncio.get_running_loop().create_future()
+            loading = self._loading = asyncio.get_running_loop().create_future()
+            if at_once:
+                await self._run(loading)
+                return loading.result()
             self._spawn(partial(self._run, self._loading), self._name)
         return await asyncio.shield(self._loading)
 
@@ -312,12 +364,13 @@ class _Builder:
         self._instance, self._declared, self._source = instance, declared, source
         self._skips_file = skips_file
         self._baseline: Baseline | None = None
+        self._copied_bytes: int | None = None
         self.where = f"{instance.id}: element {declared.name}"
 
     @property
     def _seed(self) -> int:
         """The seed of this element, which is that of the same element of other roles."""
-        return seed_for(self._instance.seed, "element", self._declared.name)
+        return _find_seed(self._instance.seed, self._declared.name)
 
     async def fresh(self, **options: Any) -> Any:
         """Return a new one, which draws other numbers than those before; also where the role has moved meanwhile."""
@@ -329,8 +382,11 @@ class _Builder:
         """Return the element: the node's shared one, or a new one."""
         key, node = self._source.shared, self._instance.node
         if key is None:
+            self._copied_bytes = _count_copied_bytes(self._declared.name, self._source, node.cache)
             value = await self._build(self._seed)
-            if value is not None and (kind_of(value) is not None or is_plain_object(value)):
+            if self._copied_bytes is not None:
+                await self._track_copy(value)
+            elif value is not None and (kind_of(value) is not None or is_plain_object(value)):
                 self._instance.baselines[self._declared.name] = await self._track(value)
             return value
         if key not in node.shared_elements:
@@ -343,6 +399,16 @@ class _Builder:
         """Return a new element and its baseline, without giving either to the role."""
         value = await self._build(self._seed)
         return value, await self._track(value)
+
+    async def _track_copy(self, value: Any) -> None:
+        """Record an element that is a copy or a replica, as thousands of roles may have."""
+        instance, name = self._instance, self._declared.name
+        like = instance.node.cache.baselines.get((name, type(value)))
+        baseline = instance.baselines[name] = await self._track(value) if like is None else like.copy_for(value)
+        if like is None and baseline.fits_its_class:
+            instance.node.cache.baselines[name, type(value)] = baseline.copy_for(value)
+        if instance.is_light:
+            instance.rebuildable[name] = list_attributes(value)
 
     async def _track(self, value: Any) -> Baseline:
         """Record what the element is now, so that snapshots can leave out what does not change."""
@@ -357,6 +423,8 @@ class _Builder:
         load = partial(self._instance.node.computing.load, self._instance.id)
         if (replica := self._replica()) is not None:
             return await load(Computation(lambda: replica), ())  # a simulated device counts its memory
+        if self._copied_bytes is not None and self._copied_bytes <= _INSTANT_BYTES:
+            return await load(Computation(self._make_new, seed, dict(self._source.options)), ())
         make = update_wrapper(partial(self._make), self._source.make, (), ())  # whose duration the backend learns
         return await load(make, (seed, {**self._source.options, **options}))
 
@@ -375,6 +443,8 @@ class _Builder:
         if (replica := self._replica()) is not None:  # others were built while this one waited for a thread
             return replica
         value = self._make_new(seed, options)
+        if is_packaged(self._source.make) and hasattr(self._source.make, _COPIES):
+            self._instance.node.cache.built.add((self._declared.name, id(self._source.make)))
         if self._source.identity is not None and self._declared.load != "fresh":
             self._instance.node.cache.offer(self._declared.name, self._source.identity, value, self._source)
         return value
@@ -434,6 +504,11 @@ class _Builder:
 
     def _error(self, problem: str) -> ElementError:
         return ElementError(self._instance.id, self._declared.name, problem)
+
+
+@lru_cache(maxsize=64)
+def _find_seed(seed: int, element: str) -> int:
+    return seed_for(seed, "element", element)
 
 
 @lru_cache(maxsize=64)  # thousands of clients have the same factory

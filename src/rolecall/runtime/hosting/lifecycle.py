@@ -52,6 +52,7 @@ class RoleLifecycle(ABC):
         "_main_paused_",
         "_over_",
         "_resumed_",
+        "_scopes_",
         "_spawned_",
         "_starting",
         "_tasks",
@@ -60,6 +61,7 @@ class RoleLifecycle(ABC):
         "draining",
         "draws",
         "id",
+        "is_light",
         "leaving",
         "mailboxes",
         "node",
@@ -85,6 +87,7 @@ class RoleLifecycle(ABC):
     cleared = OnUse(LazyEvent)
     _resumed = OnUse(LazyEvent)
     _spawned = OnUse(set[asyncio.Task[Any]])
+    _scopes = OnUse(dict[anyio.CancelScope, None])
     _over = OnUse(LazyEvent)
     _main_paused = OnUse(LazyEvent)
     started: dict[Invocation, None]
@@ -99,6 +102,8 @@ class RoleLifecycle(ABC):
         self.since_s = node.time_s
         self.takes_work = False
         self.draining = self.leaving = False
+        self.is_light = False
+        """Whether the role only answers calls, and so has no task of its own while it is idle."""
         self._main_ended = False
         self._main_over: Callable[[Exception | None], None] | None = None
         self.node_lost = False
@@ -164,6 +169,13 @@ class RoleLifecycle(ABC):
 
     def spawn(self, function: Callable[[], Coroutine[Any, Any, Any]], name: str) -> None:
         """Start a task of the role, in a context of its own: nothing of the caller's leaks into it."""
+        if self.is_light:
+            scope = anyio.CancelScope(shield=True)
+            self._scopes[scope] = None
+            if self._end.is_set():
+                scope.cancel()
+            self.node.spawn(functools.partial(self._track_alone, function, scope), name)
+            return
         if self._tasks is not None:
             _ = context_of(self.node.name).run(
                 functools.partial(self._tasks.start_soon, self._track, function, name=name)
@@ -182,6 +194,25 @@ class RoleLifecycle(ABC):
             await function()
         finally:
             self._spawned.remove(task)
+
+    async def _track_alone(self, function: Callable[[], Coroutine[Any, Any, Any]], scope: anyio.CancelScope) -> None:
+        try:
+            with scope:
+                await self._track(function)
+        finally:
+            del self._scopes[scope]
+            if not self._scopes and self._end.is_set():
+                self._ended.set()
+
+    @property
+    def scopes(self) -> list[anyio.CancelScope]:
+        """The cancel scopes that contain all tasks of the role."""
+        return list(self._scopes) if self.is_light else [] if self._tasks is None else [self._tasks.cancel_scope]
+
+    def _set_end(self) -> None:
+        self._end.set()
+        for scope in self.scopes if self.is_light else ():
+            scope.cancel()
 
     def abandon_threads(self) -> None:
         """Stop waiting for the threads of a role that has ended: asyncio's own cancellation passes anyio's shields."""
@@ -372,6 +403,11 @@ class RoleLifecycle(ABC):
         if self._main_over is not None and self._main_paused.is_set() and not self._end.is_set():
             self.start_main(self._main_over)
 
+    @property
+    def has_nothing_to_end(self) -> bool:
+        """Whether the role has no task, no `teardown()` and no element to save."""
+        return self.is_light and not self._scopes and type(self.role).teardown is Role.teardown
+
     async def stop(self) -> None:
         """End the role: what waits is lost, what runs is cancelled, `teardown()` runs, elements are saved."""
         if self.status is Status.STOPPING:
@@ -380,10 +416,13 @@ class RoleLifecycle(ABC):
             return
         was_set_up = self.status not in (Status.DECLARED, Status.STARTING)
         self._enter(Status.STOPPING)
-        with anyio.CancelScope(shield=True):  # begun, it is done: who asked may have gone
-            await self._end_tasks("it has stopped")
-            if was_set_up:
-                await self._tear_down()
+        if self.has_nothing_to_end:
+            self._close("it has stopped", RoleLost)
+        else:
+            with anyio.CancelScope(shield=True):  # begun, it is done: who asked may have gone
+                await self._end_tasks("it has stopped")
+                if was_set_up:
+                    await self._tear_down()
         if not self.status.over:
             self._enter(Status.STOPPED)
 
@@ -402,7 +441,7 @@ class RoleLifecycle(ABC):
 
     async def _end_tasks(self, why: str) -> None:
         self._close(why, RoleLost)
-        if not self._begun:
+        if not self._begun and not self.scopes:
             self._ended.set()
         with anyio.move_on_after(CANCEL_WAIT_S):
             await self._ended.wait()
@@ -421,7 +460,7 @@ class RoleLifecycle(ABC):
         if self._starting is not None:
             self._starting.cancel()
         self._close_messages(why, error_class)
-        self._end.set()
+        self._set_end()
         self.node.role_ended(self.id)
         self._resumed.set()
 

@@ -322,6 +322,7 @@ class Node(NodeContext):
         if self.directory.get(self.native_id) is not None:
             raise ConfigError(f"node {self.name!r}", "there is already a node of this name", hint="Choose another")
         set_library()  # for the connections that are made from here
+        self._tasks = anyio.create_task_group()
         await self._tasks.__aenter__()
         self._host_native()
         try:
@@ -338,6 +339,7 @@ class Node(NodeContext):
         """
         self._tasks = tasks
         self._host_native()
+        self.native.is_light = True
         self.native.start_at_once()
 
     def _host_native(self) -> None:
@@ -381,6 +383,22 @@ class Node(NodeContext):
         """Stop every role, the last created first."""
         for instance in reversed(self.instances):
             await instance.stop()
+
+    @property
+    def has_lost_roles(self) -> bool:
+        """Whether a role has ended here or moved away, which a node that is opened again would not know."""
+        return bool(cast(ManagementRole, self.native.role)._roles_ended)
+
+    def close_idle(self) -> None:
+        """Make a node dormant again whose roles are all idle; see `IdleNodes`."""
+        instances, self._instances = self.instances, {}
+        self.directory.close_node(self.name, [instance.id for instance in instances])
+        agent = self.native.role
+        for instance in instances:
+            instance.close_idle()
+        vars(agent).clear()  # it has reference cycles
+        self.on_safe_point = self.round_watcher = self.gate = None
+        del self.native
 
     def kill(self) -> None:
         """End the node as a crash would: no teardown, and every call to its roles ends with `NodeLost`."""

@@ -245,7 +245,7 @@ class Relations:
         changed = False
         for attribute, before in list(self._members.items()):
             after = self._resolve_declared(self._declared[attribute])
-            if after != before:
+            if after is not before and after != before:
                 changed = True
                 self._members[attribute] = after
                 self._instance.proxies.pop(attribute, None)

@@ -36,6 +36,7 @@ from rolecall.runtime.hosting.elements import (
     LoadedOnce,
     load_elements,
     loaded_elements,
+    loads_at_once,
     report_unsaved,
     reset_elements,
     restore_elements,
@@ -45,6 +46,7 @@ from rolecall.runtime.hosting.fast_forward import RestoredElements, record_resto
 from rolecall.runtime.hosting.group_calls import LateAnswers, LocalGroupCall
 from rolecall.runtime.hosting.relationships import Relations
 from rolecall.runtime.hosting.restoring import Restoration, may_prepare_elements
+from rolecall.runtime.hosting.run_cache import ClosedRole
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
 from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
@@ -58,11 +60,22 @@ from rolecall.runtime.messaging.queues import admitted
 from rolecall.runtime.messaging.topics import LocalInbox, LocalTopic, QueueSubscription
 from rolecall.wire import size_bytes
 
-_signature = lru_cache(maxsize=256)(signature_of)  # thousands of nodes may have the same role
-
 _CONSTRUCTOR_WAIT_S: Final = 0.1
 _ACTIVE_HOOKS: Final = ("setup", "main", "teardown", "snapshot", "restore")
 _NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})  # one for all
+_NO_ROLE: Final = Role()
+
+
+@lru_cache(maxsize=256)  # thousands of nodes may have the same role
+def _require_names(cls: type, names: tuple[str, ...]) -> None:
+    signature_of(cls).bind(**dict.fromkeys(names))
+
+
+@lru_cache(maxsize=256)
+def _is_passive(cls: type[Role]) -> bool:
+    """Return whether a class asks to be dormant, and has no code that runs without a call."""
+    has_hooks = any(getattr(cls, hook) is not getattr(Role, hook) for hook in _ACTIVE_HOOKS)
+    return cls.activate_on_call and not has_hooks and not declarations(cls).handlers
 
 
 class QueuedMessages(msgspec.Struct):
@@ -86,12 +99,8 @@ class ResolvedRole(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def may_be_dormant(self) -> bool:
         """Whether nothing would notice if the elements were loaded only at the first call."""
-        made = self.role_class
-        if not made.activate_on_call or declarations(made).handlers:
-            return False
-        if any(getattr(made, hook) is not getattr(Role, hook) for hook in _ACTIVE_HOOKS):
-            return False
-        return not any(source.save or source.restore or source.shared for source in self.elements.values())
+        has_files = any(source.save or source.restore or source.shared for source in self.elements.values())
+        return not has_files and _is_passive(self.role_class)
 
     @property
     def kind(self) -> Hashable:
@@ -119,6 +128,7 @@ class RoleInstance(ElementOwner):
 
     __slots__ = (
         "_activation",
+        "_allowed_",
         "_groups",
         "_inboxes",
         "_restoration",
@@ -126,12 +136,14 @@ class RoleInstance(ElementOwner):
         "_topics",
         "arrived",
         "hosting",
+        "is_reopened",
         "late_",
         "relations",
         "started",
     )
 
     late = OnUse(LateAnswers)
+    _allowed = OnUse(dict[str, tuple[tuple[RoleId, ...], frozenset[RoleId]]])
 
     def __init__(self, node: NodeContext, hosting: ResolvedRole) -> None:
         super().__init__(node, hosting.id, declarations(hosting.role_class))
@@ -147,7 +159,9 @@ class RoleInstance(ElementOwner):
         self._groups: dict[str, Group[Any]] = {}
         self._topics: dict[str, LocalTopic[Any]] = {}
         self._inboxes: dict[str, LocalInbox[Any]] = {}
-        self.role = self._construct()
+        closed = node.cache.closed.pop(hosting.id, None)
+        self.is_reopened, self.kept = closed is not None, ()
+        self.role = self._construct() if closed is None else self._reopen(closed)
         self.relations = Relations(self)
 
     @property
@@ -163,7 +177,7 @@ class RoleInstance(ElementOwner):
                 hint="Name a class that does",
             )  # fmt: skip
         try:
-            _signature(cls).bind(**self.hosting.options)
+            _require_names(cls, tuple(self.hosting.options))
         except TypeError as error:
             raise ConfigError(str(self.id), f"its options do not fit {type_name(cls)}: {error}") from error
         try:
@@ -175,6 +189,13 @@ class RoleInstance(ElementOwner):
             raise ConfigError(str(self.id), f"{cls.__name__}() raised {type(error).__name__}: {error}") from error
         role._host = self
         return role
+
+    def _reopen(self, closed: ClosedRole) -> Role:
+        closed.role._host = self
+        self.draws.update(closed.draws or {})
+        self.baselines.update(closed.baselines or {})
+        self.kept = self.declared.elements.keys() & vars(closed.role).keys()
+        return closed.role
 
     def _drawing(self, cls: type[Role]) -> AbstractContextManager[None]:
         """Give a user's constructor generators of its own, without waiting for them: this is the event loop."""
@@ -193,7 +214,9 @@ class RoleInstance(ElementOwner):
         handler = self.role._guard_handler(channel, channel.handler.__get__(self.role))
         if self.is_dormant:
             handler = partial(self._stream_when_active if channel.kind == "stream" else self._call_when_active, handler)
-        return Mailbox(self, name, channel.kind, signature, handler, self._options(channel.options))
+        mailbox = Mailbox(self, name, channel.kind, signature, handler, self._options(channel.options))
+        mailbox.resident_from = 2 if self.is_light else 0
+        return mailbox
 
     def _options(self, options: ChannelOptions) -> ChannelOptions:
         limits = self.node.options
@@ -226,6 +249,7 @@ class RoleInstance(ElementOwner):
                 await anyio.sleep_forever()  # the callers end with the role
             await on_loaded(self, None)
 
+        self.is_light = True
         self._activation = LoadedOnce(load, self.spawn, f"{self.id}: activation")
 
     async def load_elements(self) -> None:
@@ -241,10 +265,12 @@ class RoleInstance(ElementOwner):
     async def activate(self) -> None:
         """Return when the elements are loaded; callers that arrive meanwhile share one loading."""
         if self._activation is not None:
-            await self._activation.get()
+            at_once = self.hosting.snapshot is None and loads_at_once(self, self.hosting.elements)
+            await self._activation.get(at_once=at_once)
 
     async def _call_when_active(self, handler: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        await self.activate()
+        if self._activation is not None:
+            await self.activate()
         return await handler(*args, **kwargs)
 
     async def _stream_when_active(
@@ -254,6 +280,31 @@ class RoleInstance(ElementOwner):
         async with aclosing(handler(*args, **kwargs)) as items:
             async for item in items:
                 yield item
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether a role that only answers calls has none to answer, has made none, and nobody listens to it."""
+        if not (self.is_light and self.status is Status.READY) or self.leaving or self.draining or self.arrived:
+            return False
+        if self.started or self.watchers or self._inboxes or getattr(self, "late_", None) is not None:
+            return False
+        mailboxes = self.mailboxes.values()
+        if len(self._scopes) != sum(len(mailbox.idle) for mailbox in mailboxes):
+            return False
+        return all(each.is_idle for each in mailboxes) and not any(t.has_subscribers for t in self._topics.values())
+
+    def close_idle(self) -> None:
+        """End an idle instance without a word to anybody; the role continues in the next one of its node."""
+        self.status, self.takes_work = Status.STOPPED, False
+        for mailbox in self.mailboxes.values():
+            mailbox.take_back()  # so that callers look the role up again
+            mailbox.handler = _NO_ROLE.main
+        self._set_end()
+        # Without reference cycles, all of this is freed at once.
+        del self.role._host, self.relations
+        self.role, self._activation, self.mailboxes = _NO_ROLE, None, {}
+        for held in (self._topics, self._groups, self.proxies):
+            held.clear()
 
     # ------------------------------------------------------------------------------------------ its life
 
@@ -289,6 +340,7 @@ class RoleInstance(ElementOwner):
         self.role = Role()
         self.baselines.clear()
         self.prepared.clear()
+        self.rebuildable.clear()
         self.late.take_all()
         for mailbox in self.mailboxes.values():
             mailbox.handler = self.role.main
@@ -339,7 +391,7 @@ class RoleInstance(ElementOwner):
         for name, inbox in self._inboxes.items():
             left[name] = inbox.drain()
             inbox.buffer.close(self.lost_error("none"))
-        self._end.set()
+        self._set_end()
         return QueuedMessages(left)
 
     def settle_in(self, queued: QueuedMessages) -> None:
@@ -354,7 +406,7 @@ class RoleInstance(ElementOwner):
 
     async def clear_out(self) -> None:
         """End the tasks of a role that goes on elsewhere; where it has lived, it cleans up."""
-        self._end.set()
+        self._set_end()
         with anyio.CancelScope(shield=True):
             await self._end_tasks(self.why_lost)
             if self.status is Status.MOVED:
@@ -362,6 +414,7 @@ class RoleInstance(ElementOwner):
         self.role.__dict__ = {"_host": self}  # cycles would keep its models and data until the next full collection
         self.baselines.clear()
         self.prepared.clear()
+        self.rebuildable.clear()
         self.cleared.set()
 
     def hold_events(self, subscriber: RoleId) -> None:
@@ -380,7 +433,10 @@ class RoleInstance(ElementOwner):
             allowed = self.relations.names(relationship)
         except RelationshipError:  # not configured here
             allowed = ()
-        if caller not in allowed:
+        known = self._allowed.get(relationship)
+        if known is None or known[0] is not allowed:  # it may be a whole population
+            known = self._allowed[relationship] = allowed, frozenset(allowed)
+        if caller not in known[1]:
             self.node.audit("deny", who=caller, channel=f"{self.id}.{channel}", why=f"not in {relationship!r}")
             raise NotAllowed(caller, f"{self.id}.{channel}", relationship)
 
@@ -416,7 +472,10 @@ class RoleInstance(ElementOwner):
     def group(self, attribute: str) -> Group[Any]:
         members, known = self.relations.members(attribute), self._groups.get(attribute)
         if known is None or known.ids is not members:  # a group keeps an index of its members
+            like = next((other for other in self._groups.values() if other.ids is members), None)
             known = self._groups[attribute] = Group(self, attribute, members)
+            if like is not None:
+                known._index = like._index
         return known
 
     def single(self, attribute: str) -> Any:

@@ -8,6 +8,11 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Protocol, Self
 
+import msgspec
+
+from rolecall.core.ids import RoleId
+from rolecall.core.role import Role
+from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.messaging.tracing import TraceBuffer
 
 REPEATS: Final = 5
@@ -23,6 +28,18 @@ class Replicable(Protocol):
 
     def share_with(self, other: Self) -> bool:
         """Use the memory of `other` where both are equal; return whether a replica of it could replace this one."""
+
+
+class ClosedRole(msgspec.Struct):
+    """What is kept of a role while its node is dormant again: the object, without the elements that can be rebuilt.
+
+    `saved` caches its snapshot for checkpoints.
+    """
+
+    role: Role
+    draws: dict[str, int] | None
+    baselines: dict[str, Baseline] | None
+    saved: Any = msgspec.UNSET
 
 
 class _Template:
@@ -42,19 +59,30 @@ class RunCache:
         self.tables: dict[int, list[Any]] = {}
         """The encoded objects of the application, by number."""
         self.started_kinds: set[Hashable] = set()
+        self.built: set[tuple[str, int]] = set()
+        """The elements that have been built by a function that only copies memory: their names, and its `id`."""
+        self.baselines: dict[tuple[str, type], Baseline] = {}
+        """For the names and classes of such elements and of replicas, a baseline that fits them all."""
+        self.closed: dict[RoleId, ClosedRole] = {}
+        """The roles of the nodes that were idle, and have become dormant again."""
         self.trace: TraceBuffer | None = None
         """The trace records of these nodes, if the run is traced."""
         self.takes_snapshots = False
         """Whether the run takes snapshots, so that it pays to record what elements are when they are built."""
         self._templates: dict[str, dict[str, _Template]] = {}
-        self._objects: dict[int, Any] = {}
+        self._objects: dict[int, tuple[list[Any], Any]] = {}
         self._decoding = threading.Lock()
         self._warnings = Counter[str]()
 
     def replica(self, slot: str, key: Callable[[], str]) -> Any | None:
         """Return a replica of the element with this specification, or None if it has to be built."""
+        template = self.find_template(slot, key)
+        return None if template is None else template.replicate()
+
+    def find_template(self, slot: str, key: Callable[[], str]) -> Replicable | None:
+        """Return the element that `replica` replicates, if there is one."""
         template = self._templates[slot].get(key()) if slot in self._templates else None
-        return template.value.replicate() if template is not None and template.is_verified else None
+        return template.value if template is not None and template.is_verified else None
 
     def offer(self, slot: str, key: Callable[[], str], value: Any, keep_alive: object) -> None:
         """Remember an element that has just been built, or let it share the memory of an equal one.
@@ -72,12 +100,18 @@ class RunCache:
 
     def decoded(self, table: list[Any], decode: Callable[[], Any]) -> Any:
         """Return the object that one of `tables` encodes; it is decoded once."""
+        if id(table) in self._objects:
+            return self._objects[id(table)][1]
         if not any(table is known for known in self.tables.values()):
             return decode()
         with self._decoding:
             if id(table) not in self._objects:
-                self._objects[id(table)] = decode()
-            return self._objects[id(table)]
+                self._objects[id(table)] = table, decode()
+            return self._objects[id(table)][1]
+
+    def find_decoded(self, table: list[Any]) -> Any | None:
+        """Return the object of a table if `decoded` has it already."""
+        return self._objects.get(id(table), (None, None))[1]
 
     def collapse(self, level: str, text: str) -> tuple[str, str]:
         """Return the level and text with which to log a line: a warning that keeps repeating becomes `info`."""
@@ -91,5 +125,13 @@ class RunCache:
 
     def clear(self) -> None:
         """Release everything; the run has ended."""
-        for held in (self.tables, self.started_kinds, self._templates, self._objects):
+        for held in (
+            self.tables,
+            self.started_kinds,
+            self.built,
+            self.baselines,
+            self.closed,
+            self._templates,
+            self._objects,
+        ):
             held.clear()

@@ -235,6 +235,13 @@ class Directory:
             finally:
                 self._opening = False
 
+    def close_node(self, node: str, roles: Sequence[RoleId]) -> None:
+        """Make a node with these roles dormant again; as when it was opened, no relationship changes."""
+        assert self.dormant is not None
+        for role in roles:
+            del self._instances[role]
+        self.dormant.roles[node] = tuple(role.name for role in roles if role.name != NATIVE)
+
     def _is_dormant(self, role: RoleId) -> bool:
         return self.dormant is not None and RoleId(role) in self.dormant
 

@@ -52,7 +52,7 @@ class Mailbox(CallTarget):
 
     __slots__ = (
         "_remote_turn", "_reserved", "_reserved_bytes", "_room_wanted", "assigned", "blocked", "handled", "handler",
-        "idle", "instance", "waiting", "waiting_bytes", "workers",
+        "idle", "instance", "resident_from", "waiting", "waiting_bytes", "workers",
     )  # fmt: skip
 
     def __init__(
@@ -71,6 +71,8 @@ class Mailbox(CallTarget):
         self.idle: list[MailboxWorker] = []
         self.handled = 0
         """Messages that were given to the handler."""
+        self.resident_from = 0
+        """How many must have been handled before a worker stays; most clients of a population get only one."""
         self._reserved = self._reserved_bytes = 0
         self._remote_turn = True
 
@@ -79,6 +81,12 @@ class Mailbox(CallTarget):
         """The messages that workers hold or were assigned."""
         held = [worker.current for worker in self.workers if worker.current is not None]
         return held + [invocation for invocation in self.assigned if invocation.state != ENDED]
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no message is here or has been announced."""
+        is_empty = not (self.assigned or self.waiting or self.blocked or self._room_wanted or self._reserved)
+        return is_empty and len(self.idle) == len(self.workers)
 
     def require_allowed(self, caller: RoleId) -> None:
         self.instance.require_allowed(caller, self.name)
@@ -340,7 +348,7 @@ class MailboxWorker:
                     await self._handle(invocation)
                     if self._leaves:
                         return False
-                elif len(mailbox.idle) >= IDLE_WORKERS:
+                elif len(mailbox.idle) >= IDLE_WORKERS or mailbox.handled < mailbox.resident_from:
                     return False
                 else:
                     self._alarm = mailbox.node.loop.create_future()

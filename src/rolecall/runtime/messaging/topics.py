@@ -147,6 +147,11 @@ class LocalTopic(TopicEnd[T], Generic[T]):
         """The role that emits."""
         return self._instance.id
 
+    @property
+    def has_subscribers(self) -> bool:
+        """Whether any role gets its events."""
+        return bool(self._sinks)
+
     def attach(self, sink: Sink, condition: Conditions | None) -> None:
         """Add a subscriber; one that comes from another node goes on where it was."""
         before = [held for held in self._held() if held.is_for(sink, condition)]

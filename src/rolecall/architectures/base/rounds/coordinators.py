@@ -34,6 +34,7 @@ from rolecall.learn.stopping import StoppingState
 from rolecall.learn.transforms import Stage
 
 _HOOK_NEEDS: Mapping[str, Need] = {"ask": "own_calls", "merged": "all_updates", **UPDATE_HOOKS}
+_FEW_CLIENTS = 1_000
 
 
 class FederationState(msgspec.Struct):
@@ -107,12 +108,13 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     deadline_s: float | None = options.DEADLINE_S
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
     _has_watched_aggregator = False
+    _listed: tuple[tuple[rc.RoleId, ...], list[rc.RoleId], list[rc.RoleId]] | None = None
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Select clients, call them, merge their results, and test the new model."""
         if not self.quorum and not self.clients:
             await self._await_member(self.clients, round)
-        chosen = await self.selector.select(round, list(self.clients))  # select
+        chosen = await self.selector.select(round, self._list_clients())  # select
         params = await self.prepare_download(params, round)  # download
         self._selected = self._drop_departed(chosen)
         with self._skipping_empty_round(round):
@@ -122,6 +124,15 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
                 self.log_means(round, "train", measured, clients=len(measured))
         await self.after_round(round, params)  # test
         return params
+
+    def _list_clients(self) -> list[rc.RoleId]:
+        """Return the clients; a long list is made again only if they have changed, or a selector has changed it."""
+        ids = self.clients.ids
+        if len(ids) <= _FEW_CLIENTS:
+            return list(ids)
+        if self._listed is None or self._listed[0] is not ids or self._listed[1] != self._listed[2]:
+            self._listed = ids, list(ids), list(ids)  # comparing them reads no id, unlike copying
+        return self._listed[1]
 
     async def _collect(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Collected[Sent]:
         """Return the valid results of the selected clients: as their running mean where nothing needs them all."""
