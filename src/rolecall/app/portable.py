@@ -14,8 +14,10 @@ import msgspec
 
 from rolecall.app import importing
 from rolecall.app.conversion import app_of, is_numbers, is_packed, leaves
+from rolecall.app.expansion import unfold_population
 from rolecall.app.files import written
-from rolecall.app.spec import App, NodeSpec, RoleSpec, SourceMap, Topology, with_source
+from rolecall.app.population import fold_population
+from rolecall.app.spec import App, Limits, NodeSpec, RoleSpec, SourceMap, Topology, with_source
 from rolecall.app.structure import graph_of
 from rolecall.app.topologies import edges_of
 from rolecall.core.errors import ConfigError
@@ -29,6 +31,7 @@ from rolecall.wire.serialization.objects import (
     name_in_torch,
 )
 
+FOLDED: Final = "folded"
 _ARRAYS: Final = ("array", "scalar", "tensor")
 
 
@@ -136,11 +139,12 @@ class Packed(msgspec.Struct):
     nodes: set[str] = msgspec.field(default_factory=set)
 
 
-def portable(app: App) -> dict[str, Any]:
+def portable(app: App, *, folds: bool = False) -> dict[str, Any]:
     """Return an expanded application as plain data, and arrays.
 
     Objects in it become `{$object: table}`, see `packed`. An object that stands in several places has one table.
-    Topologies are drawn, once for all nodes.
+    Topologies are drawn, once for all nodes. With `folds`, a large population keeps its ranges and patterns if it can,
+    and the result then has the key `FOLDED`.
 
     Raises:
         ConfigError: it holds something that lives in this process only; the message names its key.
@@ -155,7 +159,8 @@ def portable(app: App) -> dict[str, Any]:
                 tables[id(value)] = {"$live": [str(error), error.hint]}
         return tables[id(value)]
 
-    tree: dict[str, Any] = written(app, mark)
+    folded = fold_population(app) if folds else app
+    tree: dict[str, Any] = written(folded, mark) | ({} if folded is app else {FOLDED: True})
     for key, targets in app.relationships.items():
         for name, target in targets.items():
             if isinstance(target, Topology) and "(" in target.topology:  # it may be random, or in a file
@@ -213,6 +218,13 @@ def _rebuilt(value: Any, part: Callable[[Any], Any]) -> Any:
     return [part(item) for item in value] if isinstance(value, list) and not is_numbers(value) else value
 
 
+def portable_spec(spec: RoleSpec, limits: Limits) -> dict[str, Any]:
+    """Return a role as the plain data that `portable` makes of it; raises as that does."""
+    alone = App(name="role", roles={"node": {"role": spec}}, limits=limits, is_expanded=True)
+    found: dict[str, Any] = portable(alone)["roles"]["node"]["role"]
+    return found
+
+
 @encodable.register
 def portable_role(spec: RoleSpec) -> RoleSpec:
     """Return a role as `portable` makes data of it; raises as that does."""
@@ -222,7 +234,7 @@ def portable_role(spec: RoleSpec) -> RoleSpec:
 
 def received(tree: dict[str, Any]) -> App:
     """Return the application that `portable` made data of; raise `ConfigError` for data that is none."""
-    app = app_of(tree, SourceMap(f"app {tree.get('name')!r}"))
+    app = app_of({key: part for key, part in tree.items() if key != FOLDED}, SourceMap(f"app {tree.get('name')!r}"))
     if not app.is_expanded:
         raise ConfigError(app.source.name, "it is not expanded", hint="Send what `rc.expand` returns")
-    return app
+    return unfold_population(app) if FOLDED in tree else app

@@ -137,7 +137,11 @@ class ControlService(proto.AdminBase):
                 yield proto.CallReply(result=json.dumps(_check_move(self._handle(), call_request.arguments)))
                 return
             role, arguments = RoleId(call_request.role), _arguments(call_request.arguments)
-            home = self._handle().home(role)
+            handle = self._handle()
+            if role.name == "node" and call_request.channel == "open_nodes" and handle.dormant:  # of all hosts
+                yield proto.CallReply(result=json.dumps([name for name in handle.names if name not in handle.dormant]))
+                return
+            home = handle.home(role)
             async with aclosing(home.read(role, call_request.channel, arguments)) as items:
                 async for item in items:
                     yield proto.CallReply(result=json.dumps(as_json(item)))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Container, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -58,6 +58,7 @@ class ControlHandle:
         places: the placement of a run's roles; None for a node.
         workers: for each node in a worker process or container, that worker.
         lost: the nodes that are lost, and why.
+        dormant: the nodes that have not been opened yet.
         targets: the rule for the nodes that may receive roles automatically; None for a node.
     """
 
@@ -80,8 +81,9 @@ class ControlHandle:
         workers: Mapping[str, object] | None = None,
         lost: Mapping[str, str] | None = None,
         targets: TargetRule | None = None,
+        dormant: Collection[str] = (),
     ) -> None:
-        self.targets = targets
+        self.targets, self.dormant = targets, dormant
         self.lost: Mapping[str, str] = {} if lost is None else lost
         self.tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.app = app
@@ -116,8 +118,8 @@ class ControlHandle:
         Raises:
             ConfigError: there is no such node.
         """
-        names = self.names
-        if name not in names:
+        is_open = self.places is not None and name in self.places.roles
+        if not is_open and name not in self.dormant and name not in (names := self.names):  # which may be a million
             raise ConfigError(
                 f"node {name!r}",
                 f"there is no such node.{nearest(name, names)}",

@@ -21,7 +21,7 @@ from rolecall.engines.conductor.model_role import find_model_role, started_roles
 from rolecall.engines.conductor.run_state import DRAIN_S, RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
-from rolecall.engines.node.reports import Legend, TypedValue
+from rolecall.engines.node.reports import FOREVER, Legend, TypedValue
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, is_after, pack_metrics
 from rolecall.engines.recovery.checkpoints import Checkpoints, continue_time
 from rolecall.engines.recovery.migration import RolePlaces
@@ -39,7 +39,6 @@ PERIOD_S: Final = 60.0
 """How often there is a checkpoint, about, where nobody has said after how many rounds."""
 PATIENCE_S: Final = 60.0
 """How long routines wait for the others, besides three times as long as since the last checkpoint."""
-FOREVER: Final = 1 << 62
 
 logger = logging.getLogger(__name__)
 

@@ -8,6 +8,7 @@ from typing import Any, Final, TypeAlias
 
 import anyio
 
+from rolecall.app.population import samples_of
 from rolecall.app.structure import calls
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
@@ -19,7 +20,7 @@ from rolecall.engines.conductor.dormant import add_initial_states
 from rolecall.engines.conductor.final_states import FinalStates
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.routines import Routines
-from rolecall.engines.conductor.run_state import RunResult, RunState, leaving, run_until
+from rolecall.engines.conductor.run_state import RunResult, RunState, leaving, not_deployed, run_until
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import (
@@ -27,6 +28,7 @@ from rolecall.engines.node.reports import (
     ClassesFound,
     HostedRole,
     Logged,
+    NodeOpened,
     Reported,
     RoleEnded,
     RoutineEnded,
@@ -44,6 +46,9 @@ Phase: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 FINISH_S: Final = 30.0  # how long nodes may take to stop their roles and report their last records
 RESCUE_S: Final = 10.0  # how long they may take to hand over the states of their roles when the run has failed
 
+JUDGED_DORMANT: Final = 100
+"""How many dormant nodes of a lost host are judged, logged and restarted one by one."""
+
 
 class Conductor:
     """Conducts one run, on every engine; `connections` lead to the agents of the nodes."""
@@ -57,6 +62,9 @@ class Conductor:
         self.places = RolePlaces(members.nodes, members.agent, members.call, self.routine_ended, run.deployed, warn)
         self.dormant: dict[str, tuple[str, ...]] = {}
         """The nodes that the engine opens when they are needed, with the names of their roles."""
+        self.lost_dormant: dict[str, tuple[str, ...]] = {}
+        """Those that were lost with their host; they are dormant again if it is restarted."""
+        self.places.host_of = run.host_of
         self.ledger = Ledger() if run.checkpoints is None else run.checkpoints.ledger
         self._checkpointer: Checkpointer | None = None
         if run.checkpoints is not None:
@@ -167,6 +175,11 @@ class Conductor:
         self._nodes[node] = None
         self.places.deployed(node, hosted)
 
+    def note_opened(self, node: str) -> None:
+        """Count a dormant node of another process as open: its host has opened it, or will at the next call."""
+        if (names := self.dormant.pop(node, None)) is not None:
+            self.opened(node, [HostedRole(RoleId(f"{node}/{name}"), has_main=False) for name in names])
+
     async def expect(self, nodes: Iterable[str]) -> None:
         """Forget that nodes were lost, since they are started again."""
         for node in nodes:
@@ -252,6 +265,21 @@ class Conductor:
             self._run.cache.trace.add_incident(self._run.elapsed_s, "lost", node, why=why)
         self._routines.lose(node, why, is_at_work=self._worked)
 
+    def lose_together(self, nodes: Sequence[str], why: str) -> None:
+        """Take the nodes of a host for lost. Of many dormant ones, one of each kind is judged for all."""
+        dormant = [node for node in nodes if node in self.dormant]
+        samples = samples_of(self._run.app)
+        for node in () if self._closing else (*dormant[:JUDGED_DORMANT], *{samples[n]: n for n in dormant}.values()):
+            self.note_opened(node)
+        unjudged = {node: self.dormant.pop(node) for node in dormant if node in self.dormant}
+        self.lost_dormant |= unjudged
+        self._lost |= dict.fromkeys(unjudged, why)
+        for node in nodes:
+            self.lose(node, why)
+        if unjudged and not self._closing:
+            self._run.lost_nodes |= dict.fromkeys(unjudged, why)
+            self._run.log("error", next(iter(unjudged)), f"it is lost, among {len(unjudged):,} dormant nodes: {why}")
+
     def receive(self, node: str, record: Reported) -> None:
         """Receive a record of a node."""
         if isinstance(record, RoleEnded):
@@ -261,6 +289,10 @@ class Conductor:
         elif isinstance(record, RoutineEnded):
             error = from_wire(record.error) if record.error is not None else None
             self.routine_ended(record.role, record.phase, error, record.policy)
+        elif isinstance(record, NodeOpened):
+            self.note_opened(node)
+            if record.error is not None:
+                self._end_early(not_deployed(node, from_wire(record.error)))
         elif isinstance(record, RoutineWaits):
             if self._checkpointer is not None:
                 self._checkpointer.waits(record.routine, record.rounds)
@@ -313,6 +345,6 @@ class Conductor:
             lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
             stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=run.app.nodes,
             home=self.places.home, begun=self._at_work, app=run.app, places=self.places, workers=run.process_of,
-            lost=self._lost, targets=self.places.targets,
+            lost=self._lost, targets=self.places.targets, dormant=self.dormant,
         )  # fmt: skip
         return self._handle

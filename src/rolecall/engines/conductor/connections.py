@@ -20,6 +20,10 @@ class AgentFailed(Exception):
         self.node, self.error = node, error
 
 
+class EveryNode(dict[str, tuple[Any, ...]]):
+    """A plan with the same arguments for all open nodes: also for those that a host has opened and not yet reported."""
+
+
 class Connections(Protocol):
     """The way from the conductor to the agents of nodes, which an engine provides.
 

@@ -11,7 +11,7 @@ from rolecall.core.channels import Unbound
 from rolecall.core.errors import ApplicationFailed, NodeLost
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
-from rolecall.engines.conductor.connections import Connections
+from rolecall.engines.conductor.connections import Connections, EveryNode
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.runtime.messaging.directory import NATIVE
@@ -96,7 +96,7 @@ class Membership:
         """Call a service of the agents of some nodes, or all; return answers and errors."""
         wanted = self.nodes if nodes is None else nodes
         failures: dict[str, Exception] = {node: self._loss_of(node) for node in wanted if node not in self.nodes}
-        plan = {node: args for node in wanted if node in self.nodes}
+        plan = (EveryNode if nodes is None else dict)((node, args) for node in wanted if node in self.nodes)
         answers = {node: answer async for node, answer in self.connections.call(channel, plan, failures, deadline_s)}
         return answers, failures
 

@@ -11,13 +11,14 @@ from typing import Any
 import anyio
 import msgspec
 
-from rolecall.app.portable import Packed, apart
+from rolecall.app.population import samples_of
+from rolecall.app.portable import FOLDED, Packed, apart, portable_spec
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, StopAfter, Topology
 from rolecall.app.structure import role_ids
 from rolecall.core import errors
 from rolecall.core.files import script_name
-from rolecall.core.ids import RoleId
+from rolecall.core.ids import RoleId, select
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, MetricValue, Observer, Record, RoleFailure
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
@@ -101,6 +102,8 @@ class RunState:
         """What the nodes in this process share."""
         self.process_of: dict[str, object] = {}
         """For nodes that share a worker, the worker: it needs each object of the application once."""
+        self.host_of: dict[str, str] = {}
+        """The host of each node that shares it with others."""
         self.conductor = _free_name(deployed.app)
         """The id of the conductor."""
         self.began_s = anyio.current_time()
@@ -163,10 +166,7 @@ class RunState:
 
     def request(self, node: str) -> DeployRequest:
         """Return the request to a node that gets its roles now, with its own part of the application."""
-        application = self._apart[0]
-        if application:
-            own = application["roles"].get(node)
-            application = {**application, "roles": self._names | ({node: own} if own else {})}
+        application = {"name": self.app.name} if node in self.host_of else self.part_for([node])  # its host has it
         return DeployRequest(
             application=application,
             sources=self.sources,
@@ -181,15 +181,36 @@ class RunState:
             trace="off" if self.cache.trace is None else self.cache.trace.level,
         )
 
+    def part_for(self, nodes: Iterable[str]) -> dict[str, Any]:
+        """Return the application as plain data with the roles of some nodes, and numbers in the place of objects."""
+        application = self._apart[0]
+        if not application or FOLDED in application:
+            return application
+        roles = application["roles"]
+        return {**application, "roles": self._names | {node: roles[node] for node in nodes if roles.get(node)}}
+
     def objects(self, nodes: Collection[str]) -> Iterator[tuple[int, list[Any], set[str]]]:
         """Yield the number and the table of each object that some nodes need, and one such node of each process."""
+        alike: dict[str, list[str]] = {}
+        for node in nodes:
+            alike.setdefault(self._owners.get(node, node), []).append(node)
         for number, packed in self._apart[1].items():
-            if wanting := packed.nodes.intersection(nodes):
+            if wanting := [node for owner in packed.nodes & alike.keys() for node in alike[owner]]:
                 yield number, packed.table, {*{self.process_of.get(node, node): node for node in wanting}.values()}
+
+    def tables_for(self, nodes: Collection[str]) -> dict[int, list[Any]]:
+        """Return the tables of the objects that some nodes need, by number."""
+        owners = set(map(self._owners.get, nodes, nodes))
+        return {number: each.table for number, each in self._apart[1].items() if not owners.isdisjoint(each.nodes)}
 
     def specification_of(self, role: RoleId, node: str) -> dict[str, Any] | None:
         """Serialize a role's specification for a node whose deployment does not include the role."""
-        return self.application["roles"][role.home][role.name] if self.application and node != role.home else None
+        if not self.application or node == role.home:
+            return None
+        if FOLDED in self.application:
+            return portable_spec(self.app.roles[role.home][role.name], self.app.limits)
+        found: dict[str, Any] = self.application["roles"][role.home][role.name]
+        return found
 
     def arguments_of(self, number: int) -> dict[str, Any] | None:
         """Return the arguments of a start call as plain data, for a node that has not been sent its objects."""
@@ -199,7 +220,18 @@ class RunState:
 
     @cached_property
     def _apart(self) -> tuple[dict[str, Any], dict[int, Packed]]:
-        return apart(self.application)
+        tree, objects = apart(self.application)
+        if FOLDED in tree:  # its objects belong to patterns
+            samples = set(self._owners.values())
+            for packed in objects.values():
+                named = {self._owners[key] for key in packed.nodes if key in self._owners}
+                packed.nodes = named.union(*(select(key, samples) for key in packed.nodes))
+        return tree, objects
+
+    @cached_property
+    def _owners(self) -> Mapping[str, str]:
+        """For the nodes of a folded population, the node under whose name their objects are listed."""
+        return samples_of(self.app) if FOLDED in self.application else {}
 
     @cached_property
     def _names(self) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -51,7 +51,7 @@ class SnapshotKeeper:
         self._rounds: dict[str, int] = {}
         """For each routine, the rounds of the run before its snapshot, as checkpoints count them."""
         self._covered: set[RoleId] = set()
-        self._asked: dict[asyncio.Task[_Saved | None], str] = {}
+        self._asked: dict[asyncio.Task[_Saved | None], list[str]] = {}
         self._late: set[str] = set()
         """The nodes whose snapshots have missed a safe point; they are not asked again until these have arrived."""
         self._waits = 0
@@ -91,8 +91,8 @@ class SnapshotKeeper:
             if not driven and not self._has_restarting(node):
                 return True
         before = 0 if self._checkpointer is None else self._checkpointer.round
-        others = {other: self._ask(other) for other in driven if other not in self._late}
-        own = await self._fetch(node)
+        others = self._ask(other for other in driven if other not in self._late)
+        own = await self._fetch([node])
         if others:
             await self._wait_for(others)
         if own is None:
@@ -102,7 +102,7 @@ class SnapshotKeeper:
             await collect_best(self._run, call, RoleId(self._run.app.model or role), is_between_rounds=True)
         if role not in self._places.roles.get(node, ()):  # it is being restarted from the snapshots before
             return False
-        for task in others.values():
+        for task in others:
             own |= _result_of(task)
         self._saved |= own
         self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
@@ -112,24 +112,25 @@ class SnapshotKeeper:
         self._run.repeats.commit(own)
         return True
 
-    async def _wait_for(self, asked: dict[str, asyncio.Task[_Saved | None]]) -> None:
+    async def _wait_for(self, asked: dict[asyncio.Task[_Saved | None], list[str]]) -> None:
         """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""
         limit_s = max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
         self._waits += 1
         try:
-            await asyncio.wait(asked.values(), timeout=limit_s)
+            await asyncio.wait(asked, timeout=limit_s)
         finally:
             self._waits -= 1
-        for node, task in asked.items():
+        for task, nodes in asked.items():
             if not task.done():
-                self._late.add(node)
-                task.add_done_callback(partial(self._keep_late, node))
-                text = f"its snapshot has not arrived within {limit_s:g} s, so the roles of {node} cannot be rolled"
-                self._run.warn_once(node, f"{text} back with this round. If that recurs, raise deadline_s")
+                self._late.update(nodes)
+                task.add_done_callback(partial(self._keep_late, nodes))
+                names = _list_some(nodes)
+                text = f"its snapshot has not arrived within {limit_s:g} s, so the roles of {names} cannot be rolled"
+                self._run.warn_once(nodes[0], f"{text} back with this round. If that recurs, raise deadline_s")
 
-    def _keep_late(self, node: str, task: asyncio.Task[_Saved | None]) -> None:
+    def _keep_late(self, nodes: list[str], task: asyncio.Task[_Saved | None]) -> None:
         """Keep a late snapshot for the restart of its own role; it may include a part of the next round."""
-        self._late.discard(node)
+        self._late.difference_update(nodes)
         self._saved |= (found := _result_of(task))
         self._behind.update(found)
 
@@ -139,11 +140,14 @@ class SnapshotKeeper:
         try:
             while True:
                 await anyio.sleep(PERIOD_S)
-                asked = set(self._asked.values())
-                for node, roles in list(self._places.roles.items()):
-                    is_due = not self._covered.issuperset(roles) and anew.isdisjoint(roles)
-                    if is_due and node not in asked and self._has_restarting(node):
-                        self._ask(node).add_done_callback(self._keep_uncovered)
+                asked = {node for nodes in self._asked.values() for node in nodes}
+                due = (
+                    node
+                    for node, roles in self._places.roles.items()
+                    if not self._covered.issuperset(roles) and anew.isdisjoint(roles) and node not in asked
+                )
+                for task in self._ask(filter(self._has_restarting, due)):
+                    task.add_done_callback(self._keep_uncovered)
         finally:
             for task in list(self._asked):
                 task.cancel()
@@ -163,24 +167,36 @@ class SnapshotKeeper:
         roles = self._places.roles.items()
         return [node for node, there in roles if node not in busy and there and self._started.keys().isdisjoint(there)]
 
-    def _ask(self, node: str) -> asyncio.Task[_Saved | None]:
-        task = asyncio.create_task(self._fetch(node), name=f"snapshots of {node}")
-        self._asked[task] = node
-        task.add_done_callback(self._asked.pop)
-        return task
+    def _ask(self, nodes: Iterable[str]) -> dict[asyncio.Task[_Saved | None], list[str]]:
+        """Start to fetch the snapshots of some nodes, with one task for each host; return the nodes of each task."""
+        hosts: dict[str, list[str]] = {}
+        for node in nodes:
+            hosts.setdefault(self._run.host_of.get(node, node), []).append(node)
+        asked = {asyncio.create_task(self._fetch(of), name=f"snapshots of {host}"): of for host, of in hosts.items()}
+        self._asked |= asked
+        for task in asked:
+            task.add_done_callback(self._asked.pop)
+        return asked
 
-    async def _fetch(self, node: str) -> _Saved | None:
-        """Return the snapshots of the roles of a node, None for each that has nothing to save."""
-        roles = [role for role in self._places.roles.get(node, ()) if role not in self._run.recovering]
-        try:
-            found = await self._members.ask(node, Agent.snapshots)
-        except RoleLost:
+    async def _fetch(self, nodes: list[str]) -> _Saved | None:
+        """Return the snapshots of the roles of some nodes, None for each that has nothing to save.
+
+        The result is None if no node has answered.
+        """
+        places, recovering = self._places.roles, self._run.recovering
+        roles = {node: [role for role in places.get(node, ()) if role not in recovering] for node in nodes}
+        answers, failures = await self._members.call(Agent.snapshots, nodes=nodes)
+        for node, error in failures.items():
+            if not isinstance(error, RoleLost):
+                self._run.warn_once(node, f"no snapshot can be taken, so a restart would lose progress: {error}")
+        if not (answers := {node: found for node, found in answers.items() if node not in self._members.lost}):
             return None
-        except Exception as error:
-            self._run.warn_once(node, f"no snapshot can be taken, so a restart would lose progress: {error}")
-            return None
-        there = self._places.roles.get(node, ())
-        return {role: found.get(role) for role in roles if role in there and role not in self._run.recovering}
+        return {
+            role: found.get(role)
+            for node, found in answers.items()
+            for role in roles[node]
+            if role in places.get(node, ()) and role not in recovering
+        }
 
     # ------------------------------------------------------------------------------------------ restoring
 
@@ -226,9 +242,13 @@ class SnapshotKeeper:
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:
-            names = ", ".join(sorted(left)[:NAMED]) + (f" and {len(left) - NAMED} more" if len(left) > NAMED else "")
+            names = _list_some(sorted(left))
             text = f"the rollback is not consistent: {names} may differ from an undisturbed run, because {why}"
             self._run.log("warning", role, text)
+
+
+def _list_some(names: Sequence[str]) -> str:
+    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
 
 
 def _result_of(task: asyncio.Task[_Saved | None]) -> _Saved:

@@ -307,6 +307,7 @@ class Supervisor:
             return
         _ = self._members.agent(node)
         self._places.roles[node].update(dict.fromkeys(roles))
+        self._places.travelled.update(role for role in roles if role.home != node)
         try:
             hosted = await self._within_limit(node, self._set_up(node, roles))
         except Exception:

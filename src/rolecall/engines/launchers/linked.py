@@ -6,37 +6,63 @@ import asyncio
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AsyncExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import anyio
 import anyio.to_thread
+import numpy as np
+from msgspec.structs import replace
 
 from rolecall.app.node_role import MovedRole
 from rolecall.core.channels import Bound, Unbound, service
 from rolecall.core.context import caller
-from rolecall.core.errors import LifecycleError, NotAllowed, QuorumMissed, RolecallError
+from rolecall.core.errors import LifecycleError, NotAllowed, QuorumMissed, RolecallError, RoleLost
 from rolecall.core.groups import Group
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import PrivacyRelease, Spending
+from rolecall.core.records import Metric, StatusChange
 from rolecall.core.relationships import many
 from rolecall.engines.conductor.conductor import Conductor
-from rolecall.engines.conductor.connections import AgentFailed
+from rolecall.engines.conductor.connections import AgentFailed, EveryNode
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import OnControl
-from rolecall.engines.node.agent import Agent, ConductorApi
+from rolecall.engines.node.agent import Agent, ConductorApi, apply_placement
+from rolecall.engines.node.host import HostAgent, NodesAnswer, NodesCall
 from rolecall.engines.node.relaying import RelayedFrames
-from rolecall.engines.node.reports import RoleLocations, unpacked
+from rolecall.engines.node.reports import (
+    ClassesFound,
+    DeployRequest,
+    HostPlacement,
+    Logged,
+    NodeOpened,
+    Reported,
+    RoleEnded,
+    RoleLocations,
+    RoutineEnded,
+    unpacked,
+)
+from rolecall.engines.node.shipments import Pieces
 from rolecall.engines.node.stacks import blocked_at
-from rolecall.engines.node.transfers import CALLED_IN_PARTS, call_in_parts, move_on_when_stalled, set_link_limits
+from rolecall.engines.node.transfers import (
+    CALLED_IN_PARTS,
+    call_in_parts,
+    move_on_when_stalled,
+    set_link_limits,
+    signature_of,
+)
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.group_calls import LocalGroupCall
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import ResolvedRole
 from rolecall.runtime.messaging.directory import NATIVE
+from rolecall.runtime.messaging.endpoints import RoleProxy
+from rolecall.runtime.messaging.failures import from_wire
 from rolecall.runtime.remote.network import NodeNetwork
+from rolecall.wire import ArgsCodec
 from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.link.link import Link
 from rolecall.wire.transport.identity import TlsFiles, is_stopped
@@ -46,11 +72,41 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_HOST_SHARE: Final = 0.8
+"""The share of a deadline after which a host answers for those of its nodes that are done."""
+_OF_ROLES: Final = (Metric, StatusChange, RoleEnded, RoutineEnded, ClassesFound)
+
+
+@dataclass
+class _Host:
+    """A host of several nodes, and how far it has come."""
+
+    nodes: list[str]
+    is_shown: bool
+    """Whether other peers may know of its dormant nodes."""
+    is_deployed: bool = False
+    is_bound: bool = False
+    deploying: anyio.Lock = field(default_factory=anyio.Lock)
+
+
+def _encode_plan(
+    name: str, plan: Mapping[str, tuple[Any, ...]], nodes: list[str]
+) -> list[tuple[list[str] | None, Pieces]]:
+    """Return the plan of a `NodesCall` for some nodes; arguments that they have in common are encoded once."""
+    groups: dict[int, list[str]] = {}
+    for node in nodes:
+        groups.setdefault(id(plan[node]), []).append(node)
+    codec = ArgsCodec.of(signature_of(Agent, name))
+    encoded = [(group, codec.encode(plan[group[0]], {})) for group in groups.values()]
+    is_for_all = isinstance(plan, EveryNode)
+    return [(None if is_for_all else group, [np.frombuffer(raw, np.uint8) for raw in raws]) for group, raws in encoded]
+
 
 class LinkedNodes(ConductorApi):
     """Connections over links, as a role: agents call its services, and it calls theirs.
 
-    Each node is told of every role. `conductor` is set before the first node joins.
+    There is a link to each *peer*: a node by itself, or a host of several, which `add_host` announces. Each peer is
+    told of every role. `conductor` is set before the first peer joins.
     """
 
     agents: Group[Agent] = many()
@@ -59,6 +115,10 @@ class LinkedNodes(ConductorApi):
     def __init__(self, run: RunState, links: NodeNetwork) -> None:
         self._run, self._links = run, links
         self._nodes: dict[RoleId, str] = {}
+        """The peers that have joined, by their agents."""
+        self._hosts: dict[str, _Host] = {}
+        self._told: set[str] = set()
+        """The peers that know where all nodes are."""
         self._incarnations: dict[str, int] = {}
         self._deliveries = Counter[str]()
         """How many parts of large arguments are in transit to each node."""
@@ -73,14 +133,13 @@ class LinkedNodes(ConductorApi):
         wire = links.manager.limits.session.wire.with_message_limits(limits.message_bytes, limits.message_arrays)
         node.wire_limits = wire
         set_link_limits(links.manager, wire)
-        agents = Target(tuple(f"{name}/{NATIVE}" for name in run.app.nodes))
-        node.relate_all(run.conductor.name, {"agents": agents})
+        node.relate_all(run.conductor.name, {"agents": Target()})
         instance = node.host(ResolvedRole(id=run.conductor, role_class=cls, options={"run": run, "links": links}))
         await instance.start()
         return cast(LinkedNodes, instance.role)
 
     async def setup(self) -> None:
-        cast("RoleInstance", self._host).spawn(self._broadcast, f"{self.id}: announcements")
+        self._instance.spawn(self._broadcast, f"{self.id}: announcements")
 
     @property
     def timeout_s(self) -> float:
@@ -88,38 +147,113 @@ class LinkedNodes(ConductorApi):
         return self._links.manager.heartbeat_timeout_s
 
     def joined(self, peer: str) -> None:
-        """Add a node that there is a link to, unless it is none of the application."""
-        if peer in self._run.app.nodes:
-            self._run.audit("join", who=peer)
-            agent = RoleId.of(peer, NATIVE)
-            self._nodes[agent] = peer
-            if (link := self._links.manager.links.get(peer)) is not None:
-                self._incarnations[peer] = link.peer.incarnation
-            self._links.network.bind(agent, peer)
-            self.conductor.joined(peer)
-        else:
+        """Add the nodes of a peer that there is a link to, unless it is none of the run."""
+        host = self._hosts.get(peer)
+        if host is None and (peer not in self._run.app.nodes or peer in self._run.host_of):
             self._links.disconnect(peer, "it is not a node of this application")
+            return
+        agent, node = RoleId.of(peer, NATIVE), cast(Node, self._instance.node)
+        if (link := self._links.manager.links.get(peer)) is not None:
+            self._incarnations[peer] = link.peer.incarnation
+        names = [peer]
+        with node.directory.bulk():
+            if host is not None:
+                apply_placement(self._links.network, placement := self._placement(peer, peer))
+                names = placement.nodes
+            for name in names:
+                self._links.network.bind(RoleId.of(name, NATIVE), name)
+        if agent not in self._nodes:
+            self._nodes[agent] = peer
+            node.relate(self.id.name, "agents", Target(tuple(self._nodes)))
+        for name in names:
+            self._run.audit("join", who=name)
+            self.conductor.joined(name)
 
     def lost(self, peer: str, why: str) -> None:
         """Judge the loss of a link."""
-        if peer in self._run.app.nodes:
+        if peer in self._hosts:
+            self.conductor.lose_together(self._hosts[peer].nodes, why)
+        elif peer in self._run.app.nodes and peer not in self._run.host_of:
             self.conductor.lose(peer, why)
 
     def disconnect(self, node: str, why: str) -> None:
-        """See `Connections`."""
-        incarnation = self._incarnations.pop(node, None)
-        if incarnation is not None:
-            self._links.manager.fence(node, incarnation, why)
-        self._links.disconnect(node, why)
+        """See `Connections`; a node is lost with its host."""
+        peer = self._peer_of(node)
         if not self._closed:
             self._run.audit("leave", who=node, why=why)
-        _ = self._queue(Agent.lose_node, node, why, incarnation)
+        if peer != node and self._hosts.pop(peer, None) is None:
+            return
+        self._told.discard(peer)
+        incarnation = self._incarnations.pop(peer, None)
+        if incarnation is not None:
+            self._links.manager.fence(peer, incarnation, why)
+        self._links.disconnect(peer, why)
+        _ = self._queue(Agent.lose_node, peer, why, incarnation)
+
+    # ------------------------------------------------------------------------------------------ hosts
+
+    def add_host(self, host: str, nodes: list[str], *, is_late: bool) -> None:
+        """Expect a peer with some nodes. If it `is_late`, the others learn of its dormant nodes at `show_dormant`."""
+        if nodes != [host]:
+            self._run.host_of |= dict.fromkeys(nodes, host)
+            self._hosts[host] = _Host(nodes, is_shown=not is_late)
+            if is_late:
+                _ = self._queue(Agent.place, [self._placement(host)])
+        elif self._run.host_of.pop(host, None) is not None:
+            self._links.network.place(host, nodes)
+            _ = self._queue(Agent.place, [HostPlacement(host, nodes)])
+
+    async def show_dormant(self, host: str) -> None:
+        """Tell all peers of the dormant nodes of a host that has joined late, and is ready."""
+        if host in self._hosts:
+            self._hosts[host].is_shown = True
+            if (placement := self._placement(host)).dormant:
+                await self._queue(Agent.place, [placement])
+
+    async def tell_places(self, nodes: Iterable[str]) -> None:
+        """Tell the peers of some nodes where all nodes are, unless they know."""
+        peers = {self._peer_of(node) for node in nodes} - self._told
+        if not peers or not self._hosts:
+            return
+        shown = {host: self._placement(host) for host in self._hosts}
+        own = {host: self._placement(host, host) for host in peers & shown.keys() if not self._hosts[host].is_shown}
+        plan = {peer: ([own[h] if h == peer and h in own else each for h, each in shown.items()],) for peer in peers}
+        failures: dict[str, Exception] = {}
+        self._told.update([peer async for peer, _ in self.call(Agent.place, plan, failures)])
+        for peer, error in failures.items():
+            if not isinstance(error, RoleLost):  # a loss is judged by itself
+                raise AgentFailed(self._name_of(peer), error)
+
+    def _placement(self, host: str, receiver: str | None = None) -> HostPlacement:
+        placement = HostPlacement.of(host, self._hosts[host].nodes, self.conductor.dormant)
+        return placement if receiver == host or self._hosts[host].is_shown else HostPlacement(host, placement.nodes)
+
+    def _peer_of(self, node: str) -> str:
+        return self._run.host_of.get(node, node)
+
+    def _name_of(self, peer: str) -> str:
+        """Return the node that stands for a peer in messages."""
+        return self._hosts[peer].nodes[0] if peer in self._hosts else peer
+
+    def _sender(self, node: str | None, what: str) -> str:
+        """Return the node for which the caller speaks; raise `NotAllowed` if it names one that is not on its host."""
+        peer = self._nodes[caller()]
+        if node is not None and self._peer_of(node) != peer:
+            raise NotAllowed(caller(), f"{self.id}.{what}", "roles of that node")
+        return node or self._name_of(peer)
+
+    @property
+    def _instance(self) -> RoleInstance:
+        return cast("RoleInstance", self._host)
 
     # ------------------------------------------------------------------------------------------ calling
 
     def agent(self, node: str) -> Agent:
         """See `Connections`."""
-        return self.agents[RoleId.of(node, NATIVE)]
+        role = RoleId.of(node, NATIVE)
+        if node in self._run.host_of or node in self._hosts:
+            return cast(Agent, RoleProxy(self._instance, role, HostAgent if node in self._hosts else Agent))
+        return self.agents[role]
 
     async def call(
         self,
@@ -129,9 +263,14 @@ class LinkedNodes(ConductorApi):
         deadline_s: float | None = None,
     ) -> AsyncIterator[tuple[str, T]]:
         """See `Connections`; arguments that several nodes have in common are serialised once."""
-        if channel.name in CALLED_IN_PARTS:
-            for answered in (await self._call_in_parts(channel.name, plan, failures, deadline_s)).items():
+        if channel.name in CALLED_IN_PARTS or not self._run.host_of.keys().isdisjoint(plan):
+            answers, errors = await self._call_peers(channel.name, plan, failures is None, deadline_s)
+            for answered in answers.items():
                 yield answered
+            if failures is not None:
+                failures.update(errors)
+            for node, failure in errors.items() if failures is None else ():
+                raise AgentFailed(node, failure) from failure
             return
         bound: dict[int, Bound[Agent, T]] = {}
         calls = {
@@ -150,43 +289,59 @@ class LinkedNodes(ConductorApi):
         if failures is not None:
             failures.update((self._nodes[agent], error) for agent, error in called.failures.items())
 
-    async def _call_in_parts(
-        self,
-        name: str,
-        plan: Mapping[str, tuple[Any, ...]],
-        failures: dict[str, Exception] | None,
-        deadline_s: float | None,
-    ) -> dict[str, Any]:
-        """Return the answers of `call` for a service whose arguments or result may be too large for a message."""
+    async def _call_peers(
+        self, name: str, plan: Mapping[str, tuple[Any, ...]], stops_at_error: bool, deadline_s: float | None
+    ) -> tuple[dict[str, Any], dict[str, Exception]]:
+        """Return the answers and errors of `call`, with one call of any size for each peer."""
         answers: dict[str, Any] = {}
         errors: dict[str, Exception] = {}
-        limits = self._links.manager.limits.session.wire
+        waiting: dict[str, list[str]] = {}
+        for node in plan:
+            waiting.setdefault(self._peer_of(node), []).append(node)
 
-        async def ask(node: str) -> None:
+        async def ask(peer: str, nodes: list[str]) -> None:
             try:
-                sending = partial(self._delivering, node)
-                answers[node] = await call_in_parts(self.agent(node), Agent, name, plan[node], limits, sending)
+                if nodes == [peer]:
+                    answers[peer] = await self._ask(peer, name, *plan[peer])
+                else:
+                    limit_s = deadline_s and deadline_s * _HOST_SHARE
+                    call = NodesCall(name, _encode_plan(name, plan, nodes), limit_s, stops_at_error, self._closed)
+                    self._take_answer(peer, name, await self._ask(peer, "call_nodes", call), answers, errors)
             except Exception as error:
-                errors[node] = error
-                if failures is None:
-                    tasks.cancel_scope.cancel()
+                errors.update(dict.fromkeys(nodes, error))
+            del waiting[peer]
+            if errors and stops_at_error:
+                tasks.cancel_scope.cancel()
 
         async def find_progress() -> float:
-            return await self.find_transfer(plan.keys() - answers.keys() - errors.keys())
+            return await self.find_transfer(waiting)
 
         with nullcontext() if deadline_s is None else move_on_when_stalled(deadline_s, find_progress):
             async with anyio.create_task_group() as tasks:
-                for node in plan:
-                    tasks.start_soon(ask, node)
-        for node in plan:
-            if node not in answers and node not in errors and (failures is not None or not errors):
-                errors[node] = TimeoutError(f"it has not answered within {deadline_s} s")
-        if failures is not None:
-            failures.update(errors)
-        elif errors:
-            node, error = next(iter(errors.items()))
-            raise AgentFailed(node, error) from error
-        return answers
+                for peer, nodes in list(waiting.items()):
+                    tasks.start_soon(ask, peer, nodes)
+        for nodes in () if errors and stops_at_error else waiting.values():
+            errors.update(dict.fromkeys(nodes, TimeoutError(f"it has not answered within {deadline_s} s")))
+        return answers, errors
+
+    async def _ask(self, peer: str, name: str, *args: Any) -> Any:
+        """Call a service of the agent of a peer, in parts if its arguments or result may be too large for a message."""
+        if name not in CALLED_IN_PARTS:
+            return await getattr(self.agent(peer), name)(*args)
+        limits = self._links.manager.limits.session.wire
+        return await call_in_parts(self.agent(peer), HostAgent, name, args, limits, partial(self._delivering, peer))
+
+    def _take_answer(
+        self, host: str, name: str, answer: NodesAnswer, answers: dict[str, Any], errors: dict[str, Exception]
+    ) -> None:
+        """Add what a host has answered for its nodes."""
+        results = answer.results.of_type(dict[str, signature_of(Agent, name).result], name)  # type: ignore[misc]
+        for node in (*results, *answer.errors):
+            if self._peer_of(node) != host:
+                raise NotAllowed(RoleId.of(host, NATIVE), f"{self.id}: an answer of {node}", "roles of that node")
+            self.conductor.note_opened(node)
+        answers.update(results)
+        errors.update((node, from_wire(error)) for node, error in answer.errors.items())
 
     @contextmanager
     def _delivering(self, node: str) -> Iterator[None]:
@@ -199,24 +354,49 @@ class LinkedNodes(ConductorApi):
 
     async def find_transfer(self, nodes: Iterable[str]) -> float:
         """See `Connections`."""
-        return max(map(self._links.manager.transfer_s, nodes), default=-inf)
+        return max(map(self._links.manager.transfer_s, set(map(self._peer_of, nodes))), default=-inf)
 
     async def find_delivery(self, node: str) -> float:
         """See `Connections`."""
-        return await self.find_transfer([node]) if self._deliveries[node] else self._delivered_s.get(node, -inf)
+        peer = self._peer_of(node)
+        return await self.find_transfer([peer]) if self._deliveries[peer] else self._delivered_s.get(peer, -inf)
 
     async def prepare(self, nodes: Iterable[str]) -> None:
         """See `Connections`."""
-        for number, table, wanting in self._run.objects(set(nodes)):
+        peers = dict.fromkeys(map(self._peer_of, nodes))
+        await self.tell_places(peers)
+        hosts = {peer: self._hosts[peer] for peer in peers if peer in self._hosts}
+        async with AsyncExitStack() as stack:
+            for host in hosts.values():  # the nodes of a late host are admitted side by side
+                await stack.enter_async_context(host.deploying)
+            plan = {peer: self._deployment_of(host) for peer, host in hosts.items() if not host.is_deployed}
+            answers, errors = await self._call_peers("deploy_host", plan, stops_at_error=True, deadline_s=None)
+            for peer in answers:
+                hosts[peer].is_deployed = True
+        for peer, error in errors.items():
+            raise AgentFailed(hosts[peer].nodes[0], error) from error
+        for number, table, wanting in self._run.objects([peer for peer in peers if peer in self._run.app.nodes]):
             async for _ in self.call(Agent.hold, dict.fromkeys(wanting, (number, table))):
                 pass
+
+    def _deployment_of(self, host: _Host) -> tuple[DeployRequest, dict[int, list[Any]]]:
+        request = replace(self._run.request(host.nodes[0]), application=self._run.part_for(host.nodes))
+        return request, self._run.tables_for(host.nodes)
 
     # ------------------------------------------------------------------------------------------ announcements
 
     async def bind(self, nodes: Iterable[str], roles: Mapping[str, Iterable[RoleId]]) -> None:
         """See `Connections`."""
-        async for _ in self.call(Agent.bind, dict.fromkeys(nodes, (self._located(roles),))):
-            pass
+        peers = dict.fromkeys(map(self._peer_of, nodes))
+        unbound = [peer for peer in peers if peer not in self._hosts or not self._hosts[peer].is_bound]
+        if not unbound:  # announcements keep a host up to date
+            return
+        try:
+            async for peer, _ in self.call(Agent.bind, dict.fromkeys(unbound, (self._located(roles),))):
+                if peer in self._hosts:
+                    self._hosts[peer].is_bound = True
+        except AgentFailed as failed:
+            raise AgentFailed(self._name_of(failed.node), failed.error) from failed.error
 
     async def announce(self, node: str, roles: Iterable[RoleId]) -> None:
         """See `Connections`."""
@@ -247,40 +427,59 @@ class LinkedNodes(ConductorApi):
         while True:
             channel, what, done = await self._news.get()
             try:
-                await self.agents.call(channel, *what)
+                if channel is Agent.place:
+                    await self._place_all(*what)
+                else:
+                    await self.agents.call(channel, *what)
             except RolecallError as error:
                 if not self._closed:
                     self._run.log("warning", self.id, f"not every node could be told of {what[0]}: {error}")
             if not done.done():
                 done.set_result(None)
 
+    async def _place_all(self, placements: list[HostPlacement]) -> None:
+        plan = {self._nodes[agent]: (placements,) for agent in self.agents.ids}
+        _, errors = await self._call_peers("place", plan, stops_at_error=False, deadline_s=None)
+        for peer, error in errors.items():
+            if not self._closed and not isinstance(error, RoleLost):
+                self._run.log("warning", self._name_of(peer), f"it could not be told of {placements[0].host}: {error}")
+
     # ------------------------------------------------------------------------------------------ services
 
     @service(allow="agents", concurrent=True)
     async def report(self, records: list[bytes]) -> None:
-        node = self._nodes[caller()]
+        peer = self._nodes[caller()]
         for data in records:
             try:
                 record = unpacked(data)
+                node = self._source_of(record, peer)
             except RolecallError as error:
-                self._run.log("error", node, f"a record that it has reported cannot be read: {error}")
+                self._run.log("error", self._name_of(peer), f"a record that it has reported cannot be read: {error}")
             else:
                 self.conductor.receive(node, record)
 
+    def _source_of(self, record: Reported, peer: str) -> str:
+        """Return the node of a record; raise `NotAllowed` if a host reports on the nodes or roles of another."""
+        if isinstance(record, RoleEnded | NodeOpened | Logged) and record.node is not None:
+            self._sender(record.node, f"report of {record.node}")
+        if peer in self._hosts and isinstance(record, _OF_ROLES) and record.role not in self.conductor.places.travelled:
+            self._sender(record.role.home, f"report of {record.role}")
+        return getattr(record, "node", None) or self._name_of(peer)
+
     @service(allow="agents", concurrent=True)
     async def announce_role(self, role: RoleId) -> None:
-        node = self._nodes[caller()]
-        if role != RoleId.of(node, role.name):  # a node names its own roles, and no others
+        node = self._sender(role.home, f"announce_role of {role}")  # a node names its own roles, and no others
+        if role != RoleId.of(node, role.name):
             raise NotAllowed(caller(), f"{self.id}.announce_role of {role}", "roles of that node")
         await self.conductor.announced(node, role)
 
     @service(allow="agents", concurrent=True)
-    async def move_role(self, role: RoleId, to: str) -> MovedRole:
-        return await self.conductor.places.move(role, to, self._nodes[caller()])
+    async def move_role(self, role: RoleId, to: str, node: str | None = None) -> MovedRole:
+        return await self.conductor.places.move(role, to, self._sender(node, f"move_role of {role}"))
 
     @service(allow="agents", concurrent=True)
-    async def save_snapshots(self, routine: str, rounds: int) -> None:
-        await self.conductor.snapshots.save(self._nodes[caller()], routine, rounds)
+    async def save_snapshots(self, routine: str, rounds: int, node: str | None = None) -> None:
+        await self.conductor.snapshots.save(self._sender(node, f"save_snapshots of {routine}"), routine, rounds)
 
     @service(allow="agents", concurrent=True)
     async def record_release(self, release: PrivacyRelease, lost_rounds: int) -> Spending:
@@ -304,17 +503,16 @@ class LinkedNodes(ConductorApi):
     def silent(self, link: Link, silent_s: float, is_over: bool) -> None:
         """Log why a node is silent, and how long it is waited for; or that it is heard again."""
         if is_over:
-            self._run.log("warning", link.peer.name, f"it responds again after {silent_s:.0f} s")
+            self._run.log("warning", self._name_of(link.peer.name), f"it responds again after {silent_s:.0f} s")
         else:
-            host = cast("RoleInstance", self._host)
-            host.spawn(partial(self._explain, link, silent_s), f"{self.id}: why {link.peer.name} is silent")
+            self._instance.spawn(partial(self._explain, link, silent_s), f"{self.id}: why {link.peer.name} is silent")
 
     async def _explain(self, link: Link, silent_s: float) -> None:
         why = link.why_silent
         if link.pid is not None and not is_stopped(link.pid):
             why = await anyio.to_thread.run_sync(blocked_at, link.pid) or why
         text = f"nothing was heard from it for {silent_s:.0f} s: {why}. After {self.timeout_s:g} s it is lost"
-        self._run.log("warning", link.peer.name, f"{text} (heartbeat_timeout_s)")
+        self._run.log("warning", self._name_of(link.peer.name), f"{text} (heartbeat_timeout_s)")
 
 
 class LinkedEngine:

@@ -49,8 +49,8 @@ class MixedEngine(WorkerEngine):
             launchers["swarm"] = SwarmLauncher(self._run)
         return {name: launchers[engine] for name, engine in self._places.items() if engine != "nodes"}
 
-    async def _make_portable(self) -> None:
-        await super()._make_portable()
+    async def _make_portable(self, *, folds: bool = True) -> None:
+        await super()._make_portable(folds=self._standing is None)  # these check the roles that they import by name
         if self._standing is not None:
             self._run.application.pop("import_from", None)  # directories of this machine
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 from abc import abstractmethod
 from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Protocol, Self
@@ -14,10 +15,13 @@ import anyio
 import anyio.to_thread
 
 from rolecall.app.importing import ImportPolicy
+from rolecall.app.population import samples_of
 from rolecall.app.portable import portable
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ConfigError, RolecallError
-from rolecall.engines.conductor.run_state import RunResult, RunState
+from rolecall.engines.conductor.connections import AgentFailed
+from rolecall.engines.conductor.dormant import dormant_nodes
+from rolecall.engines.conductor.run_state import RunResult, RunState, not_deployed
 from rolecall.engines.handle import Credentials, OnControl, not_ours, require_joiner
 from rolecall.engines.launchers.linked import LinkedEngine
 from rolecall.engines.node.output import Output
@@ -29,8 +33,8 @@ from rolecall.wire.transport.certificates import create_authority, issue
 from rolecall.wire.transport.identity import TlsFiles, new_secret
 from rolecall.wire.transport.sockets import check_descriptors, format_address, is_wildcard, parse_address, raise_limit
 
-NODE_FILES: Final = 4
-"""Open files in this process for a node: its output, its errors, its link, and the socket by which memory is shared."""
+PEER_FILES: Final = 4
+"""Open files in this process for a host: its output, its errors, its link, and the socket by which memory is shared."""
 OWN_FILES: Final = 24
 LAST_WORDS_S: Final = 0.2
 """How long what a worker wrote before it ended may take to arrive."""
@@ -42,18 +46,24 @@ REPLACE_S: Final = 1.0
 
 
 class WorkerHost:
-    """A process or container with one or many nodes, which end with it; `id` is set once it has started."""
+    """A process or container with one or many nodes, which end with it; `id` is set once it has started.
 
-    def __init__(self, name: str, nodes: list[str], launcher: Launcher) -> None:
-        self.name, self.nodes, self.output, self.launcher = name, nodes, Output(name, nodes), launcher
+    Its nodes share the links of a `host`; without one, each has its own.
+    """
+
+    def __init__(self, name: str, nodes: list[str], launcher: Launcher, host: str | None = None) -> None:
+        self.name, self.nodes, self.launcher, self.host = name, nodes, launcher, host
+        self.output = Output(name, nodes, host or "")
+        self.peers = nodes if host is None else [host]
         self.id: str | None = None
         self.threads: int | None = None
         """How many threads its nodes share; with None, each has its own."""
         self.end = ""
         """How it ended, once it has, such as "ended with exit code 1"."""
         self.joined: set[str] = set()
+        """Those of its `peers` that have joined."""
         self.silent_node: str | None = None
-        """The node whose silence has been reported for all."""
+        """The peer whose silence has been reported for all."""
         self.over = anyio.Event()
 
     async def ended(self) -> None:
@@ -91,6 +101,8 @@ class WorkerEngine(LinkedEngine):
     def __init__(self, run: RunState, on_control: OnControl | None = None, *, workers: int | str | None = None) -> None:
         super().__init__(run, on_control)
         self._workers: dict[str, WorkerHost] = {}  # by node
+        self._peers: dict[str, WorkerHost] = {}  # by the name under which they join
+        self._samples = samples_of(self._app)
         self._restarting: defaultdict[str, anyio.Lock] = defaultdict(anyio.Lock)  # by the name of the worker
         self._count, self._replaced = workers, Counter[str]()
         self._limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
@@ -108,9 +120,11 @@ class WorkerEngine(LinkedEngine):
         """
         await self._make_portable()
         raise_limit()
-        count = len(first_nodes(self._app))
-        await anyio.to_thread.run_sync(check_descriptors, count * NODE_FILES + OWN_FILES, f"{count:,} nodes")
         self._launcher_of = self._launchers()
+        self._planned = await anyio.to_thread.run_sync(self._plan_workers)
+        count = sum(len(nodes) if self._app.emulate_network else 1 for _, nodes, _ in self._planned)
+        count += sum(name not in self._launcher_of for name in first_nodes(self._app))
+        await anyio.to_thread.run_sync(check_descriptors, count * PEER_FILES + OWN_FILES, f"{count:,} nodes")
         directory = await anyio.to_thread.run_sync(partial(TemporaryDirectory, prefix="rolecall-certs-"))
         self._certs = Path(directory.name)
         async with AsyncExitStack() as stack:
@@ -124,15 +138,16 @@ class WorkerEngine(LinkedEngine):
                     await self._end_workers()
                     await anyio.to_thread.run_sync(directory.cleanup)
 
-    async def _make_portable(self) -> None:
+    async def _make_portable(self, *, folds: bool = True) -> None:
         """Make the application plain data, and say what nodes may import for it."""
-        self._run.application = await anyio.to_thread.run_sync(portable, self._app)  # looks for modules in files
+        make = partial(portable, self._app, folds=folds)
+        self._run.application = await anyio.to_thread.run_sync(make)  # looks for modules in files
         self._policy = ImportPolicy.of(self._run.application)
 
     @property
     def _hosts(self) -> list[str]:
         """The addresses of this machine that workers reach, where these are more than processes of this machine."""
-        return sorted({launcher.host for launcher in self._launcher_of.values()} - {LOOPBACK})
+        return sorted({launcher.host for launcher in set(self._launcher_of.values())} - {LOOPBACK})
 
     def _credentials(self) -> tuple[bytes | None, TlsFiles | None]:
         """Return the secret of the run, and the certificate of the conductor if links leave this machine.
@@ -149,8 +164,15 @@ class WorkerEngine(LinkedEngine):
     async def _start(self) -> None:
         """Start the workers; return when all nodes have joined."""
         self._address = await self._listen()
+        dormant = self._conductor.dormant = await anyio.to_thread.run_sync(self._choose_dormant)
+        self._conductor.places.open_dormant = self._conductor.note_opened
+        awake = [name for name in first_nodes(self._app) if name not in dormant]
         await self._start_workers()
-        await self._conductor.all_joined(first_nodes(self._app))
+        await self._conductor.all_joined(awake)
+        try:
+            await self._linked.tell_places(awake)  # so that the control handle can reach dormant nodes
+        except AgentFailed as failed:
+            raise not_deployed(failed.node, failed.error) from failed.error
         self._conductor.supervisor.restart_node = self._restart
         control = self._conductor.control(self._join)
         if self._on_control is not None:
@@ -181,48 +203,82 @@ class WorkerEngine(LinkedEngine):
                 tasks.cancel_scope.cancel()
 
         async with anyio.create_task_group() as tasks:
-            for launcher in dict.fromkeys(self._launcher_of.values()):
-                shares = self._shares([n for n in first_nodes(self._app) if self._launcher_of.get(n) is launcher])
-                threads = None if max(map(len, shares), default=1) == 1 else max(1, usable_cores() // len(shares))
-                for number, nodes in enumerate(shares, 1):
-                    name = nodes[0] if len(nodes) == 1 else f"{launcher.kind} {number}"
-                    tasks.start_soon(start, name, nodes, threads)
+            for planned in self._planned:
+                tasks.start_soon(start, *planned)
         for error in failures:
             raise error
 
-    def _shares(self, names: list[str]) -> list[list[str]]:
-        """Deal nodes to workers.
+    def _plan_workers(self) -> list[tuple[str, list[str], int | None]]:
+        """Deal the first nodes to workers; return the name, the nodes and the compute threads of each."""
+        planned: list[tuple[str, list[str], int | None]] = []
+        first, cores = first_nodes(self._app), usable_cores()
+        for launcher in dict.fromkeys(self._launcher_of.values()):
+            number = 0
+            for part in self._separate([name for name in first if self._launcher_of.get(name) is launcher]):
+                count = min(len(part), len(part) if self._count == "each" else int(self._count or cores))
+                for nodes in (part[start::count] for start in range(count)):
+                    number += 1
+                    # Twice its share: a worker that gets more of a round's clients uses the cores that others leave.
+                    threads = None if count == len(part) else max(1, min(cores, 2 * cores // count))
+                    planned.append((nodes[0] if len(nodes) == 1 else f"{launcher.kind} {number}", nodes, threads))
+        return planned
 
-        Where nobody has given a number, nodes that the run cannot go on without share no worker with others, whose
-        failure might end them too.
+    def _separate(self, names: list[str]) -> list[list[str]]:
+        """Return groups of nodes that share no worker.
+
+        Unless `workers` is given, the nodes that the run needs are kept from the others, whose failure might end them.
         """
-        parts = [names]
-        if self._count is None:
-            needed = [name for name in names if not self._run.tolerates_node(name)]
-            parts = [needed, [name for name in names if name not in needed]]
-        most = len(names) if self._count == "each" else int(self._count or usable_cores())
-        counts = [min(most, len(part)) for part in parts]
-        return [part[number::count] for part, count in zip(parts, counts, strict=True) for number in range(count)]
+        if self._count is not None:
+            return [names]
+        is_tolerated = cache(self._run.tolerates_node)
+        parts: list[list[str]] = [[], []]
+        for name in names:
+            parts[is_tolerated(self._samples.get(name, name))].append(name)
+        return parts
 
-    async def _start_worker(self, name: str, nodes: list[str], threads: int | None = None) -> None:
-        worker = WorkerHost(name, nodes, self._launcher_of[nodes[0]])
+    def _choose_dormant(self) -> dict[str, tuple[str, ...]]:
+        """Return the nodes that their hosts open on demand. Each host starts one of each kind at once."""
+        shared = [] if self._app.emulate_network else [nodes for _, nodes, _ in self._planned if len(nodes) > 1]
+        possible = dormant_nodes(self._run) if shared else {}
+        kinds_of = cache(lambda sample: tuple(hosting.kind for hosting in self._run.deployed.hostings[sample]))
+        found: dict[str, tuple[str, ...]] = {}
+        for nodes in shared:
+            firsts = {self._samples.get(node): node for node in reversed(nodes)}
+            awake = {kinds_of(sample): node for sample, node in firsts.items() if sample is not None}
+            found |= {node: possible[node] for node in nodes if node in possible}
+            for node in awake.values():
+                found.pop(node, None)
+        return found
+
+    async def _start_worker(self, name: str, nodes: list[str], threads: int | None, *, is_late: bool = False) -> None:
+        launcher = self._launcher_of[nodes[0]]
+        is_shared = len(nodes) > 1 and not self._app.emulate_network  # an emulated line belongs to one node
+        worker = WorkerHost(name, nodes, launcher, self._name_host(launcher.kind) if is_shared else None)
         worker.threads = threads
-        self._workers.update(dict.fromkeys(nodes, worker))
-        self._run.process_of.update(dict.fromkeys(nodes, worker))
-        if self._tls is not None:
-            for node in nodes:
-                await anyio.to_thread.run_sync(self._certify, node)
+        own = dict.fromkeys(nodes, worker)
+        self._workers |= own
+        self._run.process_of |= own
+        for peer in worker.peers:
+            self._peers[peer] = worker
+            self._linked.add_host(peer, nodes if is_shared else [peer], is_late=is_late)
+        for peer in worker.peers if self._tls is not None else ():
+            await anyio.to_thread.run_sync(self._certify, peer)
         try:
-            await worker.launcher.start(worker, self._config(worker, threads))
+            await launcher.start(worker, self._config(worker, threads))
         finally:
             if worker.id is None:  # it was refused, and may be tried again
                 worker.over.set()
         self._node.spawn(partial(self._watch, worker, threads), f"end of {name}")
 
-    def _certify(self, node: str) -> None:
-        """Issue the certificate of a node, unless it has come before."""
-        if not (self._certs / f"{node}.pem").exists():
-            issue(self._certs, node)
+    def _name_host(self, kind: str) -> str:
+        """Return a name that no node has, and that no host has had: a host that is lost never returns."""
+        names = (f"{kind}-{number}" for number in itertools.count(1))
+        return next(name for name in names if name not in self._peers and name not in self._app.nodes)
+
+    def _certify(self, peer: str) -> None:
+        """Issue the certificate of a host, unless it has come before."""
+        if not (self._certs / f"{peer}.pem").exists():
+            issue(self._certs, peer)
 
     async def _join(self, name: str) -> None:
         """Start a worker for a node that joins later, or comes again after it was lost."""
@@ -240,11 +296,21 @@ class WorkerEngine(LinkedEngine):
             with anyio.move_on_after(LAST_WORDS_S):
                 await former.output.ended()
             former.output.close()
-        await self._conductor.expect(nodes)
-        await self._start_worker(name, nodes, threads)
-        await self._conductor.all_joined(nodes)
-        for node in nodes:
-            await self._conductor.admitted(node)
+        conductor = self._conductor
+        await conductor.expect(nodes)
+        asleep = {node: conductor.lost_dormant.pop(node) for node in nodes if node in conductor.lost_dormant}
+        if len(asleep) == len(nodes):
+            del asleep[nodes[0]]
+        conductor.dormant.update(asleep)
+        awake = [node for node in nodes if node not in asleep]
+        await self._start_worker(name, nodes, threads, is_late=True)
+        await conductor.all_joined(awake)
+        try:
+            for node in awake:
+                await conductor.admitted(node)
+        finally:
+            if asleep:
+                await self._linked.show_dormant(self._run.host_of.get(nodes[0], ""))
 
     async def _restart(self, node: str) -> None:
         """Start a lost node again, in one worker with those of its former one whose roles are being restarted."""
@@ -258,6 +324,8 @@ class WorkerEngine(LinkedEngine):
             with anyio.move_on_after(EXIT_S):  # if its machine is gone, the other nodes refuse it anyway
                 await former.ended()
             wanted = self._conductor.supervisor.nodes_to_restart() | {node}
+            alike = {self._samples.get(name) for name in wanted}
+            wanted.update(name for name in self._conductor.lost_dormant if self._samples[name] in alike)
             nodes = [name for name in former.nodes if self._workers[name] is former and name in wanted]
             name = former.name if nodes == former.nodes else nodes[0]  # the others may get a worker of their own
             await self._start_late(name, nodes, former, former.threads)
@@ -269,9 +337,11 @@ class WorkerEngine(LinkedEngine):
             return
         await anyio.sleep(REPLACE_S)
         behind = {role.home for role in self._run.lockstep_mains}  # their peers would wait for them in a later round
-        by_policy = {node for node in worker.nodes if self._run.policies.restarts_any_of(node)}
+        is_restarted = cache(self._run.policies.restarts_any_of)
+        by_policy = {node for node in worker.nodes if is_restarted(self._samples.get(node, node))}
         behind -= by_policy
-        nodes = [node for node in worker.nodes if self._workers[node] is worker and node not in behind | by_policy]
+        excluded = behind | by_policy
+        nodes = [node for node in worker.nodes if self._workers[node] is worker and node not in excluded]
         if self._is_over or self._run.failure is not None or self._run.stop.is_set():
             return
         for node in sorted(behind.intersection(worker.nodes)):
@@ -289,7 +359,8 @@ class WorkerEngine(LinkedEngine):
     def _config(self, worker: WorkerHost, threads: int | None) -> WorkerConfig:
         host, port = self._address
         return WorkerConfig(
-            nodes=worker.nodes,
+            nodes=[node for node in worker.nodes if node not in self._conductor.dormant],
+            host=worker.host,
             secret=self._secret,
             conductor=str(self._run.conductor),
             address=format_address(worker.launcher.host if is_wildcard(host) else host, port),
@@ -304,7 +375,7 @@ class WorkerEngine(LinkedEngine):
         """Wait until all workers whose nodes have joined have ended by themselves, and kill the others."""
         workers = list(dict.fromkeys(self._workers.values()))
         for worker in workers:
-            if worker.joined != set(worker.nodes):
+            if worker.joined != set(worker.peers):
                 await self._kill(worker)
         with anyio.move_on_after(EXIT_S):
             for worker in workers:
@@ -331,13 +402,13 @@ class WorkerEngine(LinkedEngine):
     # ------------------------------------------------------------------------------------------ events
 
     def _joined(self, peer: str) -> None:
-        if peer in self._workers:
-            self._workers[peer].joined.add(peer)
+        if peer in self._peers:
+            self._peers[peer].joined.add(peer)
         super()._joined(peer)
 
     def _silent(self, link: Link, silent_s: float, is_over: bool) -> None:
         """Report the silence of a worker once, not for each of its nodes."""
-        worker = self._workers.get(link.peer.name)
+        worker = self._peers.get(link.peer.name)
         if worker is not None:
             if worker.silent_node != (link.peer.name if is_over else None):
                 return
@@ -346,8 +417,8 @@ class WorkerEngine(LinkedEngine):
 
     def _cut_off(self, peer: str, why: str) -> None:
         """Kill the worker of a node that cannot be reached."""
-        if peer in self._workers and peer in self._workers[peer].joined:
-            self._node.spawn(partial(self._kill, self._workers[peer]), f"kill {peer}")
+        if peer in self._peers and peer in self._peers[peer].joined:
+            self._node.spawn(partial(self._kill, self._peers[peer]), f"kill {peer}")
         super()._cut_off(peer, why)
 
     async def _watch(self, worker: WorkerHost, threads: int | None) -> None:
@@ -361,7 +432,5 @@ class WorkerEngine(LinkedEngine):
         why = f"{why}; its last output: {' | '.join(last)}" if last else why
         if "SIGSEGV" in worker.end:
             why += ". Writing to received tensors, as through torch.from_numpy, causes this: `params.torch()` copies"
-        for node in worker.nodes:
-            if self._workers[node] is worker:
-                self._conductor.lose(node, why)
+        self._conductor.lose_together([node for node in worker.nodes if self._workers[node] is worker], why)
         await self._replace(worker, threads)

@@ -8,6 +8,7 @@ import logging
 from abc import abstractmethod
 from collections.abc import Mapping
 from functools import cached_property, partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 import anyio
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from rolecall.app.importing import ImportPolicy, adopt_arguments, modules, sources
 from rolecall.app.node_role import MovedRole
-from rolecall.app.portable import imported, portable, received, together
+from rolecall.app.portable import FOLDED, imported, portable, received, together
 from rolecall.app.resolution import Deployment, deployment, one_more
 from rolecall.app.spec import App, NodeSpec, RoleSpec
 from rolecall.app.structure import calls, pace_of
@@ -41,6 +42,7 @@ from rolecall.engines.node.reports import (
     DeclaredState,
     DeployRequest,
     HostedRole,
+    HostPlacement,
     Legend,
     Reported,
     ReportQueue,
@@ -71,7 +73,7 @@ from rolecall.wire.serialization.limits import DEFAULT_LIMITS, LimitExceeded, Wi
 
 if TYPE_CHECKING:
     from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
-    from rolecall.runtime.remote.network import NodeNetwork
+    from rolecall.runtime.remote.network import NodeNetwork, RemoteNodes
 
 logger = logging.getLogger(__name__)
 
@@ -91,13 +93,13 @@ class ConductorApi(Role):
 
     @service(allow="agents", concurrent=True)
     @abstractmethod
-    async def move_role(self, role: RoleId, to: str) -> MovedRole:
-        """Move a role from the caller's node to another."""
+    async def move_role(self, role: RoleId, to: str, node: str | None = None) -> MovedRole:
+        """Move a role to another node from the caller's, or from a `node` on the caller's host."""
 
     @service(allow="agents", concurrent=True)
     @abstractmethod
-    async def save_snapshots(self, routine: str, rounds: int) -> None:
-        """Take the snapshots for a routine on the caller's node, which waits at a safe point."""
+    async def save_snapshots(self, routine: str, rounds: int, node: str | None = None) -> None:
+        """Take the snapshots for a routine that waits at a safe point on the caller's node, or a `node` on its host."""
 
     @service(allow="agents", concurrent=True)
     @abstractmethod
@@ -223,7 +225,9 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
         began_s = anyio.current_time() - request.elapsed_s  # before the imports, which take time
         tree = together(request.application, self._node.cache.tables)
         await self._check(tree, "an application", request)
-        app = received(tree)
+        if self._policy.strict and FOLDED in tree:  # its roles are not listed by node, so they have not been checked
+            raise ConfigError(f"app {tree.get('name')!r}", "it is not expanded", hint="Send what `rc.expand` returns")
+        app = await anyio.to_thread.run_sync(received, tree) if FOLDED in tree else received(tree)
         deployed = await anyio.to_thread.run_sync(deployment, app, (self._node.name,))
         for module, source in (await anyio.to_thread.run_sync(sources, request.sources)).items():
             if source != request.sources[module]:
@@ -286,6 +290,17 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
         return await self._conductor_api.move_role(role, to)
 
     # ------------------------------------------------------------------------------------------ other nodes
+
+    @service(allow="manager")
+    async def place(self, placements: list[HostPlacement]) -> None:
+        """Learn which nodes are on which hosts, and the roles of the dormant ones."""
+        with self._node.directory.bulk():
+            for placement in placements:
+                self._place(placement)
+
+    def _place(self, placement: HostPlacement) -> None:
+        if placement.host != self._node.name:
+            apply_placement(self.linked.network, placement)
 
     @service(allow="manager")
     async def bind(self, locations: RoleLocations) -> None:
@@ -692,6 +707,16 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
             await self._send_records(encoded[len(encoded) // 2 :])
         except RoleLost as error:  # this node ends, or waits for the next conductor
             logger.debug("%s: %d records are lost: %s", self._node.name, len(encoded), error)
+
+
+def apply_placement(network: RemoteNodes, placement: HostPlacement) -> None:
+    """Record the nodes of another host, and the roles of those that are dormant."""
+    host, dormant = placement.host, placement.list_dormant()
+    network.place(host, chain(placement.nodes, dormant))
+    if dormant:
+        network.know(dormant)
+    if host not in placement.nodes:
+        network.bind(RoleId.of(host, NATIVE), host, listed=False)
 
 
 def _classes_of(instance: RoleInstance) -> tuple[dict[str, int], bool] | None:

@@ -214,9 +214,8 @@ def label_output() -> None:
 class Output:
     """The standard output and error of a worker, passed on to those of this process with the names of its nodes."""
 
-    def __init__(self, worker: str, nodes: Iterable[str]) -> None:
-        self._worker = worker
-        self._contexts = {name: context_of(name) for name in (worker, *nodes)}
+    def __init__(self, worker: str, nodes: Iterable[str], host: str = "") -> None:
+        self._worker, self._nodes, self._host = worker, frozenset(nodes), host
         self._pipes: list[_Pipe] = []
         self.last_words: deque[str] = deque(maxlen=_LAST_WORDS)
         """The last lines that came from standard error; after a crash of the interpreter, those that say where."""
@@ -252,11 +251,10 @@ class Output:
         """Pass on a line, or what there is of it: the next then takes its place, as that of a progress bar does."""
         text = last_state(line.decode(errors="backslashreplace"))
         node, labelled, rest = text.partition(_LABEL_END)
-        if labelled and (not node or node in self._contexts):
+        if labelled and (node in self._nodes or node in ("", self._host, self._worker)):
             text = rest
-        else:
-            node = ""
-        node = node or self._worker
+        if not labelled or node not in self._nodes:
+            node = self._worker
         if stream == "stderr" and whole:
             if text.startswith("Fatal Python error"):  # the lines after it say where, and the last of them do not
                 self.last_words, self._crashed = deque(), True
@@ -268,7 +266,7 @@ class Output:
             _unfinished[stream] = len(shown)
         written = ("\r" if before else "") + shown.ljust(before) + ("\n" if whole else "")
         with contextlib.suppress(OSError, ValueError):  # nobody reads any more, which must not end the node
-            self._contexts[node].run(_write, stream, written)
+            context_of(node).run(_write, stream, written)
 
 
 _unfinished: Final[dict[str, int]] = {}

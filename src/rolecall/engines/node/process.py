@@ -1,4 +1,4 @@
-"""The process of a worker: its nodes, each with its links and its agent."""
+"""The process of a worker: a host of its nodes, with its links and its agent."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import os
 import sys
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -19,6 +19,7 @@ from rolecall.app.importing import ImportPolicy
 from rolecall.core.context import HERE
 from rolecall.core.ids import RoleId
 from rolecall.engines.node.agent import Agent, managed_by
+from rolecall.engines.node.host import HostAgent
 from rolecall.engines.node.output import label_output, logged
 from rolecall.engines.node.reports import Logged
 from rolecall.engines.node.stacks import offer_stacks
@@ -43,7 +44,8 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     `conductor` is the id of the conductor's role and `address` where its node listens. `compute_threads` limits the
     threads that all nodes of the worker share; with None, each node has its own. `log_levels` are the levels of loggers
-    in the process that starts the worker.
+    in the process that starts the worker. With a `host`, the `nodes` share the links of a node of that name, and the
+    conductor adds dormant ones; without, each has links of its own.
     """
 
     nodes: list[str]
@@ -52,11 +54,12 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     policy: ImportPolicy
     limits: LinkLimits
+    host: str | None = None
     compute_threads: int | None = None
     log_levels: dict[str, int] = {}
     listen: str = "127.0.0.1"
     certs: str | None = None
-    """The directory with the certificates of its nodes, where links leave this machine."""
+    """The directory with the certificates of its `peers`, where links leave this machine."""
     files: dict[str, bytes] = {}
     """Files that the worker writes before it begins, by name: certificates and modules to import."""
     links: dict[str, str] = {}
@@ -64,6 +67,11 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     That of "." is its working directory.
     """
+
+    @property
+    def peers(self) -> list[str]:
+        """The names under which it makes links."""
+        return self.nodes if self.host is None else [self.host]
 
 
 def log_levels() -> dict[str, int]:
@@ -126,24 +134,27 @@ async def _run(config: WorkerConfig) -> None:
             next(iter(nodes.values())).log("warning", blockage.task, str(blockage))
 
     def report(record: logging.LogRecord, text: str) -> None:
-        node = nodes.get(HERE.get() or "") or next(iter(nodes.values()), None)
-        if node is not None:
-            node.on_loop(cast(Agent, node.native.role).report, Logged(record.name, record.levelno, text))
+        name = HERE.get() or ""
+        if (node := nodes.get(name) or next(iter(nodes.values()), None)) is not None:
+            agent = cast(Agent, node.native.role)
+            if isinstance(agent, HostAgent):
+                agent = agent.agents.get(name) or agent.agents[config.nodes[0]]
+            node.on_loop(agent.report, Logged(record.name, record.levelno, text))
         elif logging.lastResort is not None and record.levelno >= logging.lastResort.level:
             logging.lastResort.handle(record)
 
     for name, level in config.log_levels.items():
         logging.getLogger(name).setLevel(level)
-    if len(config.nodes) > 1:
+    if config.host is not None or len(config.nodes) > 1:
         label_output()
     offer_stacks()
     # The conductor reports long blocks itself: no message leaves this process meanwhile.
     with logged(report), Watchdog(blocked, long_s=None):
-        if len(config.nodes) == 1:
-            await serve(config.nodes[0])
+        if len(config.peers) == 1:
+            await serve(config.peers[0])
             return
         async with anyio.create_task_group() as tasks:  # a task each, since the cancel scopes of nodes must not nest
-            for name in config.nodes:
+            for name in config.peers:
                 tasks.start_soon(serve, name, name=f"node {name}")
 
 
@@ -154,7 +165,7 @@ async def joined(
     """Open a node with an agent and join the conductor; the event is set when the conductor is gone."""
     conductor = RoleId(config.conductor)
     options = NodeOptions(role_relationships={NATIVE: {"manager": managed_by(conductor, {})}})
-    native = (Agent, {"conductor": conductor, "policy": config.policy})
+    native = (HostAgent if name == config.host else Agent, {"conductor": conductor, "policy": config.policy})
     over = anyio.Event()
     tls = TlsFiles.in_directory(config.certs, name) if config.certs is not None else None
 
@@ -164,10 +175,10 @@ async def joined(
 
     async with Node(name, options=options, native=native, computing=computing, cache=cache) as node:
         agent = cast(Agent, node.native.role)
-        async with NodeNetwork(
+        links = agent.links = NodeNetwork(
             node, secret=config.secret, tls=tls, on_lost=lost, limits=config.limits, on_unknown=agent.reach
-        ) as links:
-            agent.links = links
+        )
+        async with agent.hosting(config.nodes) if isinstance(agent, HostAgent) else nullcontext(), links:
             links.network.bind(conductor, conductor.home, listed=False)
             await links.manager.listen(config.listen)
             await links.dial_patiently(conductor.home, config.address)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 WAITING_RECORDS = 100_000
 BATCH_RECORDS = 1_000
 _INLINE_BYTES = 64 << 10
+FOREVER = 1 << 62
+"""A number of rounds that no routine reaches."""
 ACTIVATION = "activation"
 """The phase in which a dormant role loads its elements."""
 
@@ -84,6 +86,33 @@ class RoleLocations(msgspec.Struct, frozen=True):
     contacts: dict[str, str]
 
 
+class HostPlacement(msgspec.Struct, frozen=True):
+    """The nodes of a host: the open ones, and the dormant ones grouped by the names of their roles.
+
+    The names of dormant nodes are one text, separated by spaces: there may be a million.
+    """
+
+    host: str
+    nodes: list[str]
+    dormant: list[tuple[tuple[str, ...], str]] = []
+
+    @classmethod
+    def of(cls, host: str, nodes: Iterable[str], dormant: Mapping[str, tuple[str, ...]]) -> HostPlacement:
+        """Return the placement of some nodes; `dormant` has the names of the roles of those that are."""
+        groups: defaultdict[tuple[str, ...] | None, list[str]] = defaultdict(list)
+        for node in nodes:
+            groups[dormant.get(node)].append(node)
+        asleep = [(roles, " ".join(group)) for roles, group in groups.items() if roles is not None]
+        return cls(host, groups[None], asleep)
+
+    def list_dormant(self) -> dict[str, tuple[str, ...]]:
+        """Return the names of the roles of each dormant node."""
+        found: dict[str, tuple[str, ...]] = {}
+        for roles, nodes in self.dormant:
+            found |= dict.fromkeys(nodes.split(), roles)
+        return found
+
+
 class TypedValue(msgspec.Struct, frozen=True):
     """A value for another node or a file: encoded by its declared type, or the object itself (`local`).
 
@@ -113,11 +142,19 @@ class TypedValue(msgspec.Struct, frozen=True):
         return decode(segments if self.is_head_apart else [self.head, *segments], hint, limits=ANY_SIZE, where=where)
 
 
-class RoleEnded(msgspec.Struct, frozen=True, tag="ended"):
-    """A role has ended."""
+class RoleEnded(msgspec.Struct, frozen=True, tag="ended", omit_defaults=True):
+    """A role has ended; `node` is where, if its host has several."""
 
     role: RoleId
     why: str
+    node: str | None = None
+
+
+class NodeOpened(msgspec.Struct, frozen=True, tag="opened"):
+    """A dormant node has been opened on its host; with `error`, its roles could not be created."""
+
+    node: str
+    error: WireError | None = None
 
 
 class RoutineEnded(msgspec.Struct, frozen=True, tag="routine"):
@@ -153,12 +190,13 @@ class ClassesFound(msgspec.Struct, frozen=True, tag="classes"):
     classes: tuple[dict[str, int], bool]
 
 
-class Logged(msgspec.Struct, frozen=True, tag="logged"):
+class Logged(msgspec.Struct, frozen=True, tag="logged", omit_defaults=True):
     """A record of Python's own logging in the process of the node, with the name of the logger."""
 
     logger: str
     level: int
     text: str
+    node: str | None = None
 
     def replay(self, node: str) -> None:
         """Log the record of a node as if it had been made here."""
@@ -175,6 +213,7 @@ Reported: TypeAlias = (
     | LogLine
     | Audited
     | RoleEnded
+    | NodeOpened
     | RoutineEnded
     | RoutineWaits
     | ClassesFound
@@ -204,7 +243,7 @@ class ReportQueue:
     """Records that wait to be reported; above the limit the newest are dropped, and counted."""
 
     def __init__(self, limit: int = WAITING_RECORDS) -> None:
-        self._limit = limit
+        self.limit = limit
         self._waiting: deque[Reported] = deque()
         self._dropped = 0
         self._news = asyncio.Event()
@@ -213,7 +252,7 @@ class ReportQueue:
 
     def add(self, record: Reported) -> None:
         """Queue a record."""
-        if len(self._waiting) >= self._limit:
+        if len(self._waiting) >= self.limit:
             self._dropped += 1
             return
         self._waiting.append(record)

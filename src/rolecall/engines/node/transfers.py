@@ -28,8 +28,11 @@ if TYPE_CHECKING:
 CALLED_IN_PARTS: Final = frozenset(
     {
         "best_model",
+        "call_nodes",
+        "deploy_host",
         "hold",
         "host_again",
+        "place",
         "restore_roles",
         "roll_back",
         "snapshots",
@@ -66,7 +69,7 @@ class TransferAgent(Role):
         """Take the last part of the arguments, call the service `name`, and yield its result in parts."""
         if name not in CALLED_IN_PARTS:
             raise CallerError(f"{self.id}: {name!r} is not among the services that are called in parts.")
-        arrived, signature = self._arguments.pop(number, None) or SegmentCollector(), _signature(type(self), name)
+        arrived, signature = self._arguments.pop(number, None) or SegmentCollector(), signature_of(type(self), name)
         arrived.add(pieces)
         args, _ = ArgsCodec.of(signature).decode(arrived.take(), limits=ANY_SIZE)
         segments = encode(await getattr(self, name)(*args), signature.result, where=f"{self.id}.{name}: result")
@@ -83,7 +86,7 @@ async def call_in_parts(
     sending: Callable[[], AbstractContextManager[None]],
 ) -> Any:
     """Call a service of an agent on another node, in messages within `limits`; `sending` encloses large arguments."""
-    signature, number = _signature(agent_class, name), next(_numbers)
+    signature, number = signature_of(agent_class, name), next(_numbers)
     *parts, last = split_segments(ArgsCodec.of(signature).encode(args, {}), limits)
     if sum(map(len, last)) > _SMALL_BYTES:  # or its transfer could not be told from the work of the service
         parts, last = [*parts, last], []
@@ -126,7 +129,8 @@ def move_on_when_stalled(
             watcher.cancel()
 
 
-def _signature(agent_class: type[Role], name: str) -> Signature:
+def signature_of(agent_class: type[Role], name: str) -> Signature:
+    """Return the signature of a service of an agent."""
     return declarations(agent_class).channels[name].signature(agent_class)
 
 

@@ -58,6 +58,10 @@ class RolePlaces:
         """Starts a node that joins later."""
         self.open_dormant: Callable[[str], None] = lambda node: None
         """Opens a node if it is dormant."""
+        self.host_of: Mapping[str, str] = {}
+        """The host of each node that shares it with others."""
+        self.travelled: set[RoleId] = set()
+        """The roles that have been sent to another node than their first."""
         self.later: dict[str, str | None] = {}
         """The nodes that may join later, with the engines that the application gives them."""
         self.vacated: set[str] = set()
@@ -139,6 +143,8 @@ class RolePlaces:
             to = self._choose_on_engine(role, to)
         elif why := self.targets.why_exposed(role, to):
             self._warn(role, f"moving it to {to} weakens the privacy of the run: {why}")
+        self.open_dormant(source)
+        self.travelled.add(role)
         self._under_way[to] += 1
         try:
             with contextlib.nullcontext() if limit_s is None else self._fail_when_stalled(role, source, to, limit_s):
@@ -242,13 +248,14 @@ class RolePlaces:
         self.drained.discard(to)
         if role in self.mains:
             self.mains[role] = to
-        concerned = {source, to, *left.partners}
+        hosts = {self.host_of.get(node, node): node for node in self._nodes}  # its nodes share their bindings
+        concerned = {self.host_of.get(node, node) for node in (source, to, *left.partners)}
         others = asyncio.create_task(
-            self._tell(Agent.rebind, role, to, nodes=[node for node in self._nodes if node not in concerned])
+            self._tell(Agent.rebind, role, to, nodes=[node for host, node in hosts.items() if host not in concerned])
         )
         self._followed[role] = others
         others.add_done_callback(lambda _: self._followed.pop(role))
-        await self._tell(Agent.rebind, role, to, nodes=[node for node in self._nodes if node in concerned])
+        await self._tell(Agent.rebind, role, to, nodes=[node for host, node in hosts.items() if host in concerned])
         await self._agent(source).hand_messages(role, to)
         return began_s
 

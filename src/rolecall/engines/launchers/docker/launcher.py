@@ -102,7 +102,7 @@ class DockerLauncher(ABC):
     async def start(self, worker: WorkerHost, config: WorkerConfig) -> None:
         """Start a worker: at the beginning of the run, to restart its nodes, or to add a node."""
         async with self._starting:
-            files = await anyio.to_thread.run_sync(self._read_files, Path(config.certs or ""), worker.nodes)
+            files = await anyio.to_thread.run_sync(self._read_files, Path(config.certs or ""), config.peers)
             config = msgspec.structs.replace(config, listen="0.0.0.0", certs=_CERTS, files=files, links=self._links)
             # A swarm takes names of 63 characters at most, without dots. The suffix tells restarts apart.
             short = re.sub(r"[^A-Za-z0-9_]+", "-", worker.name)[:36]
@@ -156,6 +156,6 @@ class DockerLauncher(ABC):
         return {path.relative_to(here).as_posix(): places[path] for path in below if below.isdisjoint(path.parents)}
 
     def _read_files(self, certs: Path, nodes: list[str]) -> dict[str, bytes]:
-        """Return the certificates of some nodes, and the application's own modules."""
+        """Return the certificates of some hosts, and the application's own modules."""
         names = ["ca.pem", *(f"{node}.{kind}" for node in nodes for kind in ("pem", "key"))]
         return {**self._modules, **{f"{_CERTS}/{name}": (certs / name).read_bytes() for name in names}}
