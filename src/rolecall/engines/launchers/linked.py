@@ -6,8 +6,8 @@ import asyncio
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import AsyncExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -32,10 +32,10 @@ from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import OnControl
 from rolecall.engines.node.agent import Agent, ConductorApi, apply_placement
 from rolecall.engines.node.host import HostAgent, NodesAnswer, NodesCall
+from rolecall.engines.node.mapped_arrays import ArrayFiles
 from rolecall.engines.node.relaying import RelayedFrames
 from rolecall.engines.node.reports import (
     ClassesFound,
-    DeployRequest,
     HostPlacement,
     Logged,
     NodeOpened,
@@ -84,9 +84,9 @@ class _Host:
     nodes: list[str]
     is_shown: bool
     """Whether other peers may know of its dormant nodes."""
+    is_on_this_machine: bool
     is_deployed: bool = False
     is_bound: bool = False
-    deploying: anyio.Lock = field(default_factory=anyio.Lock)
 
 
 def _encode_plan(
@@ -117,6 +117,8 @@ class LinkedNodes(ConductorApi):
         self._nodes: dict[RoleId, str] = {}
         """The peers that have joined, by their agents."""
         self._hosts: dict[str, _Host] = {}
+        self._deploying = anyio.Lock()
+        self.array_files = ArrayFiles()
         self._told: set[str] = set()
         """The peers that know where all nodes are."""
         self._incarnations: dict[str, int] = {}
@@ -192,11 +194,11 @@ class LinkedNodes(ConductorApi):
 
     # ------------------------------------------------------------------------------------------ hosts
 
-    def add_host(self, host: str, nodes: list[str], *, is_late: bool) -> None:
+    def add_host(self, host: str, nodes: list[str], *, is_late: bool, is_on_this_machine: bool = False) -> None:
         """Expect a peer with some nodes. If it `is_late`, the others learn of its dormant nodes at `show_dormant`."""
         if nodes != [host]:
             self._run.host_of |= dict.fromkeys(nodes, host)
-            self._hosts[host] = _Host(nodes, is_shown=not is_late)
+            self._hosts[host] = _Host(nodes, not is_late, is_on_this_machine)
             if is_late:
                 _ = self._queue(Agent.place, [self._placement(host)])
         elif self._run.host_of.pop(host, None) is not None:
@@ -366,22 +368,29 @@ class LinkedNodes(ConductorApi):
         peers = dict.fromkeys(map(self._peer_of, nodes))
         await self.tell_places(peers)
         hosts = {peer: self._hosts[peer] for peer in peers if peer in self._hosts}
-        async with AsyncExitStack() as stack:
-            for host in hosts.values():  # the nodes of a late host are admitted side by side
-                await stack.enter_async_context(host.deploying)
-            plan = {peer: self._deployment_of(host) for peer, host in hosts.items() if not host.is_deployed}
-            answers, errors = await self._call_peers("deploy_host", plan, stops_at_error=True, deadline_s=None)
-            for peer in answers:
-                hosts[peer].is_deployed = True
-        for peer, error in errors.items():
-            raise AgentFailed(hosts[peer].nodes[0], error) from error
+        async with self._deploying if hosts else nullcontext():  # the nodes of a late host are admitted side by side
+            for may_map in (True, False):
+                plan = {
+                    peer: await anyio.to_thread.run_sync(self._deployment_of, host, may_map)
+                    for peer, host in hosts.items()
+                    if not host.is_deployed
+                }
+                for peer, (application, *objects) in plan.items():
+                    plan[peer] = (replace(self._run.request(hosts[peer].nodes[0]), application=application), *objects)
+                answers, errors = await self._call_peers("deploy_host", plan, stops_at_error=True, deadline_s=None)
+                for peer, is_deployed in answers.items():
+                    hosts[peer].is_deployed = is_deployed
+                for peer, error in errors.items():
+                    raise AgentFailed(hosts[peer].nodes[0], error) from error
         for number, table, wanting in self._run.objects([peer for peer in peers if peer in self._run.app.nodes]):
             async for _ in self.call(Agent.hold, dict.fromkeys(wanting, (number, table))):
                 pass
 
-    def _deployment_of(self, host: _Host) -> tuple[DeployRequest, dict[int, list[Any]]]:
-        request = replace(self._run.request(host.nodes[0]), application=self._run.part_for(host.nodes))
-        return request, self._run.tables_for(host.nodes)
+    def _deployment_of(self, host: _Host, may_map: bool) -> tuple[Any, ...]:
+        """Return a host's part of the application, the tables of its objects, and the arrays that it maps."""
+        tables = self._run.tables_for(host.nodes)
+        objects = self.array_files.take_out(tables) if may_map and host.is_on_this_machine else (tables, [])
+        return self._run.part_for(host.nodes), *objects
 
     # ------------------------------------------------------------------------------------------ announcements
 
@@ -409,6 +418,7 @@ class LinkedNodes(ConductorApi):
     def close(self) -> None:
         """See `Connections`."""
         self._closed = True
+        self.array_files.close()
 
     def _located(self, roles: Mapping[str, Iterable[RoleId]]) -> RoleLocations:
         found = {node: [RoleId.of(node, NATIVE), *there] for node, there in roles.items()}

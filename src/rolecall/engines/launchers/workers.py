@@ -260,7 +260,8 @@ class WorkerEngine(LinkedEngine):
         self._run.process_of |= own
         for peer in worker.peers:
             self._peers[peer] = worker
-            self._linked.add_host(peer, nodes if is_shared else [peer], is_late=is_late)
+            placed, is_here = nodes if is_shared else [peer], launcher.host == LOOPBACK
+            self._linked.add_host(peer, placed, is_late=is_late, is_on_this_machine=is_here)
         for peer in worker.peers if self._tls is not None else ():
             await anyio.to_thread.run_sync(self._certify, peer)
         try:

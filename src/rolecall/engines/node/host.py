@@ -19,6 +19,7 @@ from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import seed_for, seed_process
 from rolecall.engines.node.agent import Agent, ConductorApi
+from rolecall.engines.node.mapped_arrays import MappedArray, Tables, map_arrays
 from rolecall.engines.node.reports import (
     FOREVER,
     DeployRequest,
@@ -177,8 +178,15 @@ class HostAgent(Agent):
             self.linked.network.place(placement.host, directory.dormant.roles)
 
     @service(allow="manager")
-    async def deploy_host(self, request: DeployRequest, tables: dict[int, list[Any]]) -> None:
-        """Take this host's part of an application, with its objects; `deploy` then hosts the roles of each node."""
+    async def deploy_host(self, request: DeployRequest, tables: Tables, mapped: list[MappedArray]) -> bool:
+        """Take this host's part of an application, with its objects; `deploy` then hosts the roles of each node.
+
+        Returns False if the `mapped` arrays cannot be opened here, so that they have to be sent in the tables.
+        """
+        try:
+            await anyio.to_thread.run_sync(map_arrays, tables, mapped)
+        except OSError:
+            return False
         self._node.cache.tables.update(tables)
         await self.deploy(request)
         self.deployed = deployment(self._require_app(), on_demand=True)
@@ -186,6 +194,7 @@ class HostAgent(Agent):
         self._dormant_request = msgspec.structs.replace(request, application={}, hold_at=hold_at)
         while self._opened_early:
             self._deploy_dormant(self._opened_early.pop(), self._dormant_request)
+        return True
 
     @service(allow="manager", concurrent=True)
     async def call_nodes(self, call: NodesCall) -> NodesAnswer:
