@@ -118,7 +118,7 @@ class LinkedNodes(ConductorApi):
         """The peers that have joined, by their agents."""
         self._hosts: dict[str, _Host] = {}
         self._deploying = anyio.Lock()
-        self.array_files = ArrayFiles()
+        self._array_files = ArrayFiles()
         self._told: set[str] = set()
         """The peers that know where all nodes are."""
         self._incarnations: dict[str, int] = {}
@@ -367,30 +367,33 @@ class LinkedNodes(ConductorApi):
         """See `Connections`."""
         peers = dict.fromkeys(map(self._peer_of, nodes))
         await self.tell_places(peers)
-        hosts = {peer: self._hosts[peer] for peer in peers if peer in self._hosts}
-        async with self._deploying if hosts else nullcontext():  # the nodes of a late host are admitted side by side
-            for may_map in (True, False):
-                plan = {
-                    peer: await anyio.to_thread.run_sync(self._deployment_of, host, may_map)
-                    for peer, host in hosts.items()
-                    if not host.is_deployed
-                }
-                for peer, (application, *objects) in plan.items():
-                    plan[peer] = (replace(self._run.request(hosts[peer].nodes[0]), application=application), *objects)
-                answers, errors = await self._call_peers("deploy_host", plan, stops_at_error=True, deadline_s=None)
-                for peer, is_deployed in answers.items():
-                    hosts[peer].is_deployed = is_deployed
-                for peer, error in errors.items():
-                    raise AgentFailed(hosts[peer].nodes[0], error) from error
+        if hosts := {peer: self._hosts[peer] for peer in peers if peer in self._hosts}:
+            async with self._deploying:  # the nodes of a late host are admitted side by side
+                await self._deploy_hosts({name: host for name, host in hosts.items() if not host.is_deployed})
         for number, table, wanting in self._run.objects([peer for peer in peers if peer in self._run.app.nodes]):
             async for _ in self.call(Agent.hold, dict.fromkeys(wanting, (number, table))):
                 pass
 
-    def _deployment_of(self, host: _Host, may_map: bool) -> tuple[Any, ...]:
-        """Return a host's part of the application, the tables of its objects, and the arrays that it maps."""
-        tables = self._run.tables_for(host.nodes)
-        objects = self.array_files.take_out(tables) if may_map and host.is_on_this_machine else (tables, [])
-        return self._run.part_for(host.nodes), *objects
+    async def _deploy_hosts(self, hosts: dict[str, _Host]) -> None:
+        """Send hosts their objects and their part of the application."""
+        run = self._run
+
+        async def call(name: str, plan: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
+            answers, errors = await self._call_peers(name, plan, stops_at_error=True, deadline_s=None)
+            for peer, error in errors.items():
+                raise AgentFailed(hosts[peer].nodes[0], error) from error
+            return answers
+
+        def collect_objects(host: _Host) -> tuple[Any, ...]:
+            tables = run.tables_for(host.nodes)
+            return self._array_files.take_out(tables) if host.is_on_this_machine else (tables, [])
+
+        held = await call("hold_all", {n: await anyio.to_thread.run_sync(collect_objects, h) for n, h in hosts.items()})
+        await call("hold_all", {n: (run.tables_for(h.nodes), []) for n, h in hosts.items() if not held[n]})
+        parts = {name: run.part_for(host.nodes) for name, host in hosts.items()}
+        plan = {name: (replace(run.request(hosts[name].nodes[0]), application=part),) for name, part in parts.items()}
+        for name in await call("deploy_host", dict(plan)):
+            hosts[name].is_deployed = True
 
     # ------------------------------------------------------------------------------------------ announcements
 
@@ -418,7 +421,7 @@ class LinkedNodes(ConductorApi):
     def close(self) -> None:
         """See `Connections`."""
         self._closed = True
-        self.array_files.close()
+        self._array_files.close()
 
     def _located(self, roles: Mapping[str, Iterable[RoleId]]) -> RoleLocations:
         found = {node: [RoleId.of(node, NATIVE), *there] for node, there in roles.items()}

@@ -178,23 +178,24 @@ class HostAgent(Agent):
             self.linked.network.place(placement.host, directory.dormant.roles)
 
     @service(allow="manager")
-    async def deploy_host(self, request: DeployRequest, tables: Tables, mapped: list[MappedArray]) -> bool:
-        """Take this host's part of an application, with its objects; `deploy` then hosts the roles of each node.
-
-        Returns False if the `mapped` arrays cannot be opened here, so that they have to be sent in the tables.
-        """
+    async def hold_all(self, tables: Tables, mapped: list[MappedArray]) -> bool:
+        """Keep the tables of objects; return False if the `mapped` arrays cannot be opened, and have to be sent."""
         try:
             await anyio.to_thread.run_sync(map_arrays, tables, mapped)
         except OSError:
             return False
         self._node.cache.tables.update(tables)
+        return True
+
+    @service(allow="manager")
+    async def deploy_host(self, request: DeployRequest) -> None:
+        """Take this host's part of an application; `deploy` then hosts the roles of each node."""
         await self.deploy(request)
         self.deployed = deployment(self._require_app(), on_demand=True)
         hold_at = None if request.hold_at is None else FOREVER  # as for a node that joins later
         self._dormant_request = msgspec.structs.replace(request, application={}, hold_at=hold_at)
         while self._opened_early:
             self._deploy_dormant(self._opened_early.pop(), self._dormant_request)
-        return True
 
     @service(allow="manager", concurrent=True)
     async def call_nodes(self, call: NodesCall) -> NodesAnswer:

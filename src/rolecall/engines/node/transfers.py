@@ -31,6 +31,7 @@ CALLED_IN_PARTS: Final = frozenset(
         "call_nodes",
         "deploy_host",
         "hold",
+        "hold_all",
         "host_again",
         "place",
         "restore_roles",

@@ -1,0 +1,145 @@
+"""A worker is one host: its links, certificate and management do not grow with the nodes on it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import rolecall as rc
+from rolecall.app.portable import FOLDED, portable, received
+from rolecall.engines.handle import ControlHandle
+from rolecall.engines.launchers import workers
+from rolecall.engines.launchers.processes import ProcessLauncher
+from rolecall.engines.node import mapped_arrays
+from rolecall.runtime.remote.sending import PeerLinks
+from rolecall.wire.link import frames
+
+ROUNDS = [[3, 4, 5, 6], [7, 8, 3, 4], [9, 10, 5, 8], [3, 11, 12, 13]]
+
+
+def population(clients: int, data: Any = None, *, rounds: list[list[int]] = ROUNDS, **more: Any) -> rc.App:
+    server = {key: more.pop(key) for key in ("kills_in", "marker") if key in more}
+    values = np.arange(clients, dtype=np.float64) ** 2 if data is None else data
+    element = rc.ElementSpec(factory="hosted_roles:load", options={"values": values})
+    return rc.App(
+        name="population",
+        nodes={"server": rc.NodeSpec(), f"c[1-{clients}]": rc.NodeSpec()},
+        roles={
+            "server": {"server": rc.RoleSpec("hosted_roles:Server", {"rounds": rounds, **server})},
+            "c*": {"client": rc.RoleSpec("hosted_roles:Client", {"index": "$ordinal"}, {"data": element})},
+        },
+        relationships={"server": {"clients": "c*/client"}},
+        start="server/server.run",
+        seed=1,
+        import_from=[str(Path(__file__).parent)],
+        **more,
+    )
+
+
+def steer(app: rc.App, work: Any, **options: Any) -> rc.History:
+    """Run an application on `processes` until `work`, which gets the control handle, has returned."""
+
+    def on_control(handle: ControlHandle) -> None:
+        async def run() -> None:
+            try:
+                await work(handle)
+            finally:
+                handle.stop.set()
+
+        handle.tasks.append(run)
+
+    return rc.run_sync(app, engine="processes", on_control=on_control, **options)
+
+
+def test_a_large_population_is_sent_as_ranges_and_patterns() -> None:
+    app = rc.expand(population(2_000))
+    tree = portable(app, folds=True)
+    assert FOLDED in tree
+    assert (list(tree["nodes"]), list(tree["roles"])) == (["server", "c[1-2000]"], ["server", "c*"])
+    unfolded, listed = received(tree), received(portable(app))
+    assert list(unfolded.nodes) == list(listed.nodes)
+    for node in ("c1", "c1234", "c2000"):
+        one, other = unfolded.roles[node]["client"], listed.roles[node]["client"]
+        assert (one.class_, one.options) == (other.class_, other.options) == ("hosted_roles:Client", one.options)
+        assert one.options == {"index": int(node[1:]) - 1}
+
+
+def test_datasets_of_single_clients_are_listed_by_node() -> None:
+    parts = [np.full(1, index) for index in range(1_001)]
+    assert FOLDED not in portable(rc.expand(population(1_001, {"$cycle": parts})), folds=True)
+
+
+@pytest.mark.integration
+def test_links_certificates_and_requests_do_not_grow_with_the_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    counts, send, issue, joined = Counter[str](), PeerLinks.send, workers.issue, workers.WorkerEngine._joined
+
+    def count_send(self: PeerLinks, peer: str, frame: Any, *args: Any, **options: Any) -> None:
+        counts["requests"] += isinstance(frame, frames.CallFrame)
+        send(self, peer, frame, *args, **options)
+
+    monkeypatch.setattr(PeerLinks, "send", count_send)  # of the conductor: the workers are other processes
+    monkeypatch.setattr(workers, "issue", lambda *args: counts.update(["certificates"]) or issue(*args))
+    monkeypatch.setattr(workers.WorkerEngine, "_joined", lambda *args: counts.update(["links"]) or joined(*args))
+    monkeypatch.setattr(ProcessLauncher, "host", "localhost")  # as for containers, links then need certificates
+    found = []
+    for clients, rounds in ((20, ROUNDS), (2_000, [list(range(start, start + 50)) for start in (1, 51, 101, 151)])):
+        app = population(clients, rounds=rounds)
+        history, local = rc.run_sync(app, engine="processes", workers=2), rc.run_sync(app)
+        assert (history.returned, history.states) == (local.returned, local.states)
+        assert list(history.returned.values()) == [clients]
+        found.append(dict(counts))
+        counts.clear()
+    assert found[0] == found[1]
+    assert (found[0]["links"], found[0]["certificates"]) == (2, 3)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("clients", [2_000, pytest.param(20, marks=pytest.mark.soak)])
+def test_a_killed_host_returns_with_its_dormant_nodes(clients: int, tmp_path: Path) -> None:
+    rounds = [*ROUNDS, [clients - 2, clients - 1, clients]]
+    recovery = rc.Recovery(backoff_s=0.05)
+    app = population(
+        clients, rounds=rounds, kills_in=2, marker=str(tmp_path / "killed"), on_failure="rerun", recovery=recovery
+    )
+    history = rc.run_sync(app, engine="processes", workers=2)  # the server is with the even clients
+    undisturbed = rc.run_sync(population(clients, rounds=rounds))
+    assert set(history.lost_nodes) == {f"c{number}" for number in range(1, clients, 2)}
+    assert (history.returned, history.states) == (undisturbed.returned, undisturbed.states)
+    assert len(history.failures) < 120
+
+
+@pytest.mark.integration
+def test_dormant_nodes_are_managed_and_move_roles_within_and_between_hosts(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mapped_arrays, "LEAST_BYTES", 1)
+    role, seen = rc.RoleId("c1001/client"), []
+
+    async def work(handle: ControlHandle) -> None:
+        assert "c1001" in handle.dormant
+        for source, to in (("c1001", "c1003"), ("c1003", "c1004"), ("c1004", "c1001")):
+            seen.append(await handle.node(source).call(role, "describe", {}))
+            await handle.node(source).call(role, "work", {})
+            assert (await handle.node(source).move(role, to)).node == to
+        assert [info.role for info in (await handle.node("c1001").status()).roles] == ["c1001/node", role]
+        assert len(handle.dormant) > 1_980
+
+    history = steer(population(2_000, until="stopped"), work, workers=2)
+    (first, is_copy, is_writable), (second, *_), (third, *_) = seen
+    assert first == second != third
+    assert (is_copy, is_writable) == (False, True)
+    assert (history.states[role].round, history.states[role].total) == (3, 3 * 1000**2)
+    assert capfd.readouterr().out.splitlines() == [f"{node}: described 1000" for node in ("c1001", "c1003", "c1004")]
+
+
+@pytest.mark.integration
+@pytest.mark.soak
+def test_a_population_resumes_on_hosts(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"engine": "processes", "checkpoints": tmp_path, "checkpoint_every": 1}
+    rc.run_sync(population(2_000, rounds=ROUNDS[:2]), **options)
+    resumed = rc.run_sync(population(2_000), resume="last", **options)
+    assert resumed.states == rc.run_sync(population(2_000)).states
