@@ -29,7 +29,7 @@ class Client(rc.Role):
     """Adds its own number of the data to its state at each call."""
 
     activate_on_call = True
-    data = rc.Element(np.ndarray)
+    data: np.ndarray = rc.element()
     state = rc.State(Count)
 
     def __init__(self, index: int) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.app.portable import FOLDED, portable, received
+from rolecall.app.spec import Recovery
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.launchers import workers
 from rolecall.engines.launchers.processes import ProcessLauncher
@@ -101,7 +102,7 @@ def test_links_certificates_and_requests_do_not_grow_with_the_clients(monkeypatc
 @pytest.mark.parametrize("clients", [2_000, pytest.param(20, marks=pytest.mark.soak)])
 def test_a_killed_host_returns_with_its_dormant_nodes(clients: int, tmp_path: Path) -> None:
     rounds = [*ROUNDS, [clients - 2, clients - 1, clients]]
-    recovery = rc.Recovery(backoff_s=0.05)
+    recovery = Recovery(backoff_s=0.05)
     app = population(
         clients, rounds=rounds, kills_in=2, marker=str(tmp_path / "killed"), on_failure="rerun", recovery=recovery
     )

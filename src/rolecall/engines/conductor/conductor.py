@@ -185,6 +185,10 @@ class Conductor:
         for node in nodes:
             self._lost.pop(node, None)
 
+    def has_joined(self, node: str) -> bool:
+        """Return whether a node has joined, and has not been lost since."""
+        return node in self._nodes
+
     async def all_joined(self, nodes: Sequence[str]) -> None:
         """See `Membership.all_joined`."""
         await self._members.all_joined(nodes)

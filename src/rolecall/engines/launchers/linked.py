@@ -30,7 +30,7 @@ from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.connections import AgentFailed, EveryNode
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import OnControl
-from rolecall.engines.node.agent import Agent, ConductorApi, apply_placement
+from rolecall.engines.node.agent import Agent, ConductorApi, apply_placements
 from rolecall.engines.node.host import HostAgent, NodesAnswer, NodesCall
 from rolecall.engines.node.mapped_arrays import ArrayFiles
 from rolecall.engines.node.relaying import RelayedFrames
@@ -160,7 +160,7 @@ class LinkedNodes(ConductorApi):
         names = [peer]
         with node.directory.bulk():
             if host is not None:
-                apply_placement(self._links.network, placement := self._placement(peer, peer))
+                apply_placements(self._links.network, [placement := self._placement(peer, peer)])
                 names = placement.nodes
             for name in names:
                 self._links.network.bind(RoleId.of(name, NATIVE), name)
@@ -195,7 +195,7 @@ class LinkedNodes(ConductorApi):
     # ------------------------------------------------------------------------------------------ hosts
 
     def add_host(self, host: str, nodes: list[str], *, is_late: bool, is_on_this_machine: bool = False) -> None:
-        """Expect a peer with some nodes. If it `is_late`, the others learn of its dormant nodes at `show_dormant`."""
+        """Expect a peer with some nodes. If it `is_late`, its dormant nodes are announced with its first roles."""
         if nodes != [host]:
             self._run.host_of |= dict.fromkeys(nodes, host)
             self._hosts[host] = _Host(nodes, not is_late, is_on_this_machine)
@@ -204,13 +204,6 @@ class LinkedNodes(ConductorApi):
         elif self._run.host_of.pop(host, None) is not None:
             self._links.network.place(host, nodes)
             _ = self._queue(Agent.place, [HostPlacement(host, nodes)])
-
-    async def show_dormant(self, host: str) -> None:
-        """Tell all peers of the dormant nodes of a host that has joined late, and is ready."""
-        if host in self._hosts:
-            self._hosts[host].is_shown = True
-            if (placement := self._placement(host)).dormant:
-                await self._queue(Agent.place, [placement])
 
     async def tell_places(self, nodes: Iterable[str]) -> None:
         """Tell the peers of some nodes where all nodes are, unless they know."""
@@ -412,7 +405,11 @@ class LinkedNodes(ConductorApi):
 
     async def announce(self, node: str, roles: Iterable[RoleId]) -> None:
         """See `Connections`."""
-        await self._queue(Agent.bind, self._located({node: roles}))
+        told, peer = self._queue(Agent.bind, self._located({node: roles})), self._peer_of(node)
+        if peer in self._hosts and not self._hosts[peer].is_shown:  # a restarted round must find all its clients
+            self._hosts[peer].is_shown = True
+            told = self._queue(Agent.place, [self._placement(peer)])
+        await told
 
     def announce_end(self, role: RoleId, why: str) -> None:
         """See `Connections`."""

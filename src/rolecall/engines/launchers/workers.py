@@ -102,6 +102,7 @@ class WorkerEngine(LinkedEngine):
         super().__init__(run, on_control)
         self._workers: dict[str, WorkerHost] = {}  # by node
         self._peers: dict[str, WorkerHost] = {}  # by the name under which they join
+        self._starting: set[str] = set()  # nodes whose worker is being started during the run
         self._samples = samples_of(self._app)
         self._restarting: defaultdict[str, anyio.Lock] = defaultdict(anyio.Lock)  # by the name of the worker
         self._count, self._replaced = workers, Counter[str]()
@@ -123,8 +124,10 @@ class WorkerEngine(LinkedEngine):
         self._launcher_of = self._launchers()
         self._planned = await anyio.to_thread.run_sync(self._plan_workers)
         count = sum(len(nodes) if self._app.emulate_network else 1 for _, nodes, _ in self._planned)
-        count += sum(name not in self._launcher_of for name in first_nodes(self._app))
-        await anyio.to_thread.run_sync(check_descriptors, count * PEER_FILES + OWN_FILES, f"{count:,} nodes")
+        first = first_nodes(self._app)
+        count += len(first) - sum(len(nodes) for _, nodes, _ in self._planned)  # those that somebody else starts
+        what = f"{count:,} {'nodes' if count == len(first) else 'workers'}"
+        await anyio.to_thread.run_sync(check_descriptors, count * PEER_FILES + OWN_FILES, what)
         directory = await anyio.to_thread.run_sync(partial(TemporaryDirectory, prefix="rolecall-certs-"))
         self._certs = Path(directory.name)
         async with AsyncExitStack() as stack:
@@ -304,14 +307,14 @@ class WorkerEngine(LinkedEngine):
             del asleep[nodes[0]]
         conductor.dormant.update(asleep)
         awake = [node for node in nodes if node not in asleep]
-        await self._start_worker(name, nodes, threads, is_late=True)
-        await conductor.all_joined(awake)
+        self._starting.update(awake)
         try:
+            await self._start_worker(name, nodes, threads, is_late=True)
+            await conductor.all_joined(awake)
             for node in awake:
                 await conductor.admitted(node)
         finally:
-            if asleep:
-                await self._linked.show_dormant(self._run.host_of.get(nodes[0], ""))
+            self._starting.difference_update(awake)
 
     async def _restart(self, node: str) -> None:
         """Start a lost node again, in one worker with those of its former one whose roles are being restarted."""
@@ -319,8 +322,8 @@ class WorkerEngine(LinkedEngine):
             return
         former = self._workers[node]
         async with self._restarting[former.name]:
-            if self._workers[node] is not former:
-                return
+            if self._workers[node] is not former or node in self._starting or self._conductor.has_joined(node):
+                return  # it was restarted together with another node
             await self._kill(former)
             with anyio.move_on_after(EXIT_S):  # if its machine is gone, the other nodes refuse it anyway
                 await former.ended()

@@ -294,13 +294,7 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
     @service(allow="manager")
     async def place(self, placements: list[HostPlacement]) -> None:
         """Learn which nodes are on which hosts, and the roles of the dormant ones."""
-        with self._node.directory.bulk():
-            for placement in placements:
-                self._place(placement)
-
-    def _place(self, placement: HostPlacement) -> None:
-        if placement.host != self._node.name:
-            apply_placement(self.linked.network, placement)
+        apply_placements(self.linked.network, [each for each in placements if each.host != self._node.name])
 
     @service(allow="manager")
     async def bind(self, locations: RoleLocations) -> None:
@@ -709,14 +703,18 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
             logger.debug("%s: %d records are lost: %s", self._node.name, len(encoded), error)
 
 
-def apply_placement(network: RemoteNodes, placement: HostPlacement) -> None:
-    """Record the nodes of another host, and the roles of those that are dormant."""
-    host, dormant = placement.host, placement.list_dormant()
-    network.place(host, chain(placement.nodes, dormant))
-    if dormant:
-        network.know(dormant)
-    if host not in placement.nodes:
-        network.bind(RoleId.of(host, NATIVE), host, listed=False)
+def apply_placements(network: RemoteNodes, placements: list[HostPlacement]) -> None:
+    """Record the nodes of other hosts, and the roles of those that are dormant."""
+    named: dict[str, tuple[str, ...]] = {}
+    with network.node.directory.bulk():
+        for placement in placements:
+            host, dormant = placement.host, placement.list_dormant()
+            network.place(host, chain(placement.nodes, dormant))
+            named |= dormant
+            if host not in placement.nodes:
+                network.bind(RoleId.of(host, NATIVE), host, listed=False)
+        if named:
+            network.know(named)
 
 
 def _classes_of(instance: RoleInstance) -> tuple[dict[str, int], bool] | None:

@@ -124,7 +124,7 @@ class HostAgent(Agent):
     async def hosting(self, nodes: list[str]) -> AsyncIterator[None]:
         """Open some nodes; on exit, stop them and those that were opened since."""
         directory = self._node.directory
-        directory.unlisted.add(self.id)
+        directory.unlisted = (self.id,)
         self._node_options = self._node.options
         async with anyio.create_task_group() as self._node_tasks:
             try:
@@ -169,13 +169,14 @@ class HostAgent(Agent):
             self.report(NodeOpened(name, to_wire(portable(error, name), name)))
             raise
 
-    def _place(self, placement: HostPlacement) -> None:
+    @service(allow="manager")
+    async def place(self, placements: list[HostPlacement]) -> None:
         directory = self._node.directory
-        if placement.host != self._node.name:
-            super()._place(placement)
-        elif directory.dormant is None:
-            directory.dormant = DormantNodes(placement.list_dormant(), self._open_dormant)
-            self.linked.network.place(placement.host, directory.dormant.roles)
+        for own in placements:
+            if own.host == self._node.name and own.dormant and directory.dormant is None:
+                directory.dormant = DormantNodes(own.list_dormant(), self._open_dormant)
+                self.linked.network.place(own.host, directory.dormant.roles)
+        await super().place(placements)
 
     @service(allow="manager")
     async def hold_all(self, tables: Tables, mapped: list[MappedArray]) -> bool:
