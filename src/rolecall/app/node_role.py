@@ -36,7 +36,10 @@ class Contact(msgspec.Struct, frozen=True):
 
 
 class LinkInfo(msgspec.Struct, frozen=True):
-    """A link: to which life of which node, where that listens, and how much has gone over it."""
+    """A link: to which life of which node, where that listens, and how much has gone over it.
+
+    The nodes of a worker share their links; `node` is then the first of them.
+    """
 
     node: str
     incarnation: int
@@ -208,7 +211,17 @@ class NodeRole(ManagementRole):
     @service(allow=MANAGER)
     async def contacts(self) -> dict[str, str]:
         """Return the known addresses of other nodes; empty if all nodes are in one process."""
-        return self.links.contacts if self.links is not None else {}
+        if self.links is None:
+            return {}
+        hosts = {**self.links.contacts, self.links.manager.me.name: self.links.manager.me.address}
+        found = {node: at for host, at in hosts.items() if at is not None for node in self._list_nodes(host)}
+        found.pop(self._node.name, None)
+        return found
+
+    def _list_nodes(self, host: str) -> list[str]:
+        """Return the nodes of the application on a host; one of several has a further node for its links."""
+        nodes = [] if self.links is None else self.links.network.nodes_of(host)
+        return nodes[1:] or [host]
 
     @service(allow=MANAGER)
     async def add_contacts(self, contacts: dict[str, str]) -> None:
@@ -224,7 +237,7 @@ class NodeRole(ManagementRole):
         links = self.links.manager.links.values() if self.links is not None else ()
         return [
             LinkInfo(
-                link.peer.name,
+                self._list_nodes(link.peer.name)[0],
                 link.peer.incarnation,
                 link.peer.address,
                 link.connected,
