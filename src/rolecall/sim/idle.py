@@ -1,13 +1,15 @@
 """Releases the links, lines and timers of idle clients, so that a world costs by the clients that are at work.
 
 Real nodes would keep such a link, so it comes back without a handshake and in no virtual time: when either end has
-something to send, or before a fault that its heartbeats would detect.
+something to send, or before a fault that its heartbeats would detect. The first link of a client takes the time of a
+handshake, but is made without running one, unless a fault could make that fail.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Container, Mapping
+from math import inf
 from typing import Final, cast
 
 import msgspec
@@ -15,8 +17,10 @@ import msgspec
 from rolecall.runtime.remote.network import NodeNetwork
 from rolecall.sim.node import SimulatedNode
 from rolecall.sim.transport.delivery import SimulatedConnection
-from rolecall.sim.transport.frames import FramesTransport
+from rolecall.sim.transport.frames import FramesConnection, FramesTransport
+from rolecall.wire.link.limits import LinkLimits
 from rolecall.wire.link.link import Link
+from rolecall.wire.link.manager import LinkManager
 from rolecall.wire.link.timers import daemon
 from rolecall.wire.transport.connection import Connection
 
@@ -24,6 +28,9 @@ FEW_NODES: Final = 32
 """An application with no more nodes opens them all at the start, and keeps all its links."""
 SWEEP_S: Final = 2.0
 """How often idle clients are looked for; also whenever the number of active ones has doubled."""
+HANDSHAKE_BYTES: Final = (412, 371)
+"""What the dialling and the accepting end send for a connection and its handshake, each in `HANDSHAKE_TRIPS` packets."""
+HANDSHAKE_TRIPS: Final = 3
 
 
 class _Released(msgspec.Struct, frozen=True, gc=False):
@@ -36,36 +43,38 @@ class _Released(msgspec.Struct, frozen=True, gc=False):
 
 
 class SimulatedLinks(NodeNetwork):
-    """The links of a simulated node; a released one is restored instead of being dialled."""
+    """The links of a simulated node; those with clients are not dialled if `idle` can make them."""
 
     __slots__ = ("idle",)
 
     idle: IdleClients | None
 
     def _reach(self, peer: str) -> bool:
-        idle, name = self.idle, self.manager.me.name
-        if idle is None or not idle.is_released(name, peer):
+        if self.idle is None or not (peer in self._contacts or self.idle.is_released(self._node.name, peer)):
             return super()._reach(peer)
-        idle.loop.call_soon(self._restore, idle, peer)  # once the frame waits for the link
+        self.idle.loop.call_soon(self._link, self.idle, peer)  # once the frame waits for the link
         return True
 
-    def _restore(self, idle: IdleClients, peer: str) -> None:
-        idle.restore(self.manager.me.name, peer)
-        if self.manager.link_to(peer) is None and not self.network.node.directory.closing:  # it has crashed meanwhile
+    def _link(self, idle: IdleClients, peer: str) -> None:
+        if not idle.is_listening(self.manager):  # it has crashed or closed meanwhile
+            return
+        idle.restore(self._node.name, peer)
+        if peer in self._contacts and peer not in self.manager.links and not idle.connect(self._node.name, peer):
             super()._reach(peer)
 
 
 class IdleClients:
-    """Follows the nodes that were dormant at the start; `nodes` has the last incarnation of each open node."""
+    """Follows the nodes that were dormant at the start; `nodes` has the last incarnation of each node."""
 
-    def __init__(self, transport: FramesTransport, nodes: Mapping[str, SimulatedNode], tick_s: float) -> None:
+    def __init__(self, transport: FramesTransport, nodes: Mapping[str, SimulatedNode], limits: LinkLimits) -> None:
         self._transport, self._network, self._nodes = transport, transport.network, nodes
         self.loop = transport.network.loop
         self.active: dict[str, float] = {}
         """The clients whose timers run, and since when."""
         self.is_restoring = False
         self._released: dict[str, dict[str, _Released]] = {}
-        self._tick_s, self._next_tick_s = tick_s, self.loop.now_s() + tick_s
+        self._tick_s, self._next_tick_s = limits.heartbeat_s, self.loop.now_s() + limits.heartbeat_s
+        self._longest_handshake_s = min(limits.handshake_s, limits.heartbeat_timeout_s / 4)
         self._sweep_above = FEW_NODES
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
@@ -95,9 +104,42 @@ class IdleClients:
     def _start_timer(self, node: SimulatedNode) -> None:
         node.links.manager.ticker.start(self._next_tick_s + (self.loop.time() - self.loop.now_s()))
 
+    def is_listening(self, manager: LinkManager) -> bool:
+        """Return whether the node of a link manager has neither crashed nor closed."""
+        return self._transport.managers.get(manager.me.name) is manager
+
     def is_released(self, name: str, peer: str) -> bool:
         """Return whether the link between two nodes has been released."""
         return peer in self._released.get(name, ())
+
+    def connect(self, name: str, peer: str) -> bool:
+        """Make a new link from or to a client without dialling; return False if that could end otherwise."""
+        a, b = self._nodes[name], self._nodes[peer]
+        if not (a.is_client or b.is_client) or peer not in self._transport.managers:
+            return False
+        if a.links.manager.link_to(peer) is not None or b.links.manager.link_to(name) is not None:
+            return False
+        if (a.has_lost_link and b.has_lost_link) or self.loop.scheduler.is_paused(peer):  # one may refuse the other
+            return False
+        if (took_s := self._draw_handshake_s(name, peer)) > self._longest_handshake_s:
+            return False
+        ends = self._link(a, b, _Released(name, b.address, 0, (inf, inf)))
+        for end in ends:
+            end.block()
+        with daemon(False):
+            self.loop.at(self.loop.now_s() + took_s, None, _unblock, ends)
+        return True
+
+    def _draw_handshake_s(self, name: str, peer: str) -> float:
+        """Return the time of a handshake that begins now, and charge the lines for it; infinite if it may time out."""
+        now_s, model, took_s = self.loop.now_s(), self._network.model, 0.0
+        if HANDSHAKE_TRIPS * model.round_trip_s(name, peer) > self._longest_handshake_s:
+            return inf
+        for pair, size in zip((model.pair(name, peer), model.pair(peer, name)), HANDSHAKE_BYTES, strict=True):
+            if (arrival_s := pair.deliver_at(size, now_s)) is None:
+                return inf
+            took_s += arrival_s - now_s + sum(pair.delay_s(size) for _ in range(HANDSHAKE_TRIPS - 1))
+        return took_s
 
     def restore_all(self, name: str, but: Container[str] = ()) -> None:
         """Restore the released links of a node, except those to some peers."""
@@ -109,14 +151,18 @@ class IdleClients:
         if (released := self.forget(name, peer)) is None:
             return
         a, b = self._nodes[released.dialler], self._nodes[peer if released.dialler == name else name]
-        near, far = self._transport.connect_at_once(a.name, released.address)
         self.is_restoring = True
         try:
-            with daemon(False):  # frames may be waiting for the link
-                self._adopt(a, b, cast(Connection, near), released)
-                self._adopt(b, a, cast(Connection, far), released)
+            self._link(a, b, released)
         finally:
             self.is_restoring = False
+
+    def _link(self, a: SimulatedNode, b: SimulatedNode, released: _Released) -> tuple[FramesConnection, ...]:
+        near, far = self._transport.connect_at_once(a.name, released.address)
+        with daemon(False):  # frames may be waiting for the link
+            self._adopt(a, b, cast(Connection, near), released)
+            self._adopt(b, a, cast(Connection, far), released)
+        return near, far
 
     def _adopt(self, node: SimulatedNode, peer: SimulatedNode, connection: Connection, released: _Released) -> None:
         has_dialled = node.name == released.dialler
@@ -203,3 +249,8 @@ class IdleClients:
         node.links.manager.ticker.stop()
         del self.active[node.name]
         self._network.release(node.name)
+
+
+def _unblock(ends: tuple[FramesConnection, ...]) -> None:
+    for end in ends:
+        end.unblock()

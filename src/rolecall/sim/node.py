@@ -71,7 +71,7 @@ class SimulatedNode:
     """One incarnation of a node: from its start or restart to its end or crash."""
 
     __slots__ = (
-        "address", "alive", "directory", "disk", "incarnation", "is_client", "kept", "links", "name", "runtime", "spec",
+        "address", "alive", "directory", "disk", "has_lost_link", "incarnation", "is_client", "kept", "links", "name", "runtime", "spec",
         "task", "tasks",
     )  # fmt: skip
 
@@ -85,6 +85,7 @@ class SimulatedNode:
         self.name, self.alive, self.address = spec.name, True, ""
         self.is_client = False
         """Whether the node was dormant at the start; see `IdleClients`."""
+        self.has_lost_link = False
         self.task: asyncio.Task[None] | None = None
         """Ends when the node has closed. An incarnation that was dormant has `tasks`, and this one only at its end."""
         self.tasks: NodeTasks | None = None

@@ -145,7 +145,7 @@ class World:
         """Add nodes by their names alone, with the transport `frames`; `nodes.open` calls `open_dormant`."""
         assert isinstance(self._transport, FramesTransport)
         self.roles.dormant = nodes
-        self.idle = IdleClients(self._transport, self.open_nodes, self.limits.heartbeat_s)
+        self.idle = IdleClients(self._transport, self.nodes, self.limits)
 
     def open_dormant(self, spec: SimulatedNodeSpec, start_roles: Callable[[Node], None]) -> None:
         """Open a dormant node without waiting; `start_roles` hosts and starts its roles, in the node's context."""
@@ -365,6 +365,7 @@ class World:
 
     def _lost(self, node: SimulatedNode, peer: str, why: str) -> None:
         if node.alive and not self._closing:
+            node.has_lost_link = self.nodes[peer].has_lost_link = True
             self.note(node.name, "lost", peer=peer, why=why)
             self.on_link(node.name, peer, why)
 

@@ -110,6 +110,17 @@ def test_an_idle_client_keeps_its_state_and_is_charged_as_if_its_link_had_stayed
     assert counts == [3] * 40 and connections == 1 and sent_bytes > 3 * 40 * 100_000
 
 
+@pytest.mark.parametrize("network", ["lan", "dsl", "satellite"])
+def test_the_first_call_of_a_client_takes_as_long_as_with_a_real_handshake(network, monkeypatch):
+    async def script(sim, server):
+        await server.ask([2, 3])
+        return sim.time_s, len([event for event in sim.events if event.kind == "linked"])
+
+    time_s, events = simulate(make_app(3, network), script)
+    monkeypatch.setattr(idle, "FEW_NODES", 0)
+    assert simulate(make_app(3, network), script) == (pytest.approx(time_s, rel=0.002), events)
+
+
 def list_faults(node: str):
     return [
         Crash(node, 12.0),

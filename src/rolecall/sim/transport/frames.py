@@ -105,6 +105,16 @@ class FramesConnection:
             self._transport.watched("sent", self.node, self.remote, chunk)
         self._direction.carry(size + OVERHEAD_BYTES, self._other._arrived, chunk, size)
 
+    def block(self) -> None:
+        """Have no room until `unblock`."""
+        self.flying_bytes += self._window
+
+    def unblock(self) -> None:
+        """Undo `block`."""
+        self.flying_bytes -= self._window
+        if self._blocked:
+            self._landed()
+
     def _landed(self) -> None:
         if self.flying_bytes < self._window:
             self._blocked = False
