@@ -274,7 +274,8 @@ class Watching(Coordinator):
 
 
 @pytest.mark.parametrize("width", [4, 200_000], ids=["added on the loop", "added in a thread"])
-def test_updates_are_released_as_they_arrive(width):
+def test_updates_are_released_as_they_arrive(width, monkeypatch):
+    monkeypatch.setattr("rolecall.runtime.hosting.short_calls.SLICE_S", 0.0)  # short jobs arrive a slice at a time
     LIVE.clear()
     app = fedavg.app(lambda: Net(width), read, test=TEST, clients=30, rounds=2, trainer=Counted)
     rc.run_sync(with_threads(app, 1), seed=1)

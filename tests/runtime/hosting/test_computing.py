@@ -283,7 +283,7 @@ async def test_functions_that_are_no_longer_short_get_threads(
     taught: Threads, handovers: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(short_calls, "SHORT_S", -1.0)
-    monkeypatch.setattr(short_calls, "LONG_S", -1.0)
+    monkeypatch.setattr(short_calls, "monotonic", lambda: 0.0)  # threads of their own are no slower
     assert await run_all(taught, [int] * 20) == [0] * 20
     handovers.clear()
     assert await run_all(taught, [int] * 20) == [0] * 20

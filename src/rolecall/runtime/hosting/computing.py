@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from math import frexp, inf
 from time import monotonic, process_time, thread_time
@@ -217,7 +217,8 @@ class Threads:
 
     def _look_later(self) -> None:
         self._computed_s = process_time()
-        self._look_timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        # The caller's context would keep its call, and so its result, for as long as the timer is renewed.
+        self._look_timer = asyncio.get_running_loop().call_later(LOOK_S, self._look, context=Context())
 
     def _look(self) -> None:
         """Add threads if functions wait for one while the process hardly computes; else go back to the least."""

@@ -27,7 +27,7 @@ LONG_S: Final = 4 * SHORT_S
 """Processor time above which a function is never short. Below, it is if threads of their own were found no faster."""
 SLICE_S: Final = 0.03
 """How long the thread runs calls before their callers get the results."""
-STUCK_S: Final = 0.1
+STUCK_S: Final = 0.2
 """Duration of a slice after which the calls that have not begun get threads of their own."""
 TRIAL: Final = 8
 """Calls that a function gets to prove short, after it was not long in a thread of its own."""
@@ -176,6 +176,9 @@ class ShortCalls:
             call.error = error
         computed_s = thread_time() - computed_s
         credit, took_s = self._credit[call.kind], monotonic() - began_s
-        is_faster_here = computed_s <= LONG_S and took_s < self._parallel_s.get(call.kind, 0.0)
-        is_short = is_faster_here or max(computed_s, took_s - computed_s) <= SHORT_S
-        self._credit[call.kind] = min(credit + 1, CREDIT) if is_short else credit - 1 or -RETRY
+        if computed_s > LONG_S:
+            self._credit[call.kind] = 0
+        elif max(computed_s, took_s - computed_s) <= SHORT_S or took_s < self._parallel_s.get(call.kind, 0.0):
+            self._credit[call.kind] = CREDIT
+        else:
+            self._credit[call.kind] = credit - 1 or -RETRY
