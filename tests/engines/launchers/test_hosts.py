@@ -138,6 +138,12 @@ def test_dormant_nodes_are_managed_and_move_roles_within_and_between_hosts(
 
 
 @pytest.mark.integration
+def test_more_workers_than_the_limit_of_links_are_refused() -> None:
+    with pytest.raises(rc.errors.ConfigError, match=r"limits\.links.*needs links to 3 workers, and its limit is 2"):
+        rc.run_sync(population(20), engine="processes", workers=3, overrides=["limits.links=2"])
+
+
+@pytest.mark.integration
 @pytest.mark.soak
 def test_a_population_resumes_on_hosts(tmp_path: Path) -> None:
     options: dict[str, Any] = {"engine": "processes", "checkpoints": tmp_path, "checkpoint_every": 1}

@@ -135,6 +135,7 @@ class LinkedNodes(ConductorApi):
         wire = links.manager.limits.session.wire.with_message_limits(limits.message_bytes, limits.message_arrays)
         node.wire_limits = wire
         set_link_limits(links.manager, wire)
+        links.manager.limit_links(limits.links)
         node.relate_all(run.conductor.name, {"agents": Target()})
         instance = node.host(ResolvedRole(id=run.conductor, role_class=cls, options={"run": run, "links": links}))
         await instance.start()

@@ -98,6 +98,7 @@ class NodesEngine(LinkedEngine):
 
     async def _start(self) -> None:
         """Dial the nodes that listen, and wait for the others."""
+        self._links.manager.require_links(len(first_nodes(self._app)), "nodes")
         if (listen := self._standing.access.listen) is not None:
             address = await self._links.manager.listen(*parse_address(listen))
             self._run.log("info", CONDUCTOR, f"waiting for nodes to join at {address}")

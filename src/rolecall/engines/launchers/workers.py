@@ -126,7 +126,8 @@ class WorkerEngine(LinkedEngine):
         count = sum(len(nodes) if self._app.emulate_network else 1 for _, nodes, _ in self._planned)
         first = first_nodes(self._app)
         count += len(first) - sum(len(nodes) for _, nodes, _ in self._planned)  # those that somebody else starts
-        what = f"{count:,} {'nodes' if count == len(first) else 'workers'}"
+        self._first_peers = count, "nodes" if count == len(first) else "workers"
+        what = "{:,} {}".format(*self._first_peers)
         await anyio.to_thread.run_sync(check_descriptors, count * PEER_FILES + OWN_FILES, what)
         directory = await anyio.to_thread.run_sync(partial(TemporaryDirectory, prefix="rolecall-certs-"))
         self._certs = Path(directory.name)
@@ -166,6 +167,7 @@ class WorkerEngine(LinkedEngine):
 
     async def _start(self) -> None:
         """Start the workers; return when all nodes have joined."""
+        self._links.manager.require_links(*self._first_peers)
         self._address = await self._listen()
         dormant = self._conductor.dormant = await anyio.to_thread.run_sync(self._choose_dormant)
         self._conductor.places.open_dormant = self._conductor.note_opened

@@ -20,7 +20,7 @@ from rolecall.app.importing import ImportPolicy, adopt_arguments, modules, sourc
 from rolecall.app.node_role import MovedRole
 from rolecall.app.portable import FOLDED, imported, portable, received, together
 from rolecall.app.resolution import Deployment, deployment, one_more
-from rolecall.app.spec import App, NodeSpec, RoleSpec
+from rolecall.app.spec import App, Limits, NodeSpec, RoleSpec
 from rolecall.app.structure import calls, pace_of
 from rolecall.core.channels import service, task
 from rolecall.core.context import caller
@@ -188,10 +188,7 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
     def _host_roles(self, deployed: Deployment, request: DeployRequest) -> None:
         self._app = deployed.app
         self._node.configure(self._options(deployed, request))
-        if self.links is not None:
-            limits, self._own_limits = deployed.app.limits, self.links.manager.limits.session.wire
-            wire = self._own_limits.with_message_limits(limits.message_bytes, limits.message_arrays)
-            set_link_limits(self.links.manager, wire)
+        self._limit_links(deployed.app.limits)
         start_tracing(self._node, request, self._conductor, self.report)
         self._states.begin_run(deployed.app, request, self._report_wait)
         self._routines.begin_run(deployed.app, request)
@@ -202,6 +199,14 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
                     if hosting.may_be_dormant and not request.is_late and self._is_kind_started(hosting):
                         instance.make_dormant(self._report_activation)
         self._node.reset_roles = tuple(instance.id for instance in self._roles) if request.was_lost else ()
+
+    def _limit_links(self, limits: Limits) -> None:
+        """Apply the limits of an application to the links, until `_clear`."""
+        if self.links is not None:
+            manager = self.links.manager
+            own = self._own_limits = manager.limits.session.wire
+            set_link_limits(manager, own.with_message_limits(limits.message_bytes, limits.message_arrays))
+            manager.limit_links(limits.links)
 
     def _is_kind_started(self, hosting: ResolvedRole) -> bool:
         """Return whether this process has started a role of that kind; the first shows errors of configuration."""
@@ -640,6 +645,7 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
         self._node.wire_limits = DEFAULT_LIMITS
         if self.links is not None and self._own_limits is not None:
             set_link_limits(self.links.manager, self._own_limits)
+            self.links.manager.limit_links(None)
 
     def _set_closing(self, closing: bool) -> None:
         """Say whether all roles end together, so that none needs to learn of the others."""

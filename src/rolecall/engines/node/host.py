@@ -40,6 +40,7 @@ from rolecall.wire.link.frames import WireError
 from rolecall.wire.serialization.limits import ANY_SIZE
 
 if TYPE_CHECKING:
+    from rolecall.app.spec import Limits
     from rolecall.runtime.hosting.role_host import RoleInstance
 
 WAITING: Final = frozenset({"set_up", "finish", "host_again", "start_again", "end_role", "roll_back"})
@@ -286,6 +287,9 @@ class HostedAgent(Agent):
     def _audit(self, event: str, **what: Any) -> None:
         if event != "finish" or not self.was_dormant:  # nor was its deployment an event
             super()._audit(event, **what)
+
+    def _limit_links(self, limits: Limits) -> None:
+        """They are the host's."""
 
     def _start_reporting(self) -> None:
         """The host does."""
