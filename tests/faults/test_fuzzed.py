@@ -79,7 +79,7 @@ class Nonsense:
                                 one_of([[], [("x__lt", 1)], [("number", [[1]])], [("", None)]]),
                                 one_of([0, 1, 2**31 - 1]), one_of(["wait", "drop_oldest", "latest"])),
             lambda: f.PayloadFrame(self.id(), one_of(roles), one_of(names), self.who()),
-            lambda: f.GroupCallFrame(members(), one_of(names), self.who(), is_task=one_of([False, True])),
+            lambda: f.GroupCallFrame(members(), one_of(names), self.who()),
             lambda: f.GroupPayloadFrame(members(), one_of(names), self.who()),
             lambda: f.GroupReadyFrame([self.id(), self.id()]),
             lambda: f.CreditFrame(self.id(), one_of([0, 1, 2**31 - 1])),

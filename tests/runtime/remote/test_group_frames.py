@@ -164,9 +164,10 @@ async def test_each_member_decides_who_may_call(size: int) -> None:
 
 
 @BOTH
-async def test_tasks_are_started_together(size: int) -> None:
+async def test_a_task_costs_one_frame_for_each_member(size: int, sent: Counter[type]) -> None:
     async with hosts() as found:
         assert list((await found.boss.workers.call(Worker.study, model_of(size))).values()) == [size + 20] * 4
+        assert sent[f.GroupCallFrame] == 2 and sent[f.ReplyFrame] == 4 and not sent[f.AdmittedFrame]
 
 
 @BOTH

@@ -71,7 +71,7 @@ SPECIAL: dict[type[Any], st.SearchStrategy[Frame]] = {
     HeartbeatFrame: st.builds(HeartbeatFrame, seconds),
     frames.HeartbeatReplyFrame: st.builds(frames.HeartbeatReplyFrame, seconds),
     GoodbyeFrame: st.builds(GoodbyeFrame, names),
-    frames.GroupCallFrame: st.builds(frames.GroupCallFrame, members, names, names, seconds, is_task=st.booleans()),
+    frames.GroupCallFrame: st.builds(frames.GroupCallFrame, members, names, names, seconds),
     frames.GroupReadyFrame: st.builds(frames.GroupReadyFrame, st.lists(ids, max_size=3)),
     frames.GroupPayloadFrame: st.builds(frames.GroupPayloadFrame, members, names, names),
 }

@@ -182,7 +182,7 @@ class RemoteChannel(CallTarget):
     def group_frame(self, invocation: Invocation, members: list[GroupMember]) -> GroupCallFrame:
         """Return the frame for calls that have the caller, the deadline and the parent of this one."""
         call = self._frame(invocation, 0, 0, False)
-        return GroupCallFrame(members, call.channel, call.caller, call.remaining_s, call.chain, self.kind == "task")
+        return GroupCallFrame(members, call.channel, call.caller, call.remaining_s, call.chain)
 
     def _request(
         self, invocation: Invocation, segments: Sequence[Segment], *, size: int = 0, confirm: bool = False

@@ -101,11 +101,10 @@ def _send_calls(network: PeerLinks, batch: Sequence[_Call]) -> bool:
     is_announced = _size(first) > ANNOUNCED_BYTES
     members = [
         f.GroupMember(
-            each.expect(call), each.to, _size(call) if is_announced else 0,
-            is_announced or each.line(call.caller).wants_confirmation,
+            each.expect(call), each.to, _size(call) if is_announced else 0, each.line(call.caller).wants_confirmation
         )
         for each, call in batch
-    ]  # fmt: skip
+    ]
     frame = channel.group_frame(first, members)
     try:
         segments = () if is_announced else bundle([call.segments for _, call in batch])

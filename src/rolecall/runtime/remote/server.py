@@ -18,7 +18,6 @@ from rolecall.runtime.messaging.invocation import CallTarget, Invocation
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import QueueAdmission
 from rolecall.runtime.messaging.topics import LocalInbox
-from rolecall.runtime.remote.client import KINDS
 from rolecall.runtime.remote.grouping import send_payloads
 from rolecall.runtime.remote.inboxes import moved
 from rolecall.runtime.remote.requests import REQUESTS_MAX, AnnouncedMessage, EarlyRequest, RemoteAnswer, RoleNotOnPeer
@@ -169,13 +168,13 @@ class PeerRequestServer:
 
     def group_call(self, frame: f.GroupCallFrame, segments: Sequence[memoryview]) -> None:
         """Take the calls of a group frame one by one; ask at once for all announced payloads that have room."""
-        members, kind = frame.members, KINDS["task" if frame.is_task else "service"]
+        members = frame.members
         payloads = [()] * len(members) if members[0].size else self._unbundle(frame, segments)
         ready = self._ready_now = []
         with sharing_arrays():
             for member, payload in zip(members, payloads, strict=False):
                 call = f.CallFrame(
-                    member.id, member.to, frame.channel, frame.caller, frame.remaining_s, frame.chain, kind, 0,
+                    member.id, member.to, frame.channel, frame.caller, frame.remaining_s, frame.chain, "call", 0,
                     member.size, member.confirm,
                 )  # fmt: skip
                 self.receive(call, payload)

@@ -202,14 +202,16 @@ Members: TypeAlias = Annotated[list[GroupMember], Meta(min_length=1, max_length=
 
 
 class GroupCallFrame(_Frame, frozen=True, tag=19):
-    """A `CallFrame` for each member; the payload is a bundle of their arguments, unless they are announced."""
+    """A `CallFrame` for each member; the payload is a bundle of their arguments, unless they are announced.
+
+    Their kind is "call" also for a task, since a group call awaits neither its admission nor its progress.
+    """
 
     members: Members
     channel: Name
     caller: Name
     remaining_s: Seconds | None = None
     chain: Chain = []
-    is_task: bool = False
 
 
 class GroupReadyFrame(_Frame, frozen=True, tag=20):

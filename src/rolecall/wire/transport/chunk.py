@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import Final
 
 from rolecall.wire.serialization.extensions import Segment
@@ -39,7 +40,7 @@ def chunk_pieces(segments: Iterable[bytes | memoryview]) -> tuple[list[bytes | m
     position = 0
     for segment in segments:
         size = len(segment)
-        head = _SHORT[size] if size < 0x80 else b"\x0a" + _varint(size)
+        head = _SHORT[size] if size < 0x80 else _long_head(size)
         if size >= _ALIGNED_FROM and pieces:
             head = _PADDING[-(position + len(head)) % _ALIGNMENT] + head
         pieces.append(head)
@@ -65,6 +66,9 @@ def chunk_decode(buffer: bytes | bytearray | memoryview, limits: WireLimits = DE
             position = start + view[start - 1]
             if position > end:
                 _extent(view, start - 1)  # which raises
+        elif start < end and view[position] == _PADDING_TAG and view[start - 1] < min(0x80, end - start):
+            position = start + view[start - 1]
+            continue
         else:
             tag, start = _read_tag(view, position)
             if tag != _SEGMENT_TAG:
@@ -75,6 +79,11 @@ def chunk_decode(buffer: bytes | bytearray | memoryview, limits: WireLimits = DE
         if len(segments) > most:
             limits.check("segments", len(segments))
     return segments
+
+
+@lru_cache(maxsize=256)  # a model has the same sizes in every message
+def _long_head(size: int) -> bytes:
+    return b"\x0a" + _varint(size)
 
 
 def _varint(number: int) -> bytes:
@@ -118,6 +127,8 @@ def _extent(view: memoryview, position: int) -> tuple[int, int]:
     """Return where the bytes announced at `position` start and end."""
     if position < len(view) and view[position] < 0x80:
         size, start = view[position], position + 1
+    elif position + 1 < len(view) and view[position + 1] < 0x80:
+        size, start = view[position] & 0x7F | view[position + 1] << 7, position + 2
     else:
         size, start = _read_varint(view, position)
     if size > len(view) - start:
