@@ -439,7 +439,7 @@ class StrayDraw(BaseException):
 
 
 def repeatable(job: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a function that is called again if it raises `StrayDraw`; who raises that has it take turns then."""
+    """Decorate a function so that it is called again after `StrayDraw`, when its policy has changed to turns."""
 
     @wraps(job)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -470,7 +470,7 @@ def find_watch_owner() -> Any:
 
 
 def must_wait() -> bool:
-    """Return whether another thread keeps this one from taking its turn at once."""
+    """Return whether it is the turn of another thread."""
     return _turns.is_of_another
 
 
@@ -527,9 +527,13 @@ def catch_up() -> None:
 
 
 def seed_process(seed: int) -> None:
-    """Seed all generators of a process that is rolecall's own."""
-    for generator in _generators(GENERATORS).values():
-        generator.seed(seed)
+    """Seed all generators of a process that is rolecall's own, unless a job of another node relies on them just now."""
+    if _turns.take(0):
+        try:
+            for generator in _generators(GENERATORS).values():
+                generator.seed(seed)
+        finally:
+            _turns.give()
 
 
 def lend() -> None:

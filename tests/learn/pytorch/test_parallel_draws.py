@@ -20,7 +20,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
-from rolecall.core.randomness import PrivateRandom, states
+from rolecall.core.randomness import PrivateRandom, seed_process, states
 from rolecall.learn import ArrayDataset, Objective, TorchModel
 from rolecall.learn.pytorch import drawing, notices, redirecting
 
@@ -321,6 +321,18 @@ def test_function_that_uses_a_shared_generator_from_the_start_is_never_repeated(
     assert (calls, found) == ([0, 1, 2], [serially(stray, seed) for seed in range(3)])
 
 
+@pytest.mark.parametrize("uses_rng", [None, True])
+def test_node_that_opens_beside_a_job_does_not_change_its_numbers(uses_rng, caplog):
+    def train(module, loader, context):
+        in_threads(seed_process, (7,))
+        return torch.rand(()).item()
+
+    model = TorchModel(linear, train=train, uses_rng=uses_rng)
+    found = [model.fit(model.parameters(), DATA, seed=seed, lr=0).loss for seed in range(2)]
+    assert found == [serially(lambda: torch.rand(()).item(), seed) for seed in range(2)]
+    assert not caplog.records
+
+
 class Late(nn.Linear):
     """Draws only for a batch of three, which a trial pass does not have."""
 
@@ -353,5 +365,5 @@ def test_jobs_that_wait_for_their_turn_say_so_once(caplog):
     model.fit(model.parameters(), DATA, lr=0)
     assert not caplog.records
     in_threads(lambda seed: model.fit(model.parameters(), DATA, seed=seed, lr=0), (1, 2, 3))
-    cause = "Training Linear uses `random`, so the clients of a process take turns on one core"
-    assert caplog.messages == [f'{cause}. engine="processes" uses all cores.']
+    cause = "Training Linear uses `random`, so the clients of a process take turns"
+    assert caplog.messages == [f'{cause}. Those in separate processes, as with engine="processes", do not.']

@@ -21,7 +21,6 @@ OPTIONAL = [
     "_load_state_dict_post_hooks",
     "_backward_hooks",
     "_compiled_call_impl",
-    "_are_functorch_transforms_active",
 ]
 
 

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.learn.pytorch.layout import pool_channels_last
 
 torch = pytest.importorskip("torch")
 nn, functional = torch.nn, torch.nn.functional
@@ -147,6 +148,25 @@ def test_the_default_layout_is_kept(reason):
     assert layouts == [True]
 
 
+def train_with_sgd(module, loader, context):
+    optimizer = torch.optim.SGD(module.parameters(), context.lr)
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(module(x), y).backward()
+        optimizer.step()
+
+
+def test_pooling_chooses_the_same_of_equal_and_non_finite_values():
+    values = torch.tensor([0.0, -0.0, 1.0, -torch.inf, torch.nan])
+    x = values[torch.randint(5, (4, 19, 9, 9), generator=torch.Generator().manual_seed(0))]
+    x[0] = -torch.inf
+    expected = nn.functional.max_pool2d(x, 3, 2, 1, return_indices=True)
+    with pool_channels_last(True):
+        found = nn.functional.max_pool2d(x, 3, 2, 1, return_indices=True)
+    assert torch.equal(found[0].view(torch.int32), expected[0].view(torch.int32))
+    assert torch.equal(found[1], expected[1])
+
+
 @pytest.mark.parametrize(
     "pooling",
     [
@@ -156,16 +176,18 @@ def test_the_default_layout_is_kept(reason):
         {"kernel_size": 8},
     ],
 )
-def test_training_gives_the_same_bits(pooling):
+@pytest.mark.parametrize("options", [{"momentum": 0.9}, {"train": train_with_sgd}], ids=["built-in", "function"])
+def test_training_gives_the_same_bits(pooling, options):
     torch.manual_seed(0)
     layers = nn.Sequential(nn.Conv2d(3, 20, 3, padding=1), nn.MaxPool2d(**pooling), nn.ReLU(inplace=True))
     layers.extend([nn.BatchNorm2d(20), nn.Dropout(0.2), nn.Flatten()])
     layers.append(nn.Linear(layers(torch.zeros(2, 3, 8, 8)).shape[1], 4))
-    digests, gathered = [], []
+    digests, converted = [], []
     for channels_last in (True, False):
-        model = TorchModel(layers, channels_last=channels_last, momentum=0.9)
+        model = TorchModel(layers, channels_last=channels_last, **options)
         with torch.autograd.profiler.profile() as profile:
             digests.append(model.fit(model.parameters(), images(), batch_size=8, lr=0.01).params.digest())
-        gathered.append(any(event.name == "aten::gather" for event in profile.function_events))
+        pools = [event for event in profile.function_events if event.name == "aten::max_pool2d_with_indices"]
+        converted.append(any(child.name == "aten::clone" for event in pools for child in event.cpu_children))
     assert digests[0] == digests[1]
-    assert gathered == [True, False]
+    assert converted == [True, False]

@@ -187,8 +187,8 @@ def _report_turns(subject: str, reason: str) -> None:
     level = logging.WARNING if reason else logging.INFO
     if _reported.acquire(blocking=False):
         cause = f"{subject} {reason}" if reason else "TorchModel has uses_rng=True"
-        cure = 'engine="processes" uses all cores'
-        logger.log(level, "%s, so the clients of a process take turns on one core. %s.", cause, cure)
+        cure = 'Those in separate processes, as with engine="processes", do not'
+        logger.log(level, "%s, so the clients of a process take turns. %s.", cause, cure)
 
 
 def forget_turns() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -21,6 +22,8 @@ from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 __all__ = ("BatchNorm", "NormBase", "TorchDispatchMode", "tree_leaves", "tree_map", "tree_map_only")
 
 Table: TypeAlias = MutableMapping[str, torch.Tensor | None]
+
+_LIBRARY = torch.library.Library("aten", "IMPL")  # its kernels last as long as it does
 
 
 def count_writes(tensor: torch.Tensor) -> int:
@@ -67,8 +70,14 @@ def list_cpu_overloads(name: str) -> Iterator[tuple[Any, int | None]]:
                 yield overload, None if argument.kwarg_only else place
 
 
+def add_kernel(overload: Any, kernel: Callable[..., Any], *given: Any) -> None:
+    """Have `kernel(*given, keys, *args, **kwargs)` run in front of an ATen operator's backend, in all threads."""
+    _never_compile(kernel)
+    _LIBRARY.impl(overload, partial(kernel, *given), "BackendSelect", with_keyset=True)
+
+
 def call_backend(overload: Any, keys: Any, args: Iterable[Any], kwargs: dict[str, Any]) -> Any:
-    """Continue the call of an operator from its kernel for the dispatch key `BackendSelect`."""
+    """Continue the call of an operator from a kernel of `add_kernel`."""
     return overload.redispatch(keys.remove(torch._C.DispatchKey.BackendSelect), *args, **kwargs)
 
 
@@ -83,7 +92,7 @@ def wrap_batch_reads(around: Callable[[], AbstractContextManager[None]]) -> None
     _SingleProcessDataLoaderIter._next_data = read_within  # type: ignore[method-assign]
 
 
-def never_compile(function: Callable[..., Any]) -> None:
+def _never_compile(function: Callable[..., Any]) -> None:
     """Keep `torch.compile` from tracing a function that torch calls back, and its callees, without importing it."""
     frames: Any = torch._C._dynamo.eval_frame
     if hasattr(frames, "set_code_exec_strategy"):
@@ -126,9 +135,3 @@ def count_gradient_hooks(parameter: torch.Tensor) -> int | None:
 def may_be_compiled(layer: nn.Module) -> bool:
     """Return False if the layer is known to run eagerly."""
     return find_uncompiled(layer) is not None or getattr(layer, "_compiled_call_impl", True) is not None
-
-
-def may_be_in_vmap() -> bool:
-    """Return False if this thread is known to be outside the transforms of `torch.func`."""
-    is_active = getattr(getattr(torch, "_C", None), "_are_functorch_transforms_active", None)
-    return is_active is None or bool(is_active())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -18,7 +18,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from rolecall.core.randomness import PrivateRandom
-from rolecall.learn.pytorch.internals import may_be_compiled, may_be_in_vmap, tree_leaves, tree_map_only
+from rolecall.learn.pytorch.internals import add_kernel, call_backend, may_be_compiled, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.module_pool import memories
 from rolecall.learn.pytorch.reading import Inputs, run
 
@@ -156,27 +156,26 @@ def _are_close(found: Any, expected: Any) -> bool:
     return torch.allclose(found, expected, rtol=0.0, atol=_TOLERANCE * largest, equal_nan=True)
 
 
+_POOLS: Final = ContextVar("rolecall_pools_channels_last", default=False)
+_MAX_POOL: Final = torch.ops.aten.max_pool2d_with_indices.default
+
+
 @contextmanager
-def pool_channels_last(module: nn.Module, parts: Iterable[nn.Module]) -> Iterator[None]:
-    """Have the `MaxPool2d` layers among a copy's parts search in `channels_last`; outputs and gradients stay equal."""
-    layers = [part for part in parts if type(part) is nn.MaxPool2d and "forward" not in vars(part)]
-    if layers and not may_gain(module):
-        layers = []
-    for layer in layers:
-        vars(layer)["forward"] = partial(_max_pool, layer)
+def pool_channels_last(is_enabled: bool) -> Iterator[None]:
+    """Have max pooling in this thread search in `channels_last`; outputs, indices and gradients stay equal."""
+    token = _POOLS.set(is_enabled)
     try:
         yield
     finally:
-        for layer in layers:
-            del vars(layer)["forward"]
+        _POOLS.reset(token)
 
 
-def _max_pool(layer: nn.MaxPool2d, input: Tensor) -> Any:
-    if layer.return_indices or input.ndim != 4 or not _is_plain(input) or input.shape[1] < _POOLED_CHANNELS:
-        return nn.MaxPool2d.forward(layer, input)
-    if may_be_in_vmap():  # `vmap` has no `channels_last`
-        return nn.MaxPool2d.forward(layer, input)
-    converted = input.detach().contiguous(memory_format=torch.channels_last)
-    window = (layer.kernel_size, layer.stride, layer.padding, layer.dilation)
-    _, indices = functional.max_pool2d(converted, *window, ceil_mode=layer.ceil_mode, return_indices=True)
-    return input.flatten(2).gather(2, indices.contiguous().flatten(2)).view(indices.shape)
+def _max_pool(keys: Any, input: Tensor, *args: Any, **kwargs: Any) -> Any:
+    """Run below autograd and `vmap`, which therefore see the default layout, as does the backward pass."""
+    if not _POOLS.get() or input.ndim != 4 or not _is_plain(input) or input.shape[1] < _POOLED_CHANNELS:
+        return call_backend(_MAX_POOL, keys, (input, *args), kwargs)
+    found = call_backend(_MAX_POOL, keys, (input.contiguous(memory_format=torch.channels_last), *args), kwargs)
+    return tuple(each.clone(memory_format=torch.contiguous_format) for each in found)
+
+
+add_kernel(_MAX_POOL, _max_pool)

@@ -6,7 +6,7 @@ import copy
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -431,10 +431,10 @@ class TorchModel:
         batch_size = self._batching.batch_size(data, batch_size)
         metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
         with lend() as (lent, steering), explain_failure(lent.module):
-            module, layers, parameters = lent.module, lent.list_layers(), lent.list_parameters()
+            module, parameters = lent.module, lent.list_parameters()
             optimizer = self._optimizer(parameters.copy(), lr)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
-            with pool_channels_last(module, layers) if self._channels_last else nullcontext():
+            with pool_channels_last(self._channels_last):
                 made, samples, loss, measured = training.train(
                     lent,
                     data,
@@ -511,6 +511,7 @@ class TorchModel:
     ) -> Trained:
         """Train by a function of the user's."""
         from rolecall.learn.pytorch.functions import trained_by
+        from rolecall.learn.pytorch.layout import pool_channels_last
         from rolecall.learn.pytorch.loaders import make_loader
         from rolecall.learn.pytorch.notices import warn_once
 
@@ -520,7 +521,7 @@ class TorchModel:
         with lend() as (lent, steering):
             module = lent.module
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first)
-            with stream.drawing():
+            with stream.drawing(), pool_channels_last(self._channels_last):
                 found = trained_by(function, module, loader, context, steering)
             steering.finish()
             if self._train is not None and isinstance(steps, range) and steering.has_state:

@@ -9,8 +9,6 @@ A thread's generator is that of the owner of its `Watch`. All other threads use 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 import torch
@@ -65,16 +63,7 @@ def _draw(overload: Any, place: int | None, keys: Any, *args: Any, **kwargs: Any
     return internals.call_backend(overload, keys, args, kwargs)
 
 
-def _install() -> torch.library.Library:
-    """Register the kernels, which last as long as the returned library."""
-    internals.never_compile(_draw)
-    library = torch.library.Library("aten", "IMPL")
-    for name in OPERATORS:
-        for overload, place in internals.list_cpu_overloads(name):
-            kernel: Callable[..., Any] = partial(_draw, overload, place)
-            library.impl(overload, kernel, "BackendSelect", with_keyset=True)
-    vars(torch)["default_generator"] = vars(torch.random)["default_generator"] = _DEFAULT
-    return library
-
-
-_LIBRARY: Final = _install()
+for _name in OPERATORS:
+    for _overload, _place in internals.list_cpu_overloads(_name):
+        internals.add_kernel(_overload, _draw, _overload, _place)
+vars(torch)["default_generator"] = vars(torch.random)["default_generator"] = _DEFAULT
