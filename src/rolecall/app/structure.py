@@ -8,10 +8,12 @@ from __future__ import annotations
 import re
 import time
 import unicodedata
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING
 
-from rolecall.app.population import sample_roles, samples_of
+from rolecall.app.population import Population, RolesByName
 from rolecall.app.spec import (
     Alias,
     App,
@@ -40,8 +42,7 @@ if TYPE_CHECKING:  # imported where they are used: only an application that name
 
 def role_ids(app: App) -> list[str]:
     """Return the ids of the roles, in the order of their nodes."""
-    roles = sample_roles(app)
-    return [f"{node}/{name}" for node, sample in samples_of(app).items() for name in roles[sample]]
+    return [*iter(RolesByName(app))]
 
 
 def first_nodes(app: App) -> list[str]:
@@ -83,11 +84,13 @@ class Relationships:
         """Return the relationships of a role by name, as its node resolves them."""
         return {name: self._resolved(role, target) for name, (_, target) in self.of(role).items()}
 
-    def holders(self, roles: Iterable[str]) -> dict[str, list[str]]:
-        """Return, for each key, those of some roles that it applies to, in their order."""
+    def holders(self, roles: RolesByName, *, with_native: bool = False) -> dict[str, list[str]]:
+        """Return, for each key, the roles that it applies to, in their order and before the native ones."""
         found: dict[str, list[str]] = {key: [] for key in self._written}
-        nodes = None if self._patterns else {key.partition("/")[0] for key in self._written}
-        for role in roles if nodes is None else [role for role in roles if role.partition("/")[0] in nodes]:
+        named = dict.fromkeys(key.partition("/")[0] for key in self._written)
+        nodes = self._app.nodes if self._patterns else [node for node in named if node in self._app.nodes]
+        natives = (f"{node}/{NATIVE}" for node in nodes if with_native)
+        for role in (*(role for node in nodes for role in roles.list_on(node)), *natives):
             for key in self._keys(role):
                 found[key].append(role)
         return found
@@ -227,10 +230,11 @@ def check(app: App) -> None:
 
 
 def _check_nodes(app: App) -> None:
-    for node in app.roles:  # a file may say that it is expanded and have been changed by hand since
+    # A file may say that it is expanded and have been changed by hand since.
+    for node in () if isinstance(app.roles, Population) else app.roles:
         if node not in app.nodes:
             raise app.source.error(("roles", node), f"there is no node {node!r}", nearest(node, app.nodes))
-    if app.nodes and not first_nodes(app):
+    if app.nodes and not any(node.join == "start" for node in app.nodes.values()):
         raise app.source.error(("nodes",), "all of them join later, so there is none to start with")
     checked = None
     for name, spec in app.nodes.items():
@@ -306,7 +310,7 @@ class _Checks:
 
     def __init__(self, app: App) -> None:
         self.app, self.source, self.relationships = app, app.source, Relationships(app)
-        self.roles = dict.fromkeys(role_ids(app))
+        self.roles = RolesByName(app)
         self.selected: dict[str, list[str]] = {}
 
     def run(self) -> None:
@@ -333,7 +337,8 @@ class _Checks:
                     self.check_form(target.later, (*path, "later"))
                 else:
                     for index, pattern in enumerate(patterns_of(target)):
-                        self.members(pattern, (*path, index) if isinstance(target, list) else path)
+                        if not self.has_member(pattern):
+                            self.members(pattern, (*path, index) if isinstance(target, list) else path)
 
     def call(self, call: Call, path: KeyPath) -> None:
         """Raise for a start call to a role that does not exist, or not yet."""
@@ -356,6 +361,12 @@ class _Checks:
         if pattern.count("/") != 1:
             hint = f"Write {pattern}/NAME" if "/" not in pattern else ""
             raise self.source.error(path, f"found {pattern!r}, expected node/role, such as client*/trainer", hint)
+
+    def has_member(self, pattern: str) -> bool:
+        """Return whether a valid pattern matches a role, among the first; that spares listing a population."""
+        with suppress(ValueError):
+            return is_pattern(pattern) and any(matches(pattern, role) for role in islice(self.roles, 100))
+        return False
 
     def members(self, pattern: str, path: KeyPath) -> list[str]:
         """Return the roles that match a pattern, of which there must be some; native roles where it names them."""

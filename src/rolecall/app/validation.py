@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
 from rolecall.app.expansion import expand
 from rolecall.app.node_role import NodeRole
-from rolecall.app.population import sample_roles, samples_of
+from rolecall.app.population import RolesByName, groups_of, sample_roles
 from rolecall.app.resolution import Problem, RoleChecks, report
 from rolecall.app.spec import Alias, App, Later, Members, Topology
 from rolecall.app.structure import Relationships, calls, few, patterns_of
@@ -38,10 +39,7 @@ def validate(app: App) -> None:
         for problem in checks.problems(spec, f"{node}/{name}", ("roles", node, name))
     ]
     if len(checks.classes) == sum(map(len, samples.values())):
-        of = {node: [(name, checks.classes[f"{node}/{name}"]) for name in roles] for node, roles in samples.items()}
-        classes = {f"{node}/{name}": found for node, like in samples_of(expanded).items() for name, found in of[like]}
-        classes |= dict.fromkeys((f"{node}/{NATIVE}" for node in expanded.nodes), declarations(NodeRole))
-        problems += _Relations(expanded, classes).problems()
+        problems += _Relations(expanded, checks.classes).problems()
     report(expanded, problems)
 
 
@@ -54,20 +52,28 @@ class _Members(msgspec.Struct, frozen=True):
 
 
 class _Relations:
-    """The checks of relationships and start calls, by the declarations of all roles."""
+    """The checks of relationships and start calls, by the declarations of the roles that stand for all."""
 
     def __init__(self, app: App, classes: dict[str, Declarations]) -> None:
         self.app, self.classes, self.relationships = app, classes, Relationships(app)
+        self.roles = RolesByName(app)
+        self.names = Counter(role.partition("/")[2] for role in classes)
         self.members: dict[tuple[str, ...], _Members] = {}
 
     def problems(self) -> Iterator[Problem]:
         """Yield the problems of what roles declare, of what is configured besides, and of the calls."""
-        for role, declared in self.classes.items():
-            configured = self.relationships.of(role) if declared.relationships else {}
+        related = [role for role, declared in self.classes.items() if declared.relationships]
+        groups = groups_of(self.app)
+        for role in (f"{node}/{each.partition('/')[2]}" for each in related for node in groups[each.partition("/")[0]]):
+            declared, configured = self.find_declarations(role), self.relationships.of(role)
             for wanted in declared.relationships.values():
                 if wanted.name in configured:
                     yield from self.configured(wanted, configured, role)
-                elif not wanted.optional and f"{role.partition('/')[0]}/{wanted.name}" not in self.classes:
+                elif (
+                    not wanted.optional
+                    and f"{role.partition('/')[0]}/{wanted.name}" not in self.roles
+                    and wanted.name != NATIVE
+                ):
                     example = f"{role.partition('/')[0]}: {{{wanted.name}: node/role}}"
                     yield Problem(
                         ("roles", *role.split("/")),
@@ -77,6 +83,17 @@ class _Relations:
                     )
         yield from self.undeclared()
         yield from self.calls()
+
+    def find_declarations(self, role: str) -> Declarations:
+        """Return the declarations of a role of the application, or of the native role of a node."""
+        return declarations(NodeRole) if role.endswith(f"/{NATIVE}") else self.classes[self.roles[role]]
+
+    def select(self, pattern: str) -> list[str]:
+        """Return the roles that a pattern stands for; it matches native roles only where it names them."""
+        node, _, name = pattern.partition("/")
+        if name == NATIVE:
+            return [f"{each}/{name}" for each in ([node] if node in self.app.nodes else select(node, self.app.nodes))]
+        return [pattern] if pattern in self.roles else select(pattern, self.roles)
 
     def configured(
         self, wanted: RelationshipDeclaration, configured: dict[str, tuple[str, Members]], role: str
@@ -105,19 +122,21 @@ class _Relations:
         """Return the roles in a relationship, which are the same for many roles."""
         patterns = patterns_of(target)
         if patterns not in self.members:
-            found = _selected(patterns, self.classes)
+            found = [member for pattern in patterns for member in self.select(pattern)]
             classes: dict[type[Role], str] = {}
-            for member in found:
-                classes.setdefault(self.classes[member].role_class, member)
+            # If one role stands for all that can match, as for the clients of a server, the first is enough.
+            is_uniform = len(patterns) == 1 and self.names[patterns[0].partition("/")[2]] == 1
+            for member in found[:1] if is_uniform else found:
+                classes.setdefault(self.find_declarations(member).role_class, member)
             self.members[patterns] = _Members(len(found), found[:3], classes)
         return self.members[patterns]
 
     def undeclared(self) -> Iterator[Problem]:
         """Yield the relationships that are configured and that no role of theirs declares."""
-        holders = self.relationships.holders(self.classes)
+        holders = self.relationships.holders(self.roles, with_native=True)
         for key, targets in self.app.relationships.items():
             known = {target.alias for target in targets.values() if isinstance(target, Alias)}
-            for declared in map(self.classes.__getitem__, holders[key]):
+            for declared in map(self.find_declarations, holders[key]):
                 known.update(relationship.name for relationship in declared.relationships.values())
                 known.update(channel.options.allow for channel in declared.channels.values() if channel.options.allow)
             for name in targets if holders[key] else ():
@@ -128,7 +147,7 @@ class _Relations:
     def calls(self) -> Iterator[Problem]:
         """Yield the problems of the start calls."""
         for index, call in enumerate(calls(self.app)):
-            declared = self.classes[call.role]
+            declared = self.find_declarations(call.role)
             known = [name for name, channel in declared.channels.items() if channel.kind != "stream"]
             if call.channel not in known:
                 hint = nearest(call.channel, known) + few("services and tasks", known)
@@ -139,12 +158,6 @@ class _Relations:
                 declared.channels[call.channel].signature(declared.role_class).check((), dict(call.with_))
             except CallerError as error:
                 yield Problem(("start", index, "with"), str(error))
-
-
-def _selected(patterns: tuple[str, ...], ids: Collection[str]) -> list[str]:
-    named = f"/{NATIVE}"  # a pattern matches native roles only where it names them
-    found = ((pattern, [pattern] if pattern in ids else select(pattern, ids)) for pattern in patterns)
-    return [one for pattern, members in found for one in members if not one.endswith(named) or pattern.endswith(named)]
 
 
 def _is_a(other: type, wanted: Any) -> bool:

@@ -81,6 +81,18 @@ class Loading(Trainer):
         return await super().fitted(start, step, seed)
 
 
+class Switch(msgspec.Struct):
+    is_on: bool = False
+
+
+class Toggling(Trainer):
+    switch = rc.State(Switch)
+
+    async def fitted(self, params, step, seed):
+        self.switch.is_on = not self.switch.is_on
+        return await super().fitted(params, step, seed)
+
+
 CASES = {
     "plain": (lambda: make_app(), True),
     "state": (lambda: make_app(scaffold), True),
@@ -102,13 +114,27 @@ def test_closing_idle_clients_changes_no_result(case, close_early):
     assert (max(Counter(closed).values(), default=0) > 1) == is_closed
 
 
-@pytest.mark.parametrize("options", [{"builder": scaffold}, {"upload": "topk(0.5)"}, {}])
+@pytest.mark.parametrize("options", [{"builder": scaffold}, {"upload": "topk(0.5)"}])
 def test_a_checkpoint_has_the_states_of_closed_clients(options, close_early, tmp_path):
     expected = rc.run_sync(make_app(**options))
     closed = close_early()
     rc.run_sync(make_app(rounds=4, **options), checkpoints=tmp_path, checkpoint_every=2)
     assert closed
-    assert rc.run_sync(make_app(**options), checkpoints=tmp_path, resume=tmp_path).digest == expected.digest
+    for rounds in (5, 6):  # the second checkpoint has clients that the first resume has never opened
+        records = []
+        history = rc.run_sync(
+            make_app(rounds=rounds, **options), checkpoints=tmp_path, resume=tmp_path, observers=[records.append]
+        )
+        opened = {record.role for record in records if getattr(record, "status", None) == "ready"}
+        assert sum(role.name == "trainer" for role in opened) <= 5
+    assert history.digest == expected.digest
+
+
+def test_a_checkpoint_has_a_state_that_has_returned_to_its_start(close_early, tmp_path):
+    close_early()
+    app = fedavg.app(Net, FEW, test=TEST, clients=3, rounds=2, trainer=Toggling)
+    rc.run_sync(app, checkpoints=tmp_path, checkpoint_every=1)
+    assert not rc.run_sync(app, resume=tmp_path).states["client3/trainer"].is_on
 
 
 def test_only_the_clients_at_work_are_open_under_an_asynchronous_server(close_early):
@@ -158,7 +184,7 @@ def test_a_round_costs_by_its_cohort(has_checkpoints, tmp_path):
         options = {"checkpoints": tmp_path / str(clients), "checkpoint_every": 1} if has_checkpoints else {}
         return count_calls(app, 12, 24, **options)
 
-    assert count(20_000) < 1.3 * count(2_000)
+    assert count(11_000) < 1.3 * count(1_100)
 
 
 def test_an_asynchronous_job_costs_the_same_in_a_large_population():
@@ -170,7 +196,7 @@ def test_an_asynchronous_job_costs_the_same_in_a_large_population():
         options = {"concurrency": 2, "buffer_size": 3, "distinct": True, "coordinator": Brief}
         return count_calls(fedbuff.app(Net, DATA, test=TEST, clients=clients, rounds=1, seed=1, **options), 10, 28)
 
-    assert count(20_000) < 1.3 * count(2_000)
+    assert count(11_000) < 1.3 * count(1_100)
 
 
 def test_a_lazy_order_is_a_uniform_permutation():

@@ -175,6 +175,10 @@ class Conductor:
         self._nodes[node] = None
         self.places.deployed(node, hosted)
 
+    def closed(self, node: str) -> None:
+        """Remove a node that was idle, and is dormant again."""
+        del self._nodes[node], self.places.roles[node]
+
     def note_opened(self, node: str) -> None:
         """Count a dormant node of another process as open: its host has opened it, or will at the next call."""
         if (names := self.dormant.pop(node, None)) is not None:

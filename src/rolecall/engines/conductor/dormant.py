@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, lru_cache
@@ -26,14 +27,12 @@ from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
 _CONSTRUCTORS = frozenset(("__init__", "__post_init__"))
 
 
-def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:
+def dormant_nodes(run: RunState, *, closes_resumed: bool = False) -> dict[str, tuple[str, ...]]:
     """Return the nodes that need not be opened at the start, with the names of their roles.
 
     All their roles may be dormant, none is started by a call or resumed, and an earlier node has roles of their kinds.
+    With `closes_resumed`, resumed roles are put into `run.cache.closed` where possible, and their nodes stay dormant.
     """
-    resumed = run.checkpoints.resumed if run.checkpoints is not None else None
-    needed = {RoleId(call.role).home for call in calls(run.app)}
-    needed.update(role.home for role in (resumed.roles if resumed is not None else ()))
     found: dict[str, tuple[str, ...]] = {}
     opened: set[tuple[Hashable, ...]] = set()
     specs = run.app.nodes
@@ -45,9 +44,35 @@ def dormant_nodes(run: RunState) -> dict[str, tuple[str, ...]]:
             kind = tuple(hosting.kind for hosting in hostings)
             found |= dict.fromkeys(first if kind in opened else first[1:], tuple(each.id.name for each in hostings))
             opened.add(kind)
-    for node in needed:
-        found.pop(node, None)
+    for call in calls(run.app):
+        found.pop(RoleId(call.role).home, None)
+    if run.checkpoints is not None and (resumed := run.checkpoints.resumed) is not None:
+        closed = {}
+        for role, saved in resumed.roles.items():
+            if closes_resumed and role.home in found and (each := _restore_closed(run, role, saved)) is not None:
+                closed[role] = each
+            else:
+                found.pop(role.home, None)
+        run.cache.closed |= {role: each for role, each in closed.items() if role.home in found}
+        run.checkpoints.release(run.cache.closed)
     return found
+
+
+def _restore_closed(run: RunState, role: RoleId, saved: TypedValue) -> ClosedRole | None:
+    """Return a role with its saved state; None if its node has to be opened, which also reports any error."""
+    hosting = run.deployed.find(role)
+    if hosting is None or not all(is_packaged(getattr(hosting.role_class, name)) for name in _CONSTRUCTORS):
+        return None
+    try:
+        snapshot = saved.of_type(snapshot_type(hosting.role_class), f"{role}: state")
+        made = hosting.role_class(**hosting.options)
+    except Exception:
+        return None
+    if snapshot.elements is not None or snapshot.extra is not None:
+        return None
+    if (declared := declarations(hosting.role_class).state) is not None:
+        declared.write(made, copy.deepcopy(snapshot.state))
+    return ClosedRole(made, snapshot.draws or None, None)
 
 
 @lru_cache(maxsize=64)
@@ -87,9 +112,10 @@ def take_closed_snapshots(run: RunState) -> dict[RoleId, TypedValue]:
     """Return the snapshots of the roles of nodes that are dormant again, except of those that are as they started."""
     new = {role: closed for role, closed in run.cache.closed.items() if closed.saved is UNSET}
     changed = {role for role, _ in _list_changed(new)}
+    earlier = () if run.checkpoints is None else run.checkpoints.roles  # or their earlier states would be carried over
     for role, closed in new.items():
         made, closed.saved = type(closed.role), None
-        if role in changed or closed.draws:
+        if role in changed or closed.draws or role in earlier:
             declared = declarations(made).state
             state = None if declared is None else declared.read(closed.role)
             snapshot = RoleSnapshot[Any, Any](state=state, extra=None, draws=closed.draws or {})

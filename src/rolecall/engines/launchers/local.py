@@ -27,6 +27,7 @@ from rolecall.engines.conductor.dormant import dormant_nodes, take_closed_snapsh
 from rolecall.engines.conductor.run_state import RunResult, RunState, not_deployed
 from rolecall.engines.handle import OnControl, require_joiner
 from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.host import WAITING, call_agents
 from rolecall.engines.node.reports import DeployRequest, HostedRole, Reported, TypedValue
 from rolecall.runtime.hosting.computing import Threads
 from rolecall.runtime.hosting.event_loop import Blockage, Watchdog
@@ -39,8 +40,8 @@ from rolecall.runtime.messaging.endpoints import RoleProxy
 T = TypeVar("T")
 
 _ANYTHING: Final = ImportPolicy()
-_WAITING: Final = frozenset({"set_up", "finish", "turn", "host_again", "start_again", "end_role", "roll_back"})
-"""The services of agents that wait for code of roles; the others are done at once, and need no task."""
+_CLOSED: Final = object()
+"""The answer of a node that has become dormant again."""
 _COLLECTING: Final = frozenset({"snapshots", "summarize_states"})
 """The services that visit every open role. Idle nodes are closed first, so that each is visited once."""
 
@@ -119,7 +120,7 @@ class LocalEngine:
         self._computing = Threads(run.app.limits.compute_threads)
         self._bulk = ExitStack()
         self._idle = IdleNodes(self._forget_node)
-        self._closes_idle = False
+        self._closes_idle = len(run.app.nodes) > LARGE and not run.policies.any_restarts  # rollbacks visit open nodes
         self._conductor = Conductor(run, self)
 
     async def run(self) -> RunResult:
@@ -157,10 +158,9 @@ class LocalEngine:
 
     def _leave_dormant(self) -> Container[str]:
         """Choose the nodes that are opened only when they are needed, and return them."""
-        dormant = self._conductor.dormant = dormant_nodes(self._run)
+        dormant = self._conductor.dormant = dormant_nodes(self._run, closes_resumed=self._closes_idle)
         self._directory.dormant = DormantNodes(dormant, self._open_dormant)
         self._conductor.places.open_dormant = self._keep_open
-        self._closes_idle = len(dormant) > LARGE and not self._run.policies.any_restarts  # a rollback visits open nodes
         return dormant
 
     def _keep_open(self, name: str) -> None:
@@ -171,7 +171,7 @@ class LocalEngine:
     def _forget_node(self, name: str) -> None:
         """Forget a node that was idle, and is dormant again."""
         del self._nodes[name]
-        del self._conductor._nodes[name], self._conductor.places.roles[name]
+        self._conductor.closed(name)
 
     async def _open(self, names: Iterable[str]) -> None:
         for name in names:
@@ -229,36 +229,21 @@ class LocalEngine:
         deadline_s: float | None = None,
     ) -> AsyncIterator[tuple[str, T]]:
         """See `Connections`."""
-        answers: dict[str, Any] = {}
-        errors: dict[str, Exception] = {}
         if channel.name in _COLLECTING and self._closes_idle:
             self._idle.close_all()
 
-        async def ask(node: str, args: tuple[Any, ...]) -> None:
-            if node not in self._nodes:  # it is dormant again
-                return
+        async def ask(node: str, args: tuple[Any, ...]) -> Any:
+            if node not in self._nodes:
+                return _CLOSED
             asked = getattr(self._nodes[node].native.role, channel.name)(*args)
-            try:
-                answers[node] = await (self._as_node(node, asked) if channel.name in _WAITING else asked)
-            except Exception as error:
-                errors[node] = error
+            return await (self._as_node(node, asked) if channel.name in WAITING else asked)
 
-        if channel.name in _WAITING:
-            with anyio.move_on_after(deadline_s) as scope:
-                async with anyio.create_task_group() as tasks:
-                    for node, args in plan.items():
-                        tasks.start_soon(ask, node, args)
-            if scope.cancelled_caught:
-                errors.update((node, TimeoutError()) for node in plan if node not in answers)
-        else:
-            for node, args in plan.items():
-                await ask(node, args)
-                if errors and failures is None:
-                    break
+        answers, errors = await call_agents(channel.name, plan, ask, deadline_s, stops_at_error=failures is None)
         if channel.name == "snapshots" and self._run.cache.closed:
             answers[self._run.conductor.home] = take_closed_snapshots(self._run)
         for node, answer in answers.items():
-            yield node, answer
+            if answer is not _CLOSED:
+                yield node, answer
         if failures is not None:
             failures.update(errors)
         for node, error in errors.items() if failures is None else ():
