@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -18,6 +19,7 @@ from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
 from rolecall.runtime.messaging.directory import Directory, DormantNodes
 from rolecall.runtime.remote.network import NodeNetwork
 from rolecall.wire.link.limits import LinkLimits
+from rolecall.wire.transport.identity import TlsFiles
 
 SOCKETS = LinkLimits(shared_memory=None)
 OPTIONS = NodeOptions(relationships={"workers": Target(("w*/worker",)), "boss": Target(("s/boss",))})
@@ -27,6 +29,7 @@ class Worker(rc.Role):
     reconnects = True
     boss: Boss = rc.one()
     news = rc.Topic(int)
+    loads = rc.Inbox(np.ndarray)
 
     def __init__(self) -> None:
         self.seen: list[int] = []
@@ -78,11 +81,12 @@ class Follower(Worker):
 class Host:
     """A host whose nodes `w<n>` are dormant; each has a worker."""
 
-    def __init__(self, name: str, worker: type[Worker], tasks: Any, limits: LinkLimits) -> None:
+    def __init__(self, name: str, worker: type[Worker], tasks: Any, limits: LinkLimits, certs: Path | None) -> None:
         self.directory, self._worker, self._tasks = Directory(), worker, tasks
         self.records: dict[str, list[Any]] = {}
         self.nodes: dict[str, Node] = {}
-        self.links = NodeNetwork(self._make(name), secret=b"a secret of one run", limits=limits)
+        tls = None if certs is None else TlsFiles.in_directory(certs, name)
+        self.links = NodeNetwork(self._make(name), secret=b"a secret of one run", limits=limits, tls=tls)
         self.network = self.links.network
 
     def _make(self, name: str) -> Node:
@@ -128,7 +132,9 @@ class Hosts(dict[str, Host]):
 
 
 @asynccontextmanager
-async def hosts(count: int = 4, worker: type[Worker] = Worker, limits: LinkLimits = SOCKETS) -> AsyncIterator[Hosts]:
+async def hosts(
+    count: int = 4, worker: type[Worker] = Worker, limits: LinkLimits = SOCKETS, certs: Path | None = None
+) -> AsyncIterator[Hosts]:
     """Open `s` with a boss, `odd` with the nodes w1, w3, ..., and `even` with the others."""
     table = {f"w{number}": ("worker",) for number in range(1, count + 1)}
     placed = {"odd": list(table)[::2], "even": list(table)[1::2]}
@@ -136,7 +142,7 @@ async def hosts(count: int = 4, worker: type[Worker] = Worker, limits: LinkLimit
     async with AsyncExitStack() as stack:
         tasks = await stack.enter_async_context(anyio.create_task_group())
         stack.callback(tasks.cancel_scope.cancel)
-        found = Hosts({name: Host(name, worker, tasks, limits) for name in ("s", *placed)})
+        found = Hosts({name: Host(name, worker, tasks, limits, certs) for name in ("s", *placed)})
         addresses = {}
         for name, host in found.items():
             await stack.enter_async_context(host.links)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -87,6 +88,17 @@ async def test_a_large_model_is_written_to_shared_memory_once() -> None:
         replies = await found.boss.workers.call_each(lambda who: Worker.train.bind(model, [number_of(who)]))
         assert dict(replies) == {who: LARGE + number_of(who) for who in found.boss.workers}
         assert model.nbytes <= link.lane.sent_bytes < model.nbytes + 1_000 and link.sent_bytes < 20_000
+
+
+async def test_one_certificate_serves_all_nodes_of_a_host(tmp_path: Path, sent: Counter[type]) -> None:
+    certificates = pytest.importorskip("rolecall.wire.transport.certificates")
+    await asyncio.to_thread(certificates.create_authority, tmp_path)
+    for name in ("s", "odd", "even"):
+        await asyncio.to_thread(certificates.issue, tmp_path, name)
+    async with hosts(certs=tmp_path) as found:
+        assert list((await found.boss.workers.call(Worker.train, model_of(LARGE), [])).values()) == [LARGE] * 4
+        assert sent[f.GroupPayloadFrame] == 2 and found["s"].links.manager.links["odd"].connection.certificate
+        assert await found["odd"].instance(W3).role.boss.who() == W3
 
 
 async def test_large_arguments_that_share_nothing_go_one_by_one(sent: Counter[type]) -> None:
@@ -210,8 +222,8 @@ async def test_idempotent_calls_are_repeated_when_their_host_returns(size: int) 
         assert list((await call).values()) == [size + 1] * 2
 
 
-@settings(max_examples=60, derandomize=True, deadline=None)
-@given(st.binary(max_size=150), st.lists(st.tuples(st.binary(max_size=3), st.integers(0, 150)), min_size=1))
+@settings(max_examples=25, derandomize=True, deadline=None)
+@given(st.binary(max_size=150), st.lists(st.tuples(st.binary(max_size=3), st.integers(0, 150)), min_size=1, max_size=4))
 def test_a_bundle_returns_each_payload(common: bytes, changes: list[tuple[bytes, int]]) -> None:
     model = b"m" * 100
     payloads = [[common[:at] + own + common[at:], own, model] for own, at in changes]

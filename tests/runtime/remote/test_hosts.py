@@ -7,6 +7,7 @@ import random
 from typing import Any
 
 import anyio
+import anyio.lowlevel
 import numpy as np
 import pytest
 
@@ -165,3 +166,18 @@ async def test_an_application_limits_links_unless_the_node_has_its_own_limit(own
         manager.limit_links(None)
         with pytest.raises(ConfigError, match=f"its limit is {own or 1_024:,}"):
             manager.require_links(1_025, "processes")
+
+
+@pytest.mark.parametrize("is_put", [False, True], ids=["call", "put"])
+async def test_a_move_does_not_wait_for_a_payload_that_was_only_announced(is_put: bool) -> None:
+    async with hosts() as found:
+        role, load = rc.RoleId("w1/worker"), np.zeros(100_000)
+        worker = found.boss.workers[role]
+        await worker.note(0)
+        sending = asyncio.ensure_future(worker.loads.put(load) if is_put else worker.note(1, load))
+        await anyio.lowlevel.checkpoint()
+        assert found["s"].network.unanswered()
+        turned = found["s"].network.roles[role].turn("w2")  # before the answer that there is room
+        assert turned.done()
+        sending.cancel()
+        await until(lambda: found["odd"].network.is_idle("s"))
