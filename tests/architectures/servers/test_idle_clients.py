@@ -22,6 +22,7 @@ from rolecall.engines.launchers import local
 from rolecall.learn import ArrayDataset
 from rolecall.runtime.hosting import idle_nodes
 from rolecall.runtime.hosting.node import Node
+from rolecall.runtime.hosting.relationships import _find_differences
 
 X = np.random.default_rng(0).standard_normal((40_000, 4), dtype=np.float32)
 DATA = ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))
@@ -135,6 +136,27 @@ def test_a_checkpoint_has_a_state_that_has_returned_to_its_start(close_early, tm
     app = fedavg.app(Net, FEW, test=TEST, clients=3, rounds=2, trainer=Toggling)
     rc.run_sync(app, checkpoints=tmp_path, checkpoint_every=1)
     assert not rc.run_sync(app, resume=tmp_path).states["client3/trainer"].is_on
+
+
+def test_a_traced_run_closes_clients_that_were_inspected_but_not_one_that_was_changed(close_early, tmp_path):
+    closed, handles = close_early(), []
+
+    class Managing(RandomSelector):
+        async def select(self, round, clients):
+            if round == 1:
+                await handles[0].node("client2").roles()
+                await handles[0].node("client3").relate("friends", ["server/coordinator"])
+            return await super().select(round, clients)
+
+    rc.run_sync(make_app(rounds=3, selector=Managing), on_control=handles.append, trace=tmp_path / "trace.jsonl")
+    assert "client2" in closed and "client3" not in closed
+
+
+@pytest.mark.parametrize("gone", [(), (0,), (255, 256), (300, 900), (999,)])
+def test_the_members_that_leave_and_join_a_large_group_are_found(gone):
+    whole = tuple(range(1_000))
+    rest = tuple(each for each in whole if each not in gone)
+    assert _find_differences(whole, rest) == (gone, ()) and _find_differences(rest, whole) == ((), gone)
 
 
 def test_only_the_clients_at_work_are_open_under_an_asynchronous_server(close_early):

@@ -164,7 +164,7 @@ class LocalEngine:
         return dormant
 
     def _keep_open(self, name: str) -> None:
-        """Open a node that is managed from now on, if it is dormant."""
+        """Open a node if it is dormant, and never close it again."""
         self._directory.open_node(name)
         self._idle.keep_open(name)
 
@@ -217,7 +217,7 @@ class LocalEngine:
 
     def agent(self, node: str) -> Agent:
         """Return a proxy that calls the services of an agent in the name of its node."""
-        self._keep_open(node)
+        self._directory.open_node(node)
         native = self._nodes[node].native
         return cast(Agent, RoleProxy(native, native.id, Agent))
 

@@ -56,12 +56,12 @@ class IdleNodes:
                 self._nodes.move_to_end(oldest.name)
 
     def _try_to_close(self, node: Node) -> bool:
-        if node.directory.closing or node.errors or node.dead_letters or node.checker or node.tracer:
+        if node.directory.closing or node.errors or node.dead_letters or node.checker or node.has_changed:
             return False
         instances = node.instances
-        if not instances or node.native.mailboxes or not all(instance.is_idle for instance in instances):
+        if not instances or not all(instance.is_idle for instance in instances):
             return False
-        if node.has_lost_roles or not all(map(_can_continue, instances[1:])):
+        if not all(map(_can_continue, instances[1:])):
             return False
         node.cache.closed.update((instance.id, _release_elements(instance)) for instance in instances[1:])
         node.close_idle()

@@ -298,7 +298,7 @@ class Node(NodeContext):
     the making of elements run, if not in worker threads.
     """
 
-    __slots__ = ("_instances", "_native", "closing", "native", "native_id", "network")
+    __slots__ = ("_instances", "_native", "closing", "has_changed", "native", "native_id", "network")
 
     native: RoleInstance
 
@@ -314,6 +314,8 @@ class Node(NodeContext):
         super().__init__(name, directory, options, observers, began_s, computing, cache)
         self.native_id = RoleId(f"{name}/{NATIVE}")
         self.closing = LazyEvent()
+        self.has_changed = False
+        """Whether a role has left or a relationship was changed, which the node would forget if it were closed."""
         self.network: RemoteNodes | None = None
         self._native = native
         self._instances: dict[RoleId, RoleInstance] = {}
@@ -384,11 +386,6 @@ class Node(NodeContext):
         for instance in reversed(self.instances):
             await instance.stop()
 
-    @property
-    def has_lost_roles(self) -> bool:
-        """Whether a role has ended here or moved away, which a node that is opened again would not know."""
-        return bool(cast(ManagementRole, self.native.role)._roles_ended)
-
     def close_idle(self) -> None:
         """Make a node dormant again whose roles are all idle; see `IdleNodes`."""
         instances, self._instances = self.instances, {}
@@ -397,8 +394,8 @@ class Node(NodeContext):
         for instance in instances:
             instance.close_idle()
         vars(agent).clear()  # it has reference cycles
-        self.on_safe_point = self.round_watcher = self.gate = None
-        del self.native
+        self.on_safe_point = self.round_watcher = self.gate = self.tracer = None
+        del self.native, self.computing
 
     def kill(self) -> None:
         """End the node as a crash would: no teardown, and every call to its roles ends with `NodeLost`."""
@@ -420,19 +417,19 @@ class Node(NodeContext):
             tracer.buffer.places[instance.id] = self.name
         if instance.status is Status.FAILED:
             tracer.buffer.add_incident(self.time_s, "failed", self.name, instance.id, why=instance.why_lost)
-        elif instance.status is Status.STARTING and not instance.arrived:
+        elif instance.status is Status.STARTING and not (instance.arrived or instance.is_reopened):
             tracer.buffer.add_incident(self.time_s, "started", self.name, instance.id)
 
     def role_ended(self, role: RoleId) -> None:
         """Remove a role that has ended, and notify the other roles."""
-        instance = self._instances.pop(role)
+        instance, self.has_changed = self._instances.pop(role), True
         self.directory.remove(instance)
         if not self.directory.closing:
             cast(ManagementRole, self.native.role).role_ended(instance)
 
     def role_moved(self, role: RoleId, to: str) -> None:
         """Remove a role that goes on on the node `to`."""
-        instance = self._instances.pop(role)
+        instance, self.has_changed = self._instances.pop(role), True
         self.directory.leave(instance, to)
         if self.tracer is not None:
             self.tracer.buffer.add_incident(self.time_s, "moved", self.name, role, to=to)
@@ -458,7 +455,7 @@ class Node(NodeContext):
         Raises:
             RelationshipError: its alias is not configured, or leads back to itself.
         """
-        before, options = self.options, self.options
+        before, options, self.has_changed = self.options, self.options, True
         if role_name is not None:
             own = {**options.role_relationships.get(role_name, {}), relationship: target}
             changes: dict[str, Any] = {"role_relationships": {**options.role_relationships, role_name: own}}

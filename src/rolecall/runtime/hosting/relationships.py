@@ -19,7 +19,8 @@ from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.topics import HandlerSink
 from rolecall.wire import size_bytes
 
-Members: TypeAlias = Callable[[str], tuple[RoleId, ...]]
+Roles: TypeAlias = tuple[RoleId, ...]
+Members: TypeAlias = Callable[[str], Roles]
 
 
 class EventHandlers:
@@ -259,15 +260,14 @@ class Relations:
             self._handlers.stop()
 
     def _announce(self, attribute: str, before: tuple[RoleId, ...], after: tuple[RoleId, ...]) -> None:
-        was, now = set(before), set(after)
-        left = tuple(role for role in before if role not in now)
+        left, joined = _find_differences(before, after)
         for role in left:
             self._instance.proxies.pop((attribute, role), None)
         for waiting, count, future in self._waiting:
             if waiting == attribute and len(after) >= count and not future.done():
                 future.set_result(None)
         if self._handlers is not None:
-            self._handlers.members_changed(attribute, left, tuple(role for role in after if role not in was))
+            self._handlers.members_changed(attribute, left, joined)
 
     # ------------------------------------------------------------------------------------------ resolving
 
@@ -325,3 +325,15 @@ class Relations:
             f"is declared `one()` but {found}",
             hint="Configure exactly one role, or declare it `rc.many()`",
         )
+
+
+def _find_differences(before: Roles, after: Roles) -> tuple[Roles, Roles]:
+    """Return the roles that have left and those that have joined; equal blocks at both ends are skipped first."""
+    step, size, start, end = 256, min(len(before), len(after)), 0, 0
+    while start + step <= size and before[start : start + step] == after[start : start + step]:
+        start += step
+    while start + end + step <= size and before[-end - step : -end or None] == after[-end - step : -end or None]:
+        end += step
+    before, after = before[start : len(before) - end], after[start : len(after) - end]
+    was, now = set(before), set(after)
+    return tuple(role for role in before if role not in now), tuple(role for role in after if role not in was)
