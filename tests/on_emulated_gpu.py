@@ -23,6 +23,7 @@ ONLY_ON_CPU = {
     "the device has no sparse tensors": ["sparse_embeddings", "sparse_adam", "sparse_gradients"],
     "the device has no autocast": ["test_mixed_precision_computes_in_bfloat16", "test_penalty_runs_under_autocast"],
     "an optimization of the CPU": ["test_torch_layout.py", "test_a_slow_test_has_several_threads"],
+    "jobs take turns on a GPU": ["test_parallel_draws.py"],
 }
 """Why tests are skipped, with parts of their ids."""
 

@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch import default_generator as imported_generator
 from torch import distributions, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
@@ -25,6 +24,8 @@ from rolecall.learn import ArrayDataset, Objective, TorchModel
 from rolecall.learn.pytorch import drawing, notices, redirecting
 
 WAIT_S = 20
+imported_generator = redirecting.SHARED
+"""What `from torch import default_generator` gives before the first `TorchModel` is made."""
 X = np.random.default_rng(0).standard_normal((8, 4), dtype=np.float32)
 DATA = ArrayDataset(X, np.arange(8) % 2)
 

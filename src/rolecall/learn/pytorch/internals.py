@@ -23,7 +23,8 @@ __all__ = ("BatchNorm", "NormBase", "TorchDispatchMode", "tree_leaves", "tree_ma
 
 Table: TypeAlias = MutableMapping[str, torch.Tensor | None]
 
-_LIBRARY = torch.library.Library("aten", "IMPL")  # its kernels last as long as it does
+_LIBRARY = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
+"""Its kernels last as long as it does."""
 
 
 def count_writes(tensor: torch.Tensor) -> int:
@@ -73,7 +74,7 @@ def list_cpu_overloads(name: str) -> Iterator[tuple[Any, int | None]]:
 def add_kernel(overload: Any, kernel: Callable[..., Any], *given: Any) -> None:
     """Have `kernel(*given, keys, *args, **kwargs)` run in front of an ATen operator's backend, in all threads."""
     _never_compile(kernel)
-    _LIBRARY.impl(overload, partial(kernel, *given), "BackendSelect", with_keyset=True)
+    _LIBRARY.impl(overload, partial(kernel, *given), "BackendSelect", with_keyset=True)  # type: ignore[no-untyped-call]
 
 
 def call_backend(overload: Any, keys: Any, args: Iterable[Any], kwargs: dict[str, Any]) -> Any:
