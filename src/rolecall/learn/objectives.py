@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
+from inspect import ismethod
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from rolecall.core.annotations import signature_of
@@ -201,9 +202,16 @@ def require_support(model: object, objectives: Sequence[Objective], method: str 
         raise ConfigError("objective", problem, hint="Give an nn.Module or a TorchModel, or remove the objective")
     model.check_objectives(objectives)
     if method is not None:
-        taken = signature_of(getattr(model, method)).parameters
-        if "objective" not in taken and not any(each.kind is each.VAR_KEYWORD for each in taken.values()):
+        function = getattr(model, method)
+        is_taken = _takes_objective(function.__func__) if ismethod(function) else _takes_objective.__wrapped__(function)
+        if not is_taken:
             raise _make_bypass_error(model, method)
+
+
+@lru_cache(maxsize=16)  # reading a signature takes as long as a small step
+def _takes_objective(function: Callable[..., Any]) -> bool:
+    taken = signature_of(function).parameters
+    return "objective" in taken or any(each.kind is each.VAR_KEYWORD for each in taken.values())
 
 
 def _make_bypass_error(model: object, method: str) -> ConfigError:

@@ -52,6 +52,8 @@ class FrozenWeights:
 
     def copy_module(self, module: nn.Module, device: torch.device) -> nn.Module:
         """Return a copy of the module on a device, which may only read its frozen parameters; see `read`."""
+        if self._has_only_changing:
+            return _copy_to(device, module, {})
         weights = self._find_originals(module) if device == CPU else self._find_working(module, device)
         return _copy_to(device, module, weights)
 

@@ -15,9 +15,12 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
-from rolecall.learn.pytorch.internals import count_writes
+from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.lightning import is_lightning_module
+from rolecall.learn.pytorch.module_pool import WorkingCopy
 from rolecall.learn.pytorch.optimizers import Steering
+from rolecall.learn.pytorch.residence import copy_values
+from rolecall.learn.pytorch.training import set_training_mode
 
 if TYPE_CHECKING:
     Function: TypeAlias = Callable[[nn.Module, DataLoader[Any], TrainingContext], Any]
@@ -75,25 +78,28 @@ def measured_by(
 
 
 def trained_by(
-    function: Function, module: nn.Module, loader: DataLoader[Any], context: TrainingContext, steering: Steering
+    function: Function, lent: WorkingCopy, loader: DataLoader[Any], context: TrainingContext, steering: Steering
 ) -> dict[str, float]:
     """Have a function of the user's train a module; return what it has measured, by name.
 
     A function may leave the module as it was: it skips a round, or restores its best weights, which were the first.
     Raises `CallerError` where that is a mistake for sure, and where `steering` could not be applied.
     """
-    trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
-    before = {name: (parameter.detach().clone(), count_writes(parameter)) for name, parameter in trained.items()}
+    module = lent.module
+    trained = {name: parameter for name, parameter in name_parameters(module).items() if parameter.requires_grad}
+    writes = {name: count_writes(parameter) for name, parameter in trained.items()}
+    is_as_loaded = steering.minimization is None and all(name in lent.loaded for name in trained)  # no hook has run
+    before = None if is_as_loaded else {name: parameter.detach().clone() for name, parameter in trained.items()}
     if not is_lightning_module(module):  # `Trainer.fit` leaves a layer in evaluation mode, such as a frozen backbone
-        module.train()
+        set_training_mode(lent)
     with steering.of_any_optimizer():
         found = measured_by("train", function, module, loader, context)
     if steering.steps:
         return found
-    now = dict(module.named_parameters())
-    if any(name not in now or not torch.equal(now[name].to(value), value) for name, (value, _) in before.items()):
+    now, before = name_parameters(module), copy_values(lent.loaded) if before is None else before
+    if any(name not in now or not torch.equal(now[name].to(before[name]), before[name]) for name in trained):
         steering.require_steps()
-    elif context.lr and trained and all(count_writes(now[name]) == version for name, (_, version) in before.items()):
+    elif context.lr and trained and all(count_writes(now[name]) == version for name, version in writes.items()):
         _report_unchanged(steering, context, has_gradients=any(value.grad is not None for value in trained.values()))
     return found
 

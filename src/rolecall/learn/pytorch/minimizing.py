@@ -24,6 +24,7 @@ from rolecall.learn.objectives import (
 )
 from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import Entries
+from rolecall.learn.pytorch.internals import name_parameters
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.residence import copy_values
@@ -61,7 +62,7 @@ class Minimization:
         self._penalizing = self._select("penalty")
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
-        shared = {name: value.detach() for name, value in net.named_parameters() if name in entries.shared}
+        shared = {name: value.detach() for name, value in name_parameters(net).items() if name in entries.shared}
         if start is not None:
             received, values = start, copy_values(start)
             shared = {name: values[name].to(value) for name, value in shared.items()}

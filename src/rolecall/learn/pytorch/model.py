@@ -522,7 +522,7 @@ class TorchModel:
             module = lent.module
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first)
             with stream.drawing(), pool_channels_last(self._channels_last):
-                found = trained_by(function, module, loader, context, steering)
+                found = trained_by(function, lent, loader, context, steering)
             steering.finish()
             if self._train is not None and isinstance(steps, range) and steering.has_state:
                 problem = "a round is a few steps here, after which the optimizer that train= makes loses its state"
@@ -530,7 +530,7 @@ class TorchModel:
             read = sum(map(len, batches)) if isinstance(steps, range) and not callable(batches) else len(data)
             for parameter in lent.list_parameters():
                 parameter.grad = None
-            update = Update(self._entries.state(module), read, found.pop("loss", None), found, steering.mean())
+            update = Update(lent.read(), read, found.pop("loss", None), found, steering.mean())
             return Trained(update, self._entries.personal(module), steering.steps or None, steering.layer_steps)
 
     def _number_batches(self, steps: int | range | None) -> range | None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum
+from functools import cache
 from itertools import chain
 from operator import is_
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
@@ -18,8 +19,9 @@ from torch import nn
 
 from rolecall.core.errors import CallerError
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.core.tensor_buffers import Array, Layout, layout_of
+from rolecall.core.tensor_buffers import Array, Layout, TensorSpec, layout_of
 from rolecall.core.tensors import Tensors
+from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch import internals
 from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries
@@ -164,8 +166,8 @@ class WorkingCopy:
 
     def __init__(self, module: nn.Module, entries: Entries, device: torch.device, *, is_reused: bool = False) -> None:
         self.module, self._entries, self._device, self.is_reused = module, entries, device, is_reused
-        changing = entries.changing
-        frozen = ((name, value) for name, value in module.named_parameters() if name not in changing)
+        self._changing, self.loaded = entries.changing, NO_TENSORS
+        frozen = (each for each in internals.name_parameters(module).items() if each[0] not in self._changing)
         self._frozen = [(name, value, value.detach(), internals.count_writes(value)) for name, value in frozen]
         self._index()
         if is_reused:
@@ -174,15 +176,18 @@ class WorkingCopy:
 
     def _index(self) -> None:
         """Find what the module consists of now."""
-        self._places = _find_places(self.module, self._entries.changing)
+        named = [*self.module.named_modules(remove_duplicate=False)]
+        self._places, self._layers = (
+            _find_places(named, self._changing),
+            [*{id(part): part for _, part in named}.values()],
+        )
         self._layout: Layout | None = None
-        if not self.is_reused:
-            return
-        self._layers, self._parameters = [*self.module.modules()], [*self.module.parameters()]
         tables = [internals.list_own_tables(part) for part in self._layers]
         self._tables = [table.values() for own in tables for table in own or ()]
         self._members = [*chain.from_iterable(self._tables)] if all(tables) else None
-        self._keeps_constants = all(_is_constant(value) for part in self._layers for value in _list_kept(part))
+        if self.is_reused:
+            self._parameters = [*self.module.parameters()]
+            self._keeps_constants = all(_is_constant(value) for part in self._layers for value in _list_kept(part))
 
     def list_layers(self) -> list[nn.Module]:
         """Return `module.modules()`, as they are before the borrower runs it."""
@@ -190,24 +195,35 @@ class WorkingCopy:
 
     def list_parameters(self) -> list[nn.Parameter]:
         """Return `module.parameters()`, as they are before the borrower runs it."""
-        return self._parameters.copy() if self.is_reused else [*self.module.parameters()]
+        if self.is_reused:
+            return self._parameters.copy()
+        is_plain = type(self.module).parameters is nn.Module.parameters
+        return [*(internals.name_parameters(self.module).values() if is_plain else self.module.parameters())]
 
     def load(self, values: Tensors) -> None:
         """Write the entries that training may change."""
         if self._places is None:
             self.module.to(self._device).load_state_dict(copy_values(values, self._device), strict=False)
             return
+        self.loaded = NO_TENSORS if self.is_reused else values  # an idle copy must not keep a model alive
         for name, place in self._places.items():  # a tenth of the time of load_state_dict
             np.copyto(place.array, values[name])
 
     def read(self) -> Tensors:
         """Return a copy of the entries that are sent."""
-        if self.is_reused and self._places and self._layout is not None and self._is_as_indexed():
-            arrays = {name: place.array for name, place in self._places.items()}
-            return Tensors._of(self._layout, self._layout.filled(arrays))
-        state = self._entries.state(self.module)
-        self._layout = layout_of(state.spec) if self.is_reused and self._is_as_indexed() else None
-        return state
+        places, shared = self._places, self._entries.shared
+        if not places or not self._is_as_indexed() or not (self.is_reused or self._has_plain_state(places)):
+            return self._entries.state(self.module)
+        if self._layout is None:
+            kinds = ((name, places[name].tensor, part) for name, part in shared.items())
+            spec = (TensorSpec(name, _name_dtype(value.dtype), tuple(value.shape), part) for name, value, part in kinds)
+            self._layout = layout_of(tuple(spec))
+        return Tensors._of(self._layout, self._layout.filled({name: places[name].array for name in shared}))
+
+    def _has_plain_state(self, places: Mapping[str, _Place]) -> bool:
+        """Return whether the user's code has added no hook to the state, and reshaped no tensor in its memory."""
+        is_shaped = all(place.tensor.is_set_to(place.alias) for place in places.values())
+        return is_shaped and all(map(internals.find_tables, self._layers))
 
     def _is_as_indexed(self) -> bool:
         """Return whether each attribute of each layer is still the same object, and each tensor in the same memory."""
@@ -275,17 +291,23 @@ def constants_of(module: nn.Module) -> list[torch.Tensor]:
 
 
 class _Place(NamedTuple):
-    """A tensor of a module's state, its address, and an array over its memory."""
+    """A tensor of a module's state, and a second tensor, the address and an array for the memory that it had."""
 
     tensor: torch.Tensor
+    alias: torch.Tensor
     address: int
     array: Array
 
 
-def _find_places(module: nn.Module, names: Collection[str]) -> dict[str, _Place] | None:
+@cache
+def _name_dtype(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def _find_places(layers: Iterable[tuple[str, nn.Module]], names: Collection[str]) -> dict[str, _Place] | None:
     """Return where these entries are; None if only `state_dict` and `load_state_dict` can tell, or on a GPU."""
     places: dict[str, _Place] = {}
-    for prefix, part in module.named_modules(remove_duplicate=False):
+    for prefix, part in layers:
         if (tables := internals.find_tables(part)) is None:
             return None
         for key, tensor in chain(tables[0].items(), tables[1].items()):
@@ -294,7 +316,7 @@ def _find_places(module: nn.Module, names: Collection[str]) -> dict[str, _Place]
                 value = tensor.detach()
                 is_bfloat16 = value.dtype == torch.bfloat16
                 array = value.view(torch.int16).numpy().view(np.uint16) if is_bfloat16 else value.numpy()
-                places[name] = _Place(tensor, tensor.data_ptr(), array)
+                places[name] = _Place(tensor, value, tensor.data_ptr(), array)
     return places if len(places) == len(names) else None
 
 

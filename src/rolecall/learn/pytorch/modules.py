@@ -15,10 +15,11 @@ from torch.nn.parameter import is_lazy
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.learn.pytorch.internals import find_uncompiled
+from rolecall.learn.pytorch.internals import find_uncompiled, name_parameters
 
 _INITIAL = 0  # a purpose of a seed
 _ATOMS = frozenset((type(None), bool, int, float, str))
+_TABLES = frozenset(vars(nn.Module()))  # what every module has
 
 
 def made(module: nn.Module | Callable[[], nn.Module], seed: int) -> nn.Module:
@@ -75,7 +76,7 @@ def duplicate(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Modul
     """Return `copy.deepcopy(module, memo)` with the attributes of parameters, which torch drops and Opacus needs."""
     memo = {} if memo is None else memo
     result: nn.Module = _deepcopy(module, memo)
-    for parameter in module.parameters():
+    for parameter in name_parameters(module).values():
         if type(parameter) is nn.Parameter and vars(parameter) and id(parameter) in memo:
             vars(memo[id(parameter)]).update(vars(parameter))
     return result
@@ -92,14 +93,28 @@ def _deepcopy(value: Any, memo: dict[int, Any]) -> Any:
         made = memo[id(value)] = kind()
         for key, item in value.items():
             made[key if type(key) is str else _deepcopy(key, memo)] = _deepcopy(item, memo)
-    elif kind is set and not value:
-        made = memo[id(value)] = set()
     elif isinstance(value, nn.Module) and _is_copied_by_state(value):
         made = memo[id(value)] = kind.__new__(kind)
-        made.__setstate__(_deepcopy(value.__getstate__(), memo))  # type: ignore[no-untyped-call]
+        made.__setstate__(_copy_state(value.__getstate__(), memo))  # type: ignore[no-untyped-call]
+    elif kind is nn.Parameter:
+        return value.__deepcopy__(memo)
     else:
         return copy.deepcopy(value, memo)
     memo.setdefault(id(memo), []).append(value)  # so that no other object gets its id
+    return made
+
+
+def _copy_state(state: Any, memo: dict[int, Any]) -> Any:
+    if type(state) is not dict:
+        return _deepcopy(state, memo)
+    memo.setdefault(id(memo), []).append(state)
+    made = state.copy()
+    for name, value in state.items():
+        kind = type(value)
+        if name in _TABLES and kind in (OrderedDict, dict, set) and not value:
+            made[name] = kind()
+        elif kind not in _ATOMS:
+            made[name] = _deepcopy(value, memo)
     return made
 
 

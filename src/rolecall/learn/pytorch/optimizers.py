@@ -22,7 +22,7 @@ from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.pytorch.internals import count_writes
+from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, warn_of_seeded_noise
 from rolecall.learn.pytorch.residence import capture, copy_values
@@ -195,7 +195,7 @@ class Steering:
 
     @cached_property
     def _names(self) -> dict[torch.Tensor, str]:
-        return {value: name for name, value in self._module.named_parameters()}
+        return {value: name for name, value in name_parameters(self._module).items()}
 
     @property
     def is_needed(self) -> bool:
@@ -207,7 +207,6 @@ class Steering:
         if self.minimization is not None:
             self.minimization.call_hooks("on_end")
 
-    @torch.no_grad()
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Add to the gradients of these parameters, with which a step is about to be made."""
         stepped: dict[str, Any] = {}
@@ -218,6 +217,15 @@ class Steering:
                 stepped[name] = parameter
         if all(parameter.grad is None for parameter in stepped.values()):
             return
+        for name in stepped:
+            self._made[name] += 1
+        if self._added or (self.minimization is not None and self.minimization.changes_gradients):
+            self._change_gradients(stepped)
+        if self.minimization is not None:
+            self.minimization.context.step = self.steps
+
+    @torch.no_grad()
+    def _change_gradients(self, stepped: dict[str, Any]) -> None:
         if self.minimization is not None:
             self.minimization.adjust_gradients(stepped)
         for name, parameter in stepped.items():
@@ -226,10 +234,8 @@ class Steering:
                 self._summed[name] += 1
                 self._totals[name] += parameter.grad.to(self._totals[name])
                 parameter.grad += self._added[name].to(parameter)
-            self._made[name] += 1
         if self.minimization is not None:
             self.minimization.add_proximal_term(stepped)
-            self.minimization.context.step = self.steps
 
     @property
     def steps(self) -> int:
@@ -272,7 +278,8 @@ class Steering:
         if not self.steps and all(optimizer is not each for each, _ in self._within):
             check_calling_optimizer(optimizer)
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        parameters = [each for each in parameters if not any(each in covered for covered in outer)]
+        for covered in outer:
+            parameters = [each for each in parameters if each not in covered]
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         is_waiting = closure is None and all(each.grad is None for each in parameters)  # its step may compute them
         self._within.append((optimizer, set() if is_waiting else set(parameters)))
@@ -300,7 +307,7 @@ class Steering:
             other, gradient, writes = self._last[parameter]
             return other is not optimizer and gradient() is parameter.grad and count_writes(parameter.grad) == writes
 
-        self.add([each for each in parameters if not is_reused(each)])
+        self.add([each for each in parameters if not is_reused(each)] if self._last else parameters)
         restore_sparse_gradients(optimizer)
         if self.is_needed:
             own = (each for each in parameters if each in self._names)

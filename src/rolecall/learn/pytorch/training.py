@@ -114,7 +114,7 @@ def train(
 
     These are of the outputs that training has computed anyway, while the module changed.
     """
-    _set_training_mode(lent)
+    set_training_mode(lent)
     module, parameters = lent.module, lent.list_parameters()
     reader = BatchReader(data, module, parameters=parameters)
     minimization = None if steering is None else steering.minimization
@@ -153,7 +153,7 @@ def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[B
                 yield from some
 
 
-def _set_training_mode(lent: WorkingCopy) -> None:
+def set_training_mode(lent: WorkingCopy) -> None:
     """Call `module.train()`, unless that would do nothing: it takes as long as a small forward pass."""
     for part in lent.list_layers():
         if not part.training or getattr(part.train, "__func__", None) is not nn.Module.train:
@@ -172,7 +172,7 @@ def compute_gradients(
     minimization: Minimization | None,
 ) -> float:
     """Leave the batch's mean gradient in the module; return its loss."""
-    _set_training_mode(lent)
+    set_training_mode(lent)
     module, parameters = lent.module, lent.list_parameters()
     reader = BatchReader(data, module, parameters=parameters)
     value, _ = _backward(module, reader, batch, loss, stream, technique, minimization)

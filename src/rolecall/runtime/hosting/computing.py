@@ -173,14 +173,27 @@ class Threads:
     async def _off_loop(
         self, kind: Hashable, function: Callable[..., Any], args: tuple[Any, ...], place: int | None = None
     ) -> Any:
-        is_alone = not self._in_threads and not self._short.is_busy
-        if not is_alone and self._short.takes(kind) and PRIORITY.get() is Priority.NORMAL:
-            result = await self._short.run(kind, _run_timed, (function, args), self._in_thread)
-            if result is not NOT_RUN:
-                return result
-        return await self._in_thread(self._short.measure, (kind, function, args), place)
+        def is_short() -> bool:
+            return self._short.takes(kind) and PRIORITY.get() is Priority.NORMAL
 
-    async def _in_thread(self, function: Callable[..., Any], args: tuple[Any, ...], place: int | None = None) -> Any:
+        measured, result = (kind, function, args), NOT_RUN
+        if is_short() and (self._in_threads or self._short.is_busy):
+            result = await self._short.run(kind, _run_timed, (function, args), self._in_thread)
+        if result is NOT_RUN and self._in_threads >= self._queue.size:  # it may prove short while this call waits
+            result = await self._in_thread(self._short.measure, measured, place, unless=is_short)
+            if result is NOT_RUN:
+                result = await self._short.run(kind, _run_timed, (function, args), self._in_thread)
+        return await self._in_thread(self._short.measure, measured, place) if result is NOT_RUN else result
+
+    async def _in_thread(
+        self,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        place: int | None = None,
+        *,
+        unless: Callable[[], bool] = bool,
+    ) -> Any:
+        """Return the function's result, or `NOT_RUN` if `unless` holds when a thread is free."""
         if (priority := PRIORITY.get()) is not Priority.NORMAL:
             return await self._ahead(function, args, priority)
         self._in_threads += 1
@@ -189,6 +202,8 @@ class Threads:
         try:
             await self._queue.acquire(take_place() if place is None else place)
             try:
+                if unless():
+                    return NOT_RUN
                 return await anyio.to_thread.run_sync(self._when_released, function, args, limiter=self._unlimited)
             finally:
                 self._queue.release()

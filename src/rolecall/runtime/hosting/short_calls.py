@@ -88,7 +88,7 @@ class ShortCalls:
             return function(*args)
         finally:
             credit, is_long = self._credit.get(kind, 0), thread_time() - computed_s > LONG_S
-            self._credit[kind] = min(credit, 0) if is_long else credit + (credit < TRIAL)
+            self._credit[kind] = min(credit, 0) if is_long else credit + 1 if credit < 0 else max(credit, TRIAL)
             if not is_long and (running := self._threads.holders) > 1:
                 share_s = (monotonic() - began_s) / running
                 self._parallel_s[kind] = 0.9 * self._parallel_s.get(kind, share_s) + 0.1 * share_s
