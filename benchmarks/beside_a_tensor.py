@@ -41,7 +41,7 @@ def main() -> None:
     size_bytes = options.mebibytes * MEBIBYTE
     os.environ["ROLECALL_SHARED_MEMORY"] = "0"
     found: Any
-    (found,) = rc.run_sync(application(size_bytes, options.calls), engine="processes").returned.values()
+    (found,) = rc.run_sync(application(size_bytes, options.calls), engine="processes", workers="each").returned.values()
     idle, beside = (float(np.percentile(times, 99)) for times in (found.idle_s, found.beside_s))
     took_s = float(np.median(found.transfer_s))
     say = Console(highlight=False, soft_wrap=True).print

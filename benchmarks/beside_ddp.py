@@ -141,7 +141,7 @@ def run_rolecall(side: str, steps: int, batch_size: int) -> list[Any]:
         )
 
     roles = {key: {name: measured(name, spec) for name, spec in specs.items()} for key, specs in app.roles.items()}
-    history = rc.run_sync(structs.replace(app, roles=roles), engine="processes", seed=1)
+    history = rc.run_sync(structs.replace(app, roles=roles), engine="processes", workers="each", seed=1)
     return [(one.values["now_s"], one.values["cpu_s"]) for one in history.metrics if "now_s" in one.values]
 
 

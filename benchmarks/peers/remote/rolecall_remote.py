@@ -113,7 +113,7 @@ class RolecallRemotePeer:
         os.environ["ROLECALL_SHARED_MEMORY"] = "1" if self.shared_memory else "0"
         application = declare_application(workload=workload, operations=operations, rounds=rounds)
         os.environ["ROLECALL_SHARED_MEMORY"] = "1" if self.shared_memory else "0"
-        (took_s,) = rc.run_sync(application, engine="processes").returned.values()
+        (took_s,) = rc.run_sync(application, engine="processes", workers="each").returned.values()
         return list(took_s)
 
     def close(self) -> None:
