@@ -116,6 +116,14 @@ def test_many_peers_stay_within_the_limit_and_a_run_leaves_nothing(limit, monkey
     assert found[0].final == expected
 
 
+def test_a_device_without_an_index_or_a_report_of_its_memory_keeps_results(monkeypatch):
+    monkeypatch.delattr(emulated_gpu._Backend, "mem_get_info")
+    model = TorchModel(network, device="emu")
+    params = model.fit(model.parameters(), TEST).params
+    counts, _ = measure(lambda: model.fit(params, TEST))
+    assert counts["bytes to device"] + counts["bytes to host"] < MODEL_BYTES / 10
+
+
 def test_a_wrong_limit_is_refused(monkeypatch):
     monkeypatch.setenv("ROLECALL_RESIDENT_MB", "2GB")
     model = TorchModel(network)

@@ -111,7 +111,8 @@ def _reserve(device: torch.device, layout: Layout, itemsize: int | None = None) 
     if device.type in ("cpu", "mps"):  # Apple's GPUs take one thread at a time, and any thread may read `Tensors`
         return None
     nbytes = sum(entry.size * (itemsize or DTYPES[entry.dtype].itemsize) for entry in _list_arrays(layout))
-    device = torch.device(device.type, device.index or 0)
+    if device.index is None:
+        device = torch.device(device.type, torch.get_device_module(device).current_device())
     limit = _find_limit(device)
     with _lock:
         return _Reservation(device, nbytes) if nbytes and _reserved[device] + nbytes <= limit else None
@@ -123,8 +124,10 @@ def _find_limit(device: torch.device) -> float:
         if not given.isdecimal():
             raise ConfigError(LIMIT, f"it is {given!r}", hint="Give a whole number of megabytes, or unset it")
         return int(given) * 10**6
-    measure = getattr(torch.get_device_module(device), "mem_get_info", None)
-    return UNKNOWN_FREE_BYTES if measure is None else int(measure(device)[0])
+    try:
+        return int(torch.get_device_module(device).mem_get_info(device)[0])
+    except (AttributeError, RuntimeError):
+        return UNKNOWN_FREE_BYTES
 
 
 class Resident:
