@@ -33,8 +33,8 @@ def live(monkeypatch):
     """Give the number of live buffers of a model's size at each moment at which `Tensors` were made."""
     buffers, counts, adopt = weakref.WeakValueDictionary(), [], rc.Tensors._adopt
 
-    def counting(self, layout, arrays):
-        adopt(self, layout, arrays)
+    def counting(self, layout, arrays, *resident):
+        adopt(self, layout, arrays, *resident)
         if "0.weight" in self:
             buffers[id(arrays[0])] = arrays[0]
             counts.append(len(buffers))

@@ -68,6 +68,23 @@ def test_mixing_app_refuses_a_method_that_needs_a_fixed_graph():
         build_mixing("dynamic(regular(2))", "choco")
 
 
+class Waiting(dpsgd.DPSGDNode):
+    """Logs its waits. node1 takes longer than the others, which therefore get its next model late."""
+
+    async def run_local_steps(self, params, round):
+        await anyio.sleep(3 if self.id.home == "node1" else 1)
+        return params
+
+    def waiting_for(self, missing, round, what):
+        self.log(round=round, waited=round)
+        return super().waiting_for(missing, round, what)
+
+
+def test_only_a_peer_that_lacks_a_model_records_a_wait():
+    history = rc.run_sync(dpsgd.app(MODEL, shares(3), rounds=3, topology="ring", trainer=Waiting), engine="sim", seed=1)
+    assert (logged(history, "node1", "waited"), logged(history, "node2", "waited")) == ([], [2, 3])
+
+
 def test_values_arrive_with_their_type_and_all_nodes_draw_the_same():
     history = rc.run_sync(passing(), engine="sim", seed=1, verify_messages=True)
     assert logged(history, "node1", "heard") == ["node3"] * 3
