@@ -42,7 +42,7 @@ class FrozenWeights:
         self._changing, self._has_functions, self.is_private = changing, has_functions, is_private
         originals = self._find_originals(module)
         self._is_empty = not originals
-        self._has_only_changing = all(name in changing for name, _ in module.named_parameters())
+        self.has_only_changing = all(name in changing for name, _ in module.named_parameters())
         self._checksums = {} if is_private else _checksums_by_name(originals)
         self._working: dict[torch.device, dict[str, torch.Tensor]] = {}
         self._locks: dict[torch.device, threading.RLock] = {}
@@ -52,7 +52,7 @@ class FrozenWeights:
 
     def copy_module(self, module: nn.Module, device: torch.device) -> nn.Module:
         """Return a copy of the module on a device, which may only read its frozen parameters; see `read`."""
-        if self._has_only_changing:
+        if self.has_only_changing:
             return _copy_to(device, module, {})
         weights = self._find_originals(module) if device == CPU else self._find_working(module, device)
         return _copy_to(device, module, weights)
@@ -64,7 +64,7 @@ class FrozenWeights:
     @contextmanager
     def watch(self, module: nn.Module, device: torch.device, *, is_trial: bool) -> Iterator[tuple[nn.Module, set[str]]]:
         """Lend a copy of the module that may be written to. On exit, the set names the frozen parameters that were."""
-        if self._has_only_changing:
+        if self.has_only_changing:
             yield _copy_to(device, module, {}), set()
             return
         with self._hold(device):

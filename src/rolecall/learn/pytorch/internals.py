@@ -147,6 +147,14 @@ def count_gradient_hooks(parameter: torch.Tensor) -> int | None:
     return None if hooks is False else len(hooks or ())
 
 
+def make_use_counter(tensor: torch.Tensor) -> Callable[[], object] | None:
+    """Return a function that counts the tensors over this one's present memory, and its hooks; None if unknown."""
+    count, storage = getattr(getattr(torch, "_C", None), "_storage_Use_Count", None), tensor.untyped_storage()
+    if count is None or not hasattr(storage, "_cdata") or not hasattr(tensor, "_post_accumulate_grad_hooks"):
+        return None
+    return lambda: (count(storage._cdata), count_gradient_hooks(tensor), bool(tensor._post_accumulate_grad_hooks))
+
+
 def may_be_compiled(layer: nn.Module) -> bool:
     """Return False if the layer is known to run eagerly."""
     return find_uncompiled(layer) is not None or getattr(layer, "_compiled_call_impl", True) is not None

@@ -446,8 +446,7 @@ class TorchModel:
                     steering=steering if steering.is_needed else None,
                 )
             steering.finish()
-            for parameter in parameters:  # the update takes the place of the gradients in memory
-                parameter.grad = None
+            lent.release_gradients()  # the update takes their place in memory
             read = samples if isinstance(steps, range) else len(data)
             mean = steering.mean() if mu or control is not None else NO_TENSORS
             update = Update(lent.read(), read, loss, measured, mean)
@@ -528,8 +527,7 @@ class TorchModel:
                 problem = "a round is a few steps here, after which the optimizer that train= makes loses its state"
                 warn_once(f"TorchModel: {problem}. To keep Adam's moments or momentum, give optimizer= and no train=.")
             read = sum(map(len, batches)) if isinstance(steps, range) and not callable(batches) else len(data)
-            for parameter in lent.list_parameters():
-                parameter.grad = None
+            lent.release_gradients()
             update = Update(lent.read(), read, found.pop("loss", None), found, steering.mean())
             return Trained(update, self._entries.personal(module), steering.steps or None, steering.layer_steps)
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import sys
 import weakref
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from enum import Enum
 from functools import cache
 from itertools import chain
@@ -50,6 +51,9 @@ PLAIN = (
     *(FunctionType, BuiltinFunctionType, MethodType, torch.dtype, torch.device, torch.layout, torch.memory_format),
 )
 
+SEALED_BYTES = 4 << 20
+"""Size of a model up to which a copy that user code has had is kept; a larger one's job takes longer than copying."""
+
 
 class ModulePool:
     """Lend copies of a module, each to one borrower at a time.
@@ -65,11 +69,12 @@ class ModulePool:
         self._module, self._changing, self.frozen = module, entries.changing, frozen
         self._own = entries.state(module, {**entries.local, **entries.own})
         self._idle = dict[torch.device, list[WorkingCopy]]()
+        self._sealed = list[WorkingCopy]()
         self._entries = entries
         self._initial: weakref.ref[Tensors] | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_idle": {}, "_initial": None}  # made again where they are needed
+        return {**vars(self), "_idle": {}, "_sealed": [], "_initial": None}  # made again where they are needed
 
     def __deepcopy__(self, memo: object) -> Self:
         return self
@@ -100,8 +105,8 @@ class ModulePool:
     ) -> Iterator[WorkingCopy]:
         """Lend a copy in the state `params`, the rest as at the start; one whose borrower fails is thrown away.
 
-        So is one that is not to be used again, since its borrower may freeze layers, add hooks and the like.
-        `may_write` says that the borrower is a user's function, which may also write to frozen parameters.
+        Without `reuse`, the borrower may freeze layers, add hooks, keep references and the like; see `_Seal`.
+        `may_write` says that the borrower is such a function of the user's, which may also write to frozen parameters.
         """
         values = self.completed(params)
         with exclusive(device):
@@ -110,6 +115,15 @@ class ModulePool:
                 module.load_state_dict(values.torch(), strict=False)
                 with self._watch_norms(module.to(device)):
                     yield WorkingCopy(module, self._entries, device)
+            elif (may_write or not reuse) and self._may_seal(values, device):
+                lent = self._take_sealed()
+                lent.load(values)
+                with self._watch_norms(lent.module):
+                    yield lent
+                if lent.seal is not None:
+                    lent.loaded = NO_TENSORS
+                    lent.release_gradients()
+                    self._sealed.append(lent)
             elif may_write:
                 with self.frozen.watch(self._module, device, is_trial=False) as (module, changed):
                     lent = WorkingCopy(module, self._entries, device)
@@ -132,6 +146,22 @@ class ModulePool:
                 lent.require_frozen(None)
                 if reuse and lent.reset():
                     idle.append(lent)
+
+    def _may_seal(self, values: Tensors, device: torch.device) -> bool:
+        return self.frozen.has_only_changing and device == CPU and values.nbytes <= SEALED_BYTES
+
+    def _take_sealed(self) -> WorkingCopy:
+        """Return a copy that cannot be told from a new one.
+
+        A used one is examined only now, since its borrower's variables refer to it until after the loan.
+        """
+        with suppress(IndexError):
+            lent = self._sealed.pop()  # one step: two threads never get the same
+            if lent.is_sealed():
+                return lent
+        lent = WorkingCopy(self.frozen.copy_module(self._module, CPU), self._entries, CPU)
+        lent.make_seal()
+        return lent
 
     def _watch_norms(self, module: nn.Module) -> AbstractContextManager[None]:
         norms = self._entries.frozen_norms
@@ -170,8 +200,9 @@ class WorkingCopy:
         frozen = (each for each in internals.name_parameters(module).items() if each[0] not in self._changing)
         self._frozen = [(name, value, value.detach(), internals.count_writes(value)) for name, value in frozen]
         self._index()
+        self._modes = [(part, part.training) for part in self._layers]
+        self.seal: _Seal | None = None
         if is_reused:
-            self._modes = [(part, part.training) for part in self._layers]
             self._kept, self._flags = _beside_state(module), self._list_gradient_flags()
 
     def _index(self) -> None:
@@ -183,22 +214,19 @@ class WorkingCopy:
         )
         self._layout: Layout | None = None
         tables = [internals.list_own_tables(part) for part in self._layers]
-        self._tables = [table.values() for own in tables for table in own or ()]
+        self._tables = [view for own in tables for table in own or () for view in (table, table.values())]
         self._members = [*chain.from_iterable(self._tables)] if all(tables) else None
+        self._parameters = [*self.module.parameters()]
         if self.is_reused:
-            self._parameters = [*self.module.parameters()]
             self._keeps_constants = all(_is_constant(value) for part in self._layers for value in _list_kept(part))
 
     def list_layers(self) -> list[nn.Module]:
         """Return `module.modules()`, as they are before the borrower runs it."""
-        return self._layers if self.is_reused else [*self.module.modules()]
+        return self._layers if self.is_reused or self._is_as_indexed() else [*self.module.modules()]
 
     def list_parameters(self) -> list[nn.Parameter]:
         """Return `module.parameters()`, as they are before the borrower runs it."""
-        if self.is_reused:
-            return self._parameters.copy()
-        is_plain = type(self.module).parameters is nn.Module.parameters
-        return [*(internals.name_parameters(self.module).values() if is_plain else self.module.parameters())]
+        return self._parameters.copy() if self.is_reused or self._is_as_indexed() else [*self.module.parameters()]
 
     def load(self, values: Tensors) -> None:
         """Write the entries that training may change."""
@@ -253,9 +281,7 @@ class WorkingCopy:
 
     def reset(self) -> bool:
         """Restore the layers' modes and release the gradients; return whether the copy is then as good as new."""
-        for part, training in self._modes:
-            if part.training != training:  # assigning to a module takes its time
-                part.training = training
+        self._restore_modes()
         is_same = self._is_as_indexed()
         if not (is_same and self._keeps_constants) and (self._kept is None or _beside_state(self.module) != self._kept):
             return False
@@ -268,15 +294,79 @@ class WorkingCopy:
             return False
         if type(self.module).zero_grad is not nn.Module.zero_grad:
             self.module.zero_grad()
-            return True
+        else:
+            self.release_gradients()
+        return True
+
+    def _restore_modes(self) -> None:
+        for part, training in self._modes:
+            if part.training != training:  # assigning to a module takes its time
+                part.training = training
+
+    def make_seal(self) -> None:
+        """Record how this new copy is, if it consists of nothing but its state and constants."""
+        self.seal = _Seal.of(self._layers, self._places)
+        if self.seal is not None:
+            self.seal.close()
+
+    def release_gradients(self) -> None:
+        """Free the gradients of the parameters that the copy was lent with."""
         for parameter in self._parameters:
             parameter.grad = None
-        return True
+
+    def is_sealed(self) -> bool:
+        """Return whether no borrower has left a trace in this copy, or still has a part of it."""
+        if self.seal is None or not self.seal.is_intact():
+            return False
+        self._restore_modes()
+        return self._is_as_indexed() and all(each.grad is None for each in self._parameters)
 
     def _list_gradient_flags(self) -> list[tuple[bool, int | None]] | None:
         """Return for each parameter whether it is trained, and how many hooks its gradient has; None if unknown."""
         flags = [(each.requires_grad, internals.count_gradient_hooks(each)) for each in self._parameters]
         return None if flags and flags[0][1] is None else flags
+
+
+class _Seal:
+    """What user code could change in a copy beside its attributes and values, and who refers to its parts.
+
+    Such code may keep the module, a parameter or a view of its memory, as `state_dict()` returns them. The next client
+    would then overwrite what it has kept.
+    """
+
+    def __init__(self, layers: list[nn.Module], places: list[_Place], counters: list[Callable[[], object]]) -> None:
+        self._layers, self._places, self._counters = layers, places, counters
+        own = [table for layer in layers for table in internals.list_own_tables(layer) or ()]
+        known, values = set(map(id, own)), (value for layer in layers for value in vars(layer).values())
+        self._hooks = [value for value in values if isinstance(value, dict | set) and id(value) not in known]
+        self._objects = [*layers, *(place.tensor for place in places), *own]
+        self._closed: object = None
+
+    @classmethod
+    def of(cls, layers: list[nn.Module], places: Mapping[str, _Place] | None) -> Self | None:
+        """Return the seal for a new copy; None if it holds anything that would have to be compared."""
+        if not places or not all(_is_constant(value) for layer in layers for value in _list_kept(layer)):
+            return None
+        tensors = [each for layer in layers for table in internals.find_tables(layer) or () for each in table.values()]
+        if {id(each) for each in tensors if each is not None} != {id(place.tensor) for place in places.values()}:
+            return None
+        counters = [counter for place in places.values() if (counter := internals.make_use_counter(place.tensor))]
+        return cls(layers, [*places.values()], counters) if len(counters) == len(places) else None
+
+    def close(self) -> None:
+        """Record the present state, when only the `WorkingCopy` refers to the module."""
+        self._closed = self._describe()
+
+    def is_intact(self) -> bool:
+        """Return whether all is as at `close`. A module that has hooks of its own never is."""
+        if any(self._hooks) or self._describe() != self._closed:
+            return False
+        return all(place.tensor.is_set_to(place.alias) and not vars(place.tensor) for place in self._places)
+
+    def _describe(self) -> object:
+        references = [*map(sys.getrefcount, self._objects), *map(weakref.getweakrefcount, self._objects)]
+        flags = [place.tensor.requires_grad for place in self._places]
+        return references, [*map(type, self._objects)], flags, [count() for count in self._counters]
 
 
 def checksums_of_constants(module: nn.Module) -> list[int]:
