@@ -102,3 +102,18 @@ def test_the_generator_is_not_set_for_each_batch_of_a_recurrent_module(monkeypat
         assert model.fit(model.parameters(), data, batch_size=1) == expected
         assert emulated_gpu.counts["generator sets"] == 2 * turns
     assert model.fit(model.parameters(), data, batch_size=8, seed=1).loss != expected.loss
+
+
+class LateNoise(nn.Linear):
+    """Has dropout, and uses numpy's generator only for a batch of three, which a trial pass does not have."""
+
+    def forward(self, x):
+        return super().forward(nn.functional.dropout(x) + (np.random.rand() if len(x) == 3 else 0))
+
+
+def test_late_draw_from_numpy_beside_dropout_follows_the_seed(caplog):
+    data = ArrayDataset(np.ones((8, 4), np.float32), np.arange(8) % 2)
+    models = (TorchModel(lambda: LateNoise(4, 2), seed=0, uses_rng=uses_rng) for uses_rng in (None, True))
+    found, expected = (model.fit(model.parameters(), data, batch_size=3).params for model in models)
+    assert found == expected
+    assert caplog.text.count("are repeated") == 1

@@ -31,14 +31,14 @@ def is_runtime_protocol(cls: object) -> bool:
 
 _SHARED: Any = getattr(random, "_inst", None)
 _TWISTER_BYTES = random.Random.__mro__[1].__basicsize__ - object.__basicsize__
-_HAS_TWISTER = sys.implementation.name == "cpython" and _SHARED is not None and _TWISTER_BYTES > 4 * 624
+_TWISTER = None
+if sys.implementation.name == "cpython" and _SHARED is not None and _TWISTER_BYTES > 4 * 624:
+    _TWISTER = (ctypes.c_char * _TWISTER_BYTES).from_address(id(_SHARED) + object.__basicsize__)
 
 
 def mark_random_state() -> object:
     """Return a value that changes with `random.getstate()`, in a thirtieth of its time: the object's own memory."""
-    if not _HAS_TWISTER:
-        return random.getstate()
-    return ctypes.string_at(id(_SHARED) + object.__basicsize__, _TWISTER_BYTES), _SHARED.gauss_next
+    return random.getstate() if _TWISTER is None else (_TWISTER.raw, _SHARED.gauss_next)
 
 
 # ------------------------------------------------------------------------------------------------------------- asyncio

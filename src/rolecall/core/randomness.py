@@ -17,9 +17,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import cache, partial, wraps
+from operator import call
 from types import coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Self, TypeVar
 
@@ -66,13 +67,18 @@ def _numpy() -> _Generator | None:
 def _make_numpy_generator(numpy: Any) -> _Generator:
     """Wrap numpy's generator, whose `get_state` and `set_state` take 0.1 ms, since they copy word by word."""
     without_normal: bytes | None = None  # the last words with which no second normal number was in store
+    known: tuple[Any, Any] = (None, None)  # a bit generator, and its memory
 
     def mark() -> object:
-        nonlocal without_normal
-        bits = numpy.get_bit_generator()
-        if type(bits) is not numpy.MT19937:
-            return repr(numpy.get_state(legacy=False))
-        words = ctypes.string_at(bits.ctypes.state_address, _MT19937_BYTES)
+        nonlocal known, without_normal
+        bits, memory = known
+        if bits is not numpy.get_bit_generator():
+            bits = numpy.get_bit_generator()
+            if type(bits) is not numpy.MT19937:
+                return repr(numpy.get_state(legacy=False))
+            memory = (ctypes.c_char * _MT19937_BYTES).from_address(bits.ctypes.state_address)
+            known = bits, memory
+        words = memory.raw
         if words != without_normal and not numpy.get_state()[3]:
             without_normal = words
         return words, words == without_normal
@@ -347,15 +353,14 @@ class Watch:
         owner: what `find_watch_owner` returns within it.
     """
 
-    def __init__(self, of: Collection[str], *, exact: bool = False, owner: Any = None) -> None:
-        self._generators, self.is_exact, self.owner = _generators(of), exact, owner
+    def __init__(self, of: tuple[str, ...], *, exact: bool = False, owner: Any = None) -> None:
+        self._markers, self.is_exact, self.owner = _prepare_watching(of), exact, owner
         self._marks: list[object] = []
         self._outer: Watch | None = None
         self._turns: int | None = None
         self.used: set[str] = set()
 
     def __enter__(self) -> Self:
-        _check_before_restoring()
         self._outer = _here.watch
         if self._outer is not None:
             self._outer._pause()
@@ -372,7 +377,7 @@ class Watch:
             _turns.share()
         count = _turns.count
         self._turns = None if _turns.is_of_another else count
-        self._marks = [generator.mark() for generator in self._generators.values()]
+        self._marks = [*map(call, self._markers.values())]
         _here.watch = self
         _watches.add(self)
 
@@ -387,9 +392,9 @@ class Watch:
 
     def _check(self) -> None:
         turns, before = self._turns, self._marks
-        marks = [generator.mark() for generator in self._generators.values()]
+        marks = [*map(call, self._markers.values())]
         if marks != before and (self.is_exact or turns == _turns.count):
-            self.used.update(name for name, old, new in zip(self._generators, before, marks, strict=True) if old != new)
+            self.used.update(name for name, old, new in zip(self._markers, before, marks, strict=True) if old != new)
 
 
 class _Here(threading.local):
@@ -411,6 +416,13 @@ def _forget_threads() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_threads)
+
+
+@cache
+def _prepare_watching(names: tuple[str, ...]) -> dict[str, Callable[[], object]]:
+    """Return the `mark` of each of these generators; their packages are imported by the time of the first watch."""
+    _check_before_restoring()
+    return {name: generator.mark for name, generator in _generators(names).items()}
 
 
 @cache
@@ -447,21 +459,23 @@ def repeatable(job: Callable[P, T]) -> Callable[P, T]:
         try:
             while True:
                 calls = _here.after_job = set()
-                with suppress(StrayDraw):
+                try:
                     result = job(*args, **kwargs)
-                    for call in calls:
-                        call()
-                    return result
+                except StrayDraw:
+                    continue
+                for function in calls:
+                    function()
+                return result
         finally:
             _here.after_job = outer
 
     return run
 
 
-def after_job(call: Callable[[], None]) -> None:
+def after_job(function: Callable[[], None]) -> None:
     """Call a function once, when the `repeatable` function that this thread runs has succeeded."""
     if _here.after_job is not None:
-        _here.after_job.add(call)
+        _here.after_job.add(function)
 
 
 def find_watch_owner() -> Any:

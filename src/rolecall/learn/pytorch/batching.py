@@ -131,7 +131,8 @@ class Batching:
                 used = draws(module.train(training), sample_inputs(data, module, count=8))
             self._draws.setdefault(training, DrawPolicy.from_trial_pass(self._name_job(training), used))
         policy, has_items = self._draws[training], isinstance(data, ItemDataset)
-        return DrawStream(policy, seed, _TRAINING + step, has_items=has_items, on_cpu=device_here(self._device) == CPU)
+        on_cpu = self._device == CPU or device_here(self._device) == CPU
+        return DrawStream(policy, seed, _TRAINING + step, has_items=has_items, on_cpu=on_cpu)
 
     def stream_for_objectives(self, objectives: Sequence[object], seed: int) -> DrawStream:
         """Return where objectives draw from, so that they do not change the batches or the dropout of training."""

@@ -101,14 +101,17 @@ class DrawStream:
         self._policy, self._key = policy, (seed, purpose)
         self._mode, self._reason = policy.mode, policy.reason
         self.may_draw = self._mode not in ("none", "unlikely")
+        self._unseeded: tuple[str, ...] = ()
         if self._mode in ("trial", "parallel") and not on_cpu:
+            if self._mode == "parallel" and not has_items:  # setting their states for each batch takes 0.3 ms
+                self._unseeded = _OF_HOST
             self._mode, self._reason = "turns", f"may use {_NAMES['accelerator']}"
         self._reads_apart = has_items and self._mode != "turns"
         self._is_drawing = False
 
     @cached_property
     def _private(self) -> PrivateRandom:
-        return PrivateRandom.of_purpose(*self._key)
+        return PrivateRandom.of_purpose(*self._key, [name for name in GENERATORS if name not in self._unseeded])
 
     @cached_property
     def generator(self) -> torch.Generator:
@@ -133,7 +136,7 @@ class DrawStream:
             if self._mode == "turns":
                 if must_wait():
                     _report_turns(policy.subject, self._reason)
-                with self._private.drawing():
+                with self._private.drawing(), Watch(self._unseeded) as watch:
                     yield
             elif self._mode == "trial":
                 with self._private.drawing(), Watch(_WATCHED["trial"], owner=self) as watch:
@@ -144,8 +147,8 @@ class DrawStream:
             else:
                 with Watch(_WATCHED[self._mode], exact=self.may_draw, owner=self) as watch:
                     yield
-                if watch.used:
-                    self._handle_stray(watch.used)
+            if watch.used and self._mode != "trial":
+                self._handle_stray(watch.used)
         finally:
             self._is_drawing = False
 
