@@ -403,12 +403,13 @@ class TorchModel:
         see `rolecall.learn.train`.
         """
         from rolecall.learn.pytorch.client_state import pack_state
-        from rolecall.learn.pytorch.minimizing import warn_of_short_training
 
         data = dataset_of(data)
         if self._assumed_head is not None and len(data):
             self._batching.check_head(data, self._assumed_head)
         if objective and isinstance(steps, range):
+            from rolecall.learn.pytorch.minimizing import warn_of_short_training
+
             warn_of_short_training(objective, len(steps))
         first = steps.start if isinstance(steps, range) else 0  # all rounds of numbered batches have one seed
         epochs_seen = 1 if steps else epochs
@@ -475,19 +476,21 @@ class TorchModel:
         control: Tensors | None = None,
     ) -> Iterator[tuple[WorkingCopy, Steering]]:
         """Lend a module to train, and what changes its gradients; fill `context.state`, and start the objectives."""
-        from rolecall.learn.pytorch.client_state import unpack_state
-        from rolecall.learn.pytorch.minimizing import Minimization
         from rolecall.learn.pytorch.optimizers import Steering
 
         objectives = list_objectives(objective)
         self.check_objectives(objectives)
         is_own = self.has_own_training or self._is_lightning
         if objectives or is_own:
+            from rolecall.learn.pytorch.client_state import unpack_state
+
             context.state.update(unpack_state(memory, context.device))
         self._prepare(params, data)
         with self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent:
             module, minimization = lent.module, None
             if objectives or mu:
+                from rolecall.learn.pytorch.minimizing import Minimization
+
                 template, entries = self._module, self._entries
                 start = objective.received if isinstance(objective, ObjectiveCall) else None
                 stream = self._batching.stream_for_objectives(objectives, context.seed)
@@ -851,6 +854,8 @@ class TorchModel:
     @property
     def _device_here(self) -> torch.device:
         """The device of the client that computes."""
+        if not isinstance(self._device, str) and self._device.type == "cpu":
+            return self._device
         from rolecall.learn.pytorch.devices import device_here
 
         return device_here(self._device)

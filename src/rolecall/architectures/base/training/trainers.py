@@ -211,7 +211,8 @@ class Trainer(Learner, LocalTester):
         if self.keep_optimizer:
             require_kept_optimizer(self.model)
         found = await self._train_model(self.model, params, step, seed, self.training.memory)
-        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
+        # One bad batch must not spoil all later rounds.
+        if not found.memory or await merging(self, found.memory, found.memory.isfinite):
             self.training.memory = found.memory or None
         if self._given_local_steps is None:
             return found.update
