@@ -105,6 +105,7 @@ CASES = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", CASES)
 def test_closing_idle_clients_changes_no_result(case, close_early):
     make, is_closed = CASES[case]
@@ -115,6 +116,7 @@ def test_closing_idle_clients_changes_no_result(case, close_early):
     assert (max(Counter(closed).values(), default=0) > 1) == is_closed
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("options", [{"builder": scaffold}, {"upload": "topk(0.5)"}])
 def test_a_checkpoint_has_the_states_of_closed_clients(options, close_early, tmp_path):
     expected = rc.run_sync(make_app(**options))
@@ -199,7 +201,8 @@ def count_calls(app, begin, end, **options):
     return calls[0]
 
 
-@pytest.mark.parametrize("has_checkpoints", [False, True])
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("has_checkpoints", [True, False])
 def test_a_round_costs_by_its_cohort(has_checkpoints, tmp_path):
     def count(clients):
         app = fedavg.app(Net, DATA, test=TEST, clients=clients, fraction=4 / clients, rounds=6, seed=1)

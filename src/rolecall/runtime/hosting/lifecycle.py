@@ -488,7 +488,7 @@ class RoleLifecycle(ABC):
         self.status, self.since_s = status, self.node.time_s
         if status.over:
             self._over.set()
-        self.node.status_changed(StatusChange(self.node.time_s, self.id, status.value))
+        self.node.status_changed(StatusChange(self.since_s, self.id, status.value))
 
     def _take_work(self) -> None:
         self.takes_work = True
