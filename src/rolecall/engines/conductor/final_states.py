@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import anyio
 import anyio.to_thread
 
+from rolecall.app.population import samples_of
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.tensors import Tensors
@@ -84,10 +85,12 @@ class FinalStates:
     async def _states(self, wanted: Mapping[str, list[RoleId]], failures: dict[str, Exception]) -> dict[str, Any]:
         """Return the states of some roles, given by their nodes; add the errors of nodes to `failures`."""
         found: dict[str, Any] = {}
+        samples = samples_of(self._run.app)
         plan = {node: (roles,) for node, roles in wanted.items()}
         async for _, states in self._connections.call(Agent.states, plan, failures):
             for role, value in states.items():
-                hosted = self._run.roles.get(role)  # the class of a role that was assigned is known to its node alone
+                # The class of a role that was assigned is known to its node alone.
+                hosted = self._run.roles.get(RoleId(f"{samples.get(role.home, role.home)}/{role.name}"))
                 declared = declarations(hosted.role_class).state if hosted is not None else None
                 found[role] = value.of_type(declared.type if declared is not None else Any, f"{role}: state")
         return found

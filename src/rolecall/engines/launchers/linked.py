@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from itertools import filterfalse
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 from rolecall.app.node_role import MovedRole
 from rolecall.core.channels import Bound, Unbound, service
 from rolecall.core.context import caller
-from rolecall.core.errors import LifecycleError, NotAllowed, QuorumMissed, RolecallError, RoleLost
+from rolecall.core.errors import LifecycleError, NodeLost, NotAllowed, QuorumMissed, RolecallError, RoleLost
 from rolecall.core.groups import Group
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import PrivacyRelease, Spending
@@ -30,7 +31,7 @@ from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.connections import AgentFailed, EveryNode
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import OnControl
-from rolecall.engines.node.agent import Agent, ConductorApi, apply_placements
+from rolecall.engines.node.agent import Agent, ConductorApi
 from rolecall.engines.node.host import HostAgent, NodesAnswer, NodesCall
 from rolecall.engines.node.mapped_arrays import ArrayFiles
 from rolecall.engines.node.relaying import RelayedFrames
@@ -118,7 +119,7 @@ class LinkedNodes(ConductorApi):
         """The peers that have joined, by their agents."""
         self._hosts: dict[str, _Host] = {}
         self._deploying = anyio.Lock()
-        self._array_files = ArrayFiles()
+        self.array_files = ArrayFiles()
         self._told: set[str] = set()
         """The peers that know where all nodes are."""
         self._incarnations: dict[str, int] = {}
@@ -158,13 +159,8 @@ class LinkedNodes(ConductorApi):
         agent, node = RoleId.of(peer, NATIVE), cast(Node, self._instance.node)
         if (link := self._links.manager.links.get(peer)) is not None:
             self._incarnations[peer] = link.peer.incarnation
-        names = [peer]
-        with node.directory.bulk():
-            if host is not None:
-                apply_placements(self._links.network, [placement := self._placement(peer, peer)])
-                names = placement.nodes
-            for name in names:
-                self._links.network.bind(RoleId.of(name, NATIVE), name)
+        names = [peer] if host is None else list(filterfalse(self.conductor.dormant.__contains__, host.nodes))
+        self._links.network.bind(agent, peer)
         if agent not in self._nodes:
             self._nodes[agent] = peer
             node.relate(self.id.name, "agents", Target(tuple(self._nodes)))
@@ -247,8 +243,15 @@ class LinkedNodes(ConductorApi):
     def agent(self, node: str) -> Agent:
         """See `Connections`."""
         role = RoleId.of(node, NATIVE)
-        if node in self._run.host_of or node in self._hosts:
-            return cast(Agent, RoleProxy(self._instance, role, HostAgent if node in self._hosts else Agent))
+        if node in self._hosts:
+            return cast(Agent, RoleProxy(self._instance, role, HostAgent))
+        if (host := self._run.host_of.get(node)) is not None:
+            if host in self._incarnations:  # it is linked; only the few nodes that are called by themselves are bound
+                self._links.network.place(host, [node])
+                self._links.network.bind(role, node)
+            elif self._instance.node.directory.loss(role) is None:
+                raise NodeLost(role, f"its host {host} is not connected", "none")
+            return cast(Agent, RoleProxy(self._instance, role, Agent))
         return self.agents[role]
 
     async def call(
@@ -380,7 +383,7 @@ class LinkedNodes(ConductorApi):
 
         def collect_objects(host: _Host) -> tuple[Any, ...]:
             tables = run.tables_for(host.nodes)
-            return self._array_files.take_out(tables) if host.is_on_this_machine else (tables, [])
+            return self.array_files.take_out(tables) if host.is_on_this_machine else (tables, [])
 
         held = await call("hold_all", {n: await anyio.to_thread.run_sync(collect_objects, h) for n, h in hosts.items()})
         await call("hold_all", {n: (run.tables_for(h.nodes), []) for n, h in hosts.items() if not held[n]})
@@ -419,7 +422,7 @@ class LinkedNodes(ConductorApi):
     def close(self) -> None:
         """See `Connections`."""
         self._closed = True
-        self._array_files.close()
+        self.array_files.close()
 
     def _located(self, roles: Mapping[str, Iterable[RoleId]]) -> RoleLocations:
         found = {node: [RoleId.of(node, NATIVE), *there] for node, there in roles.items()}

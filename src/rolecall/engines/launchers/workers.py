@@ -172,6 +172,7 @@ class WorkerEngine(LinkedEngine):
         dormant = self._conductor.dormant = await anyio.to_thread.run_sync(self._choose_dormant)
         self._conductor.places.open_dormant = self._conductor.note_opened
         awake = [name for name in first_nodes(self._app) if name not in dormant]
+        await anyio.to_thread.run_sync(self._store_arrays)  # while the launchers get ready
         await self._start_workers()
         await self._conductor.all_joined(awake)
         try:
@@ -254,6 +255,12 @@ class WorkerEngine(LinkedEngine):
             for node in awake.values():
                 found.pop(node, None)
         return found
+
+    def _store_arrays(self) -> None:
+        """Copy the large arrays that hosts on this machine will map."""
+        for _, nodes, _ in () if self._app.emulate_network else self._planned:
+            if len(nodes) > 1 and self._launcher_of[nodes[0]].host == LOOPBACK:
+                self._linked.array_files.take_out(self._run.tables_for(nodes))
 
     async def _start_worker(self, name: str, nodes: list[str], threads: int | None, *, is_late: bool = False) -> None:
         launcher = self._launcher_of[nodes[0]]

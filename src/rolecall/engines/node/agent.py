@@ -73,7 +73,7 @@ from rolecall.wire.serialization.limits import DEFAULT_LIMITS, LimitExceeded, Wi
 
 if TYPE_CHECKING:
     from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
-    from rolecall.runtime.remote.network import NodeNetwork, RemoteNodes
+    from rolecall.runtime.remote.network import NodeNetwork
 
 logger = logging.getLogger(__name__)
 
@@ -299,7 +299,16 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
     @service(allow="manager")
     async def place(self, placements: list[HostPlacement]) -> None:
         """Learn which nodes are on which hosts, and the roles of the dormant ones."""
-        apply_placements(self.linked.network, [each for each in placements if each.host != self._node.name])
+        network, named = self.linked.network, dict[str, tuple[str, ...]]()
+        with self._node.directory.bulk():
+            for placement in [each for each in placements if each.host != self._node.name]:
+                host, dormant = placement.host, placement.list_dormant()
+                network.place(host, chain(placement.nodes, dormant))
+                named |= dormant
+                if host not in placement.nodes:
+                    network.bind(RoleId.of(host, NATIVE), host, listed=False)
+            if named:
+                network.know(named)
 
     @service(allow="manager")
     async def bind(self, locations: RoleLocations) -> None:
@@ -707,20 +716,6 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
             await self._send_records(encoded[len(encoded) // 2 :])
         except RoleLost as error:  # this node ends, or waits for the next conductor
             logger.debug("%s: %d records are lost: %s", self._node.name, len(encoded), error)
-
-
-def apply_placements(network: RemoteNodes, placements: list[HostPlacement]) -> None:
-    """Record the nodes of other hosts, and the roles of those that are dormant."""
-    named: dict[str, tuple[str, ...]] = {}
-    with network.node.directory.bulk():
-        for placement in placements:
-            host, dormant = placement.host, placement.list_dormant()
-            network.place(host, chain(placement.nodes, dormant))
-            named |= dormant
-            if host not in placement.nodes:
-                network.bind(RoleId.of(host, NATIVE), host, listed=False)
-        if named:
-            network.know(named)
 
 
 def _classes_of(instance: RoleInstance) -> tuple[dict[str, int], bool] | None:
