@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -12,27 +13,35 @@ import msgspec
 
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.node_role import MovedRole
+from rolecall.app.population import LARGE
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.core.channels import service
 from rolecall.core.context import HERE
+from rolecall.core.declarations import declarations
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import seed_for, seed_process
+from rolecall.core.records import Metric, Status, StatusChange
 from rolecall.engines.node.agent import Agent, ConductorApi
 from rolecall.engines.node.mapped_arrays import MappedArray, Tables, map_arrays
 from rolecall.engines.node.reports import (
     FOREVER,
+    WAITING_RECORDS,
+    DeclaredState,
     DeployRequest,
     HostPlacement,
     Logged,
     NodeOpened,
     Reported,
     RoleEnded,
+    RoleState,
     TypedValue,
 )
 from rolecall.engines.node.shipments import Pieces
 from rolecall.engines.node.transfers import signature_of
+from rolecall.runtime.hosting.idle_nodes import IdleNodes
 from rolecall.runtime.hosting.node import Node
+from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
 from rolecall.runtime.messaging.directory import DormantNodes
 from rolecall.runtime.messaging.failures import portable, to_wire
 from rolecall.wire import ArgsCodec
@@ -41,10 +50,13 @@ from rolecall.wire.serialization.limits import ANY_SIZE
 
 if TYPE_CHECKING:
     from rolecall.app.spec import Limits
-    from rolecall.runtime.hosting.role_host import RoleInstance
+    from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
+    from rolecall.runtime.hosting.run_cache import ClosedRole
 
 WAITING: Final = frozenset({"set_up", "finish", "host_again", "start_again", "end_role", "roll_back"})
 """The services of agents that wait for code of roles; the others need no task."""
+_ROUTINE: Final = (Metric, StatusChange, NodeOpened)
+"""What each client of a round reports, and nothing waits for."""
 _RECORDS_PER_NODE: Final = 10
 """Room in the queue of reports for the records that all nodes add at once when they stop."""
 
@@ -120,6 +132,7 @@ class HostAgent(Agent):
         self._dormant_request: DeployRequest | None = None
         self._opened_early: list[HostedAgent] = []
         """Dormant nodes that were called before the application had arrived."""
+        self._idle = IdleNodes(self.agents.__delitem__)
 
     @asynccontextmanager
     async def hosting(self, nodes: list[str]) -> AsyncIterator[None]:
@@ -136,7 +149,7 @@ class HostAgent(Agent):
             finally:
                 directory.closing = True
                 with anyio.CancelScope(shield=True):
-                    for agent in self.agents.values():
+                    for agent in [agent for agent in self.agents.values() if agent._roles]:
                         await agent._node.stop()
                 self._node_tasks.cancel_scope.cancel()
 
@@ -150,7 +163,7 @@ class HostAgent(Agent):
         node.open_in(self._node_tasks)
         agent = self.agents[name] = cast(HostedAgent, node.native.role)
         node.observers.append(agent.report)
-        self._records.limit += _RECORDS_PER_NODE
+        self._records.limit = WAITING_RECORDS + _RECORDS_PER_NODE * (len(self.agents) + len(own.cache.closed))
         return agent
 
     def _open_dormant(self, name: str) -> None:
@@ -163,12 +176,14 @@ class HostAgent(Agent):
 
     def _deploy_dormant(self, agent: HostedAgent, request: DeployRequest) -> None:
         name = agent._node.name
-        self.report(NodeOpened(name))
+        agent.report(NodeOpened(name))
         try:
             agent.deploy_at_once(request)
         except RolecallError as error:  # of the constructor of a role
             self.report(NodeOpened(name, to_wire(portable(error, name), name)))
             raise
+        if len(self.deployed.app.nodes) > LARGE and request.snapshot_every is None:  # rollbacks visit open nodes
+            self._idle.add(agent._node)
 
     @service(allow="manager")
     async def place(self, placements: list[HostPlacement]) -> None:
@@ -204,11 +219,14 @@ class HostAgent(Agent):
         """Call a service of the agents of several nodes; dormant ones are opened if they are named."""
         directory, signature = self._node.directory, signature_of(Agent, call.name)
         plan: dict[str, tuple[Any, ...]] = {}
+        answer_closed = _FOR_CLOSED.get(call.name)
         for nodes, encoded in call.plan:
             args, _ = ArgsCodec.of(signature).decode([piece.data for piece in encoded], limits=ANY_SIZE)
-            plan |= dict.fromkeys(self.agents if nodes is None else nodes, args)
+            plan |= dict.fromkeys(self._list_all(call.name) if nodes is None else nodes, args)
 
         async def ask(node: str, args: tuple[Any, ...]) -> Any:
+            if answer_closed is not None and node not in self.agents and (closed := self._find_closed(node)):
+                return {role: found for role, each in closed if (found := answer_closed(role, each)) is not None}
             directory.open_node(node)
             token = HERE.set(node)
             try:
@@ -228,6 +246,53 @@ class HostAgent(Agent):
             TypedValue.encoded(answers, dict[str, signature.result], call.name),  # type: ignore[name-defined]
             {node: to_wire(portable(error, where), where) for node, (error, where) in failures.items()},
         )
+
+    def _list_all(self, name: str) -> list[str]:
+        """Return the nodes that a call for all concerns: the open ones, and for states those dormant again."""
+        closed = self._node.cache.closed
+        if name in _FOR_CLOSED:
+            self._idle.close_all()  # they are read and stopped at less cost then
+            return [*self.agents, *dict.fromkeys(role.home for role in closed)]
+        for role in closed if name == "finish" else ():
+            self.report(StatusChange(self._node.time_s, role, Status.STOPPED.value))
+        return list(self.agents)
+
+    def _find_closed(self, node: str) -> list[tuple[RoleId, ClosedRole]]:
+        dormant, closed = self._node.directory.dormant, self._node.cache.closed
+        roles = (RoleId(f"{node}/{name}") for name in (() if dormant is None else dormant.roles.get(node, ())))
+        return [(role, closed[role]) for role in roles if role in closed]
+
+
+def _read_closed(closed: ClosedRole) -> DeclaredState | None:
+    declared = declarations(type(closed.role)).state
+    value = None if declared is None else declared.read(closed.role)
+    return None if declared is None or value is None else DeclaredState(value, declared.type, has_main=False)
+
+
+def _summarize_closed(role: RoleId, closed: ClosedRole) -> RoleState | None:
+    return None if (state := _read_closed(closed)) is None else state.summary()
+
+
+def _encode_closed(role: RoleId, closed: ClosedRole) -> TypedValue | None:
+    state = _read_closed(closed)
+    return None if state is None else TypedValue.encoded(copy.deepcopy(state.value), state.type, f"{role}: state")
+
+
+def _save_closed(role: RoleId, closed: ClosedRole) -> TypedValue | None:
+    if closed.saved is msgspec.UNSET:
+        state, closed.saved = _read_closed(closed), None
+        if state is not None or closed.draws:
+            snapshot = RoleSnapshot[Any, Any](state=state and state.value, extra=None, draws=closed.draws or {})
+            closed.saved = TypedValue.encoded(snapshot, snapshot_type(type(closed.role)), f"{role}: state")
+    return cast("TypedValue | None", closed.saved)
+
+
+_FOR_CLOSED: Final[dict[str, Callable[[RoleId, ClosedRole], object]]] = {
+    "summarize_states": _summarize_closed,
+    "states": _encode_closed,
+    "snapshots": _save_closed,
+}
+"""What these services of an agent return for a role whose node is dormant again."""
 
 
 class HostedAgent(Agent):
@@ -254,10 +319,12 @@ class HostedAgent(Agent):
         """Host and start the roles of a dormant node, none of which has anything to load or to set up."""
         host, node = self._host_agent, self._node
         node.began_s = host._node.began_s
-        node.cache.started_kinds.update(hosting.kind for hosting in host.deployed.hostings[node.name])
         self._host_roles(host.deployed, request)
         for instance in self._roles:
             instance.start_at_once()
+
+    def _is_kind_started(self, hosting: ResolvedRole) -> bool:
+        return self.was_dormant or super()._is_kind_started(hosting)
 
     @service(allow="manager", concurrent=True)
     async def set_up(self) -> dict[str, tuple[dict[str, int], bool]]:
@@ -282,7 +349,7 @@ class HostedAgent(Agent):
     def report(self, record: Reported) -> None:
         if isinstance(record, RoleEnded | Logged):
             record = msgspec.structs.replace(record, node=self._node.name)
-        self._host_agent.report(record)
+        self._host_agent._records.add(record, may_wait=self.was_dormant and isinstance(record, _ROUTINE))
 
     def _audit(self, event: str, **what: Any) -> None:
         if event != "finish" or not self.was_dormant:  # nor was its deployment an event

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 WAITING_RECORDS = 100_000
 BATCH_RECORDS = 1_000
+GATHER_S = 0.05
+"""How long a record that may wait does so for others."""
 _INLINE_BYTES = 64 << 10
 FOREVER = 1 << 62
 """A number of rounds that no routine reaches."""
@@ -247,16 +249,24 @@ class ReportQueue:
         self._waiting: deque[Reported] = deque()
         self._dropped = 0
         self._news = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
         self._added = self._sent = 0
         self._batch_sent = asyncio.Event()
 
-    def add(self, record: Reported) -> None:
-        """Queue a record."""
+    def add(self, record: Reported, *, may_wait: bool = False) -> None:
+        """Queue a record; one that `may_wait` is sent within `GATHER_S`, or with the next that may not."""
         if len(self._waiting) >= self.limit:
             self._dropped += 1
             return
         self._waiting.append(record)
         self._added += 1
+        if not may_wait:
+            self._news.set()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self._end_gathering)
+
+    def _end_gathering(self) -> None:
+        self._timer = None
         self._news.set()
 
     async def flow(self, send: Callable[[list[Reported]], Coroutine[Any, Any, None]]) -> None:
@@ -264,7 +274,8 @@ class ReportQueue:
         while True:
             await self._news.wait()
             self._news.clear()
-            while self._waiting:
+            due = self._added
+            while self._sent < due:
                 batch = [self._waiting.popleft() for _ in range(min(len(self._waiting), BATCH_RECORDS))]
                 await send(batch)
                 self._sent += len(batch)
@@ -278,6 +289,8 @@ class ReportQueue:
         """
         for _ in range(2):
             wanted = self._added
+            if self._waiting:
+                self._news.set()
             while self._sent < wanted:
                 await self._batch_sent.wait()
 

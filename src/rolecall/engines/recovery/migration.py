@@ -248,7 +248,9 @@ class RolePlaces:
         self.drained.discard(to)
         if role in self.mains:
             self.mains[role] = to
-        hosts = {self.host_of.get(node, node): node for node in self._nodes}  # its nodes share their bindings
+        hosts: dict[str, str] = {}
+        for node in self._nodes:  # the first of each host is told: they share their bindings
+            hosts.setdefault(self.host_of.get(node, node), node)
         concerned = {self.host_of.get(node, node) for node in (source, to, *left.partners)}
         others = asyncio.create_task(
             self._tell(Agent.rebind, role, to, nodes=[node for host, node in hosts.items() if host not in concerned])
