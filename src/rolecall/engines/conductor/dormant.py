@@ -117,7 +117,7 @@ def take_closed_snapshots(run: RunState) -> dict[RoleId, TypedValue]:
         made, closed.saved = type(closed.role), None
         if role in changed or closed.draws or role in earlier:
             declared = declarations(made).state
-            state = None if declared is None else declared.read(closed.role)
+            state = None if declared is None else copy.deepcopy(declared.read(closed.role))  # it may be reopened
             snapshot = RoleSnapshot[Any, Any](state=state, extra=None, draws=closed.draws or {})
             closed.saved = TypedValue.encoded(snapshot, snapshot_type(made), f"{role}: state")
     return {role: closed.saved for role, closed in run.cache.closed.items() if closed.saved is not None}

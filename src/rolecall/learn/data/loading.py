@@ -112,10 +112,10 @@ def forget() -> None:
 
 
 def _count_shard_bytes(dataset: Any = None, partition: Any = "iid", of: Any = 1, **_: Any) -> int | None:
-    """Return the mean size of the arrays that `shard` copies; None if it may call the user's code."""
+    """Return the mean size of the arrays that `shard` copies; None if it may read a file or call the user's code."""
     if not isinstance(partition, str) or not isinstance(of, int) or of < 1:
         return None
-    if isinstance(dataset, str) and dataset in _known:
+    if isinstance(dataset, str) and any(key[:2] == (dataset, "train") for key in list(_read)):
         return _known[dataset].train * math.prod(_known[dataset].shape) // of
     return dataset.x.nbytes // of if type(dataset) is ArrayDataset else None
 
