@@ -40,6 +40,7 @@ def live(monkeypatch):
             counts.append(len(buffers))
 
     monkeypatch.setattr(rc.Tensors, "_adopt", counting)
+    monkeypatch.setattr("rolecall.runtime.hosting.short_calls.SLICE_S", 0.0)  # as for a model whose size matters
     gc.disable()  # what only a collection frees stays in memory for long
     yield counts
     gc.enable()

@@ -94,7 +94,7 @@ def _deepcopy(value: Any, memo: dict[int, Any]) -> Any:
         for key, item in value.items():
             made[key if type(key) is str else _deepcopy(key, memo)] = _deepcopy(item, memo)
     elif isinstance(value, nn.Module) and _is_copied_by_state(value):
-        made = memo[id(value)] = kind.__new__(kind)
+        made = memo[id(value)] = object.__new__(kind)
         made.__setstate__(_copy_state(value.__getstate__(), memo))  # type: ignore[no-untyped-call]
     elif kind is nn.Parameter:
         return value.__deepcopy__(memo)

@@ -183,7 +183,7 @@ def _treats_samples_alone(module: nn.Module, inputs: Inputs) -> bool:
         return False
     generator = torch.Generator().manual_seed(0)
     for parameter in (each for each in module.parameters() if each.requires_grad):  # weights of 0 would hide a layer
-        parameter += 0.1 * torch.randn(parameter.shape, generator=generator).to(parameter)
+        parameter.add_(torch.randn(parameter.shape, generator=generator).to(parameter), alpha=0.1)
     two = run(module.train(), tree_map(lambda leaf: leaf[:2].clone(), inputs))
     five = run(module, inputs)
     if not isinstance(five, torch.Tensor) or len(five) != 5 or five[:2].shape != two.shape:
