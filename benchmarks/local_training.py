@@ -149,7 +149,7 @@ def ring(nodes: int, rounds: int, ended: Callable[[], None]) -> None:
 
     module, x, y = make_ring_work(nodes)
     test = ArrayDataset(x[:RING_TEST_SAMPLES], y[:RING_TEST_SAMPLES])
-    options = {"rounds": rounds, "batch_size": RING_SAMPLES, "lr": LR, "seed": SEED}
+    options: dict[str, Any] = {"rounds": rounds, "batch_size": RING_SAMPLES, "lr": LR, "seed": SEED}
     app = dpsgd.app(module, ArrayDataset(x, y), test=test, nodes=nodes, topology="ring", **options)
     rc.run_sync(app, observers=[after_all(nodes, "accuracy", ended)])
 
