@@ -29,7 +29,7 @@ FEW_NODES: Final = 32
 SWEEP_S: Final = 2.0
 """How often idle clients are looked for; also whenever the number of active ones has doubled."""
 HANDSHAKE_BYTES: Final = (412, 371)
-"""What the dialling and the accepting end send for a connection and its handshake, each in `HANDSHAKE_TRIPS` packets."""
+"""What the dialling and the accepting end send until they are linked, each in `HANDSHAKE_TRIPS` packets."""
 HANDSHAKE_TRIPS: Final = 3
 
 
@@ -78,6 +78,7 @@ class IdleClients:
         self._sweep_above = FEW_NODES
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
+        transport.on_request = self._note_request
 
     def close(self) -> None:
         """Release no more links, and start no more timers."""
@@ -100,6 +101,11 @@ class IdleClients:
             self._schedule_sweep(0.0)
         elif self._timer is None:
             self._schedule_sweep(SWEEP_S)
+
+    def _note_request(self, name: str) -> None:
+        node = self._nodes.get(name)  # which opens a client that has been closed since it was dialled
+        if node is not None and name in self._transport.managers:
+            self.activate(node)
 
     def _start_timer(self, node: SimulatedNode) -> None:
         node.links.manager.ticker.start(self._next_tick_s + (self.loop.time() - self.loop.now_s()))
@@ -170,6 +176,9 @@ class IdleClients:
         link = self.loop.context(node.name).run(node.links.manager.adopt, *arguments)
         link.session.measured(released.round_trips_s[not has_dialled])
         self.activate(node)
+        if self.is_restoring and node.is_client and not node.links.network.roles:
+            for instance in peer.runtime.instances[1:]:  # which it had bound before it was closed, and may now lose
+                node.directory.remote(instance.id)
 
     def forget(self, name: str, peer: str) -> _Released | None:
         """Remove and return what is kept of the link between two nodes."""

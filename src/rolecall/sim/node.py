@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from itertools import chain
-from typing import Any, Protocol
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import lru_cache
+from itertools import chain, filterfalse
+from typing import Any, Protocol, cast
 
 import anyio
 import msgspec
@@ -16,7 +17,7 @@ from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.node import ManagementRole, Node
 from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance, RoleSnapshot
 from rolecall.runtime.messaging.directory import NATIVE, Directory, DormantNodes, LocalRole, RemoteBinding
-from rolecall.runtime.remote.network import NodeNetwork
+from rolecall.runtime.remote.network import NodeNetwork, RemoteNodes
 from rolecall.sim.models.devices import Device, Disk
 
 
@@ -71,8 +72,8 @@ class SimulatedNode:
     """One incarnation of a node: from its start or restart to its end or crash."""
 
     __slots__ = (
-        "address", "alive", "directory", "disk", "has_lost_link", "incarnation", "is_client", "kept", "links", "name", "runtime", "spec",
-        "task", "tasks",
+        "address", "alive", "directory", "disk", "has_lost_link", "incarnation", "is_client", "kept", "links", "name",
+        "runtime", "spec", "stays_open", "task", "tasks",
     )  # fmt: skip
 
     kept: dict[RoleId, RoleSnapshot[Any, Any]]
@@ -86,6 +87,8 @@ class SimulatedNode:
         self.is_client = False
         """Whether the node was dormant at the start; see `IdleClients`."""
         self.has_lost_link = False
+        self.stays_open = False
+        """Whether a fault or a test has touched it, so that it does not become dormant again."""
         self.task: asyncio.Task[None] | None = None
         """Ends when the node has closed. An incarnation that was dormant has `tasks`, and this one only at its end."""
         self.tasks: NodeTasks | None = None
@@ -137,6 +140,7 @@ class WorldRoles:
         there = self._nodes.get(self.locations.get(role, role.home))
         for node in chain(() if there is None else (there,), self._nodes.values()):
             if node.alive and (found := node.directory.get(role)) is not None:
+                node.stays_open = True
                 return found
         return None
 
@@ -169,6 +173,17 @@ class WorldRoles:
         if (node := self.locations.pop(role, None)) is not None:
             self._placed[node] = tuple(other for other in self._placed[node] if other != role)
 
+    def make_dormant(self, node: str) -> None:
+        """Record that a node is dormant again, and let the others forget their bindings of its roles."""
+        audience, roles = self.find_audience(node), self._placed.pop(node)
+        for role in roles:
+            del self.locations[role]
+        self.dormant.roles[node] = _share(tuple(role.name for role in roles if role.name != NATIVE))
+        self._interested.pop(node, None)
+        for other in audience:
+            if not other.directory.forget_dormant(roles, other.links.network):
+                self.note_interest(other.name, node)
+
     def on(self, node: str) -> tuple[RoleId, ...]:
         """Return the living roles of an open node."""
         return self._placed.get(node, ())
@@ -185,7 +200,8 @@ class WorldRoles:
         for pattern in self._patterns.values():
             if any(role in pattern.roles for role in self.on(node)):
                 names += pattern.askers
-        return [self._nodes[name] for name in dict.fromkeys(names) if name != node and self._nodes[name].alive]
+        others = (self._nodes.get(name) for name in dict.fromkeys(names) if name != node)
+        return [other for other in others if other is not None and other.alive]
 
     def matching(self, pattern: str, asker: str) -> list[tuple[RoleId, str]]:
         """Return the living roles of open nodes that match a pattern, each with its node, for a node that asks."""
@@ -200,7 +216,13 @@ class WorldRoles:
     def dormant_matching(self, pattern: str) -> list[RoleId]:
         """Return the roles of dormant nodes that match a pattern that has been asked for."""
         found = self._patterns[pattern]
-        return [role for role in found.dormant if role not in found.roles]
+        unopened = [role for role in found.dormant if role not in found.roles]
+        return [*unopened, *(role for role in found.roles if role.home in self.dormant.roles)]
+
+
+@lru_cache(maxsize=64)
+def _share(names: tuple[str, ...]) -> tuple[str, ...]:
+    return names
 
 
 class _Pattern:
@@ -257,6 +279,20 @@ class WorldDirectory(Directory):
         super().localize(remote)
         self._roles.place(remote.id, self._node)
 
+    def close_node(self, node: str, roles: Sequence[RoleId]) -> None:
+        self._instances.clear()
+        self._roles.make_dormant(node)
+
+    def forget_dormant(self, roles: Sequence[RoleId], network: RemoteNodes) -> bool:
+        """Unbind the roles of a node that is dormant again; return whether this one needs no news of it any more."""
+        for role in roles:
+            if role in self._remotes and network.forget_binding(role):
+                del self._remotes[role]
+                for instance in cast(Iterable[RoleInstance], self._instances.values()):
+                    for relationship in instance.declared.relationships:
+                        instance.proxies.pop((relationship, role), None)
+        return not any(role in self._remotes or role in self._asked for role in roles)
+
     def add_remote(self, remote: RemoteBinding) -> None:
         self._roles.note_interest(self._node, remote.id.home)
         super().add_remote(remote)
@@ -289,7 +325,10 @@ class WorldDirectory(Directory):
             return (role,) if (role := RoleId(pattern)) in self._roles.dormant else super()._matching(pattern)
         if pattern not in self._selected and (dormant := self._roles.dormant_matching(pattern)):
             living = self._living(native=pattern.endswith(f"/{NATIVE}"))
-            self._selected[pattern] = tuple(select(pattern, [*living, *dormant])), []
+            self._selected[pattern] = (
+                tuple(select(pattern, [*living, *filterfalse(set(living).__contains__, dormant)])),
+                [],
+            )
         return super()._matching(pattern)
 
     def _ask(self, pattern: str) -> None:

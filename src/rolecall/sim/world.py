@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias, cast
 
 import anyio
+import msgspec
 from anyio.abc import TaskGroup
 
 from rolecall.core.errors import ConfigError, NodeLost, RoleLost, nearest
@@ -21,7 +23,7 @@ from rolecall.sim.faults.faults import StateKind
 from rolecall.sim.idle import IdleClients, SimulatedLinks
 from rolecall.sim.log import EventLog
 from rolecall.sim.loop.loop import VirtualLoop
-from rolecall.sim.models.devices import Disk, ModelledComputing
+from rolecall.sim.models.devices import Device, Disk, ModelledComputing
 from rolecall.sim.models.network import LinkModel, NetworkModel
 from rolecall.sim.node import NodeTasks, SimulatedNode, SimulatedNodeSpec, WorldDirectory, WorldRoles
 from rolecall.sim.transport.delivery import CutKind, SimulatedNetwork, Transport, link_limits
@@ -40,6 +42,8 @@ DEFAULT_LINK: Final = LinkModel(latency_s=0.0005)
 _SILENT: Final = logging.Logger("rolecall.crashed")
 """The logger of crashed nodes: their teardown must not log, since a node that lost its power would not."""
 _SILENT.disabled = True
+_COLLECT_EVERY: Final = 8_192
+"""Closed clients after which their reference cycles are freed; they are too old for the scheduler's collections."""
 _ENDED: Final = frozenset({Status.STOPPED.value, Status.FAILED.value})
 
 
@@ -120,6 +124,8 @@ class World:
         self._transport: Transport = TRANSPORTS[transport](self.network)
         self.idle: IdleClients | None = None
         """Present if nodes have been left dormant."""
+        self._throttled: dict[str, Device] = {}  # of closed clients, whose cores keep their credit
+        self._forgotten = 0
         self._restarts: dict[asyncio.Task[None], None] = {}
         self._closing = False
 
@@ -149,12 +155,30 @@ class World:
 
     def open_dormant(self, spec: SimulatedNodeSpec, start_roles: Callable[[Node], None]) -> None:
         """Open a dormant node without waiting; `start_roles` hosts and starts its roles, in the node's context."""
+        if spec.name in self._throttled:
+            spec = msgspec.structs.replace(spec, device=self._throttled.pop(spec.name))
         node = self._add(spec, 1, Disk())
         node.is_client, node.tasks = True, NodeTasks()
         self.loop.context(node.name).run(self._open_at_once, node, start_roles)
         for other in self.roles.find_audience(node.name):
             for role in self.roles.on(node.name):
                 other.directory.introduce(role, node.name, was_dormant=True)
+
+    def may_close(self, name: str) -> bool:
+        """Return whether a client could become dormant again without any effect on the simulation."""
+        node = self.open_nodes[name]
+        return not node.stays_open and self._is_at_rest(node)
+
+    def forget(self, name: str) -> None:
+        """Free what is left of a client that has become dormant again."""
+        node = self.open_nodes.pop(name)
+        node.alive, device = False, node.spec.device  # for announcements that are on their way
+        if device is not None and device.profile.throttle is not None:
+            self._throttled[name] = device
+        self._transport.close(name)
+        self._forgotten += 1
+        if not self._forgotten % _COLLECT_EVERY:
+            gc.collect()
 
     def _open_at_once(self, node: SimulatedNode, start_roles: Callable[[Node], None]) -> None:
         assert self.idle is not None and isinstance(self._transport, FramesTransport)
@@ -165,6 +189,8 @@ class World:
         start_roles(node.runtime)
 
     def _add(self, spec: SimulatedNodeSpec, incarnation: int, disk: Disk) -> SimulatedNode:
+        if spec.device is not None:
+            spec.device.claimed_bytes = 0  # the roles load their elements again
         directory = WorldDirectory(spec.name, WorldRoles({}) if spec.told_by_links else self.roles, self._bind)
         node = self.open_nodes[spec.name] = SimulatedNode(spec, incarnation, disk, directory)
         return node
@@ -247,6 +273,7 @@ class World:
         if found is None:
             known = list(self.nodes)
             raise ConfigError(f"node {name!r}", f"there is no such node.{nearest(name, known)}", hint=", ".join(known))
+        found.stays_open = True
         return found
 
     async def close(self) -> None:
@@ -258,17 +285,17 @@ class World:
         if self.idle is not None:
             self.idle.close()
         for node in self.living():
-            if not self._is_at_rest(node):
+            if not self._is_at_rest(node) or len(node.runtime.instances) > 1:
                 self._begin_closing(node)
         for node in list(self.open_nodes.values()):
             if node.task is not None:
                 await asyncio.wait([node.task])
 
     def _is_at_rest(self, node: SimulatedNode) -> bool:
-        """Return whether a client has no role, task, link or timer left, and so nothing to close."""
+        """Return whether a client has no task, link or timer."""
         if self.idle is None or node.tasks is None:
             return False
-        return not node.tasks.running and node.name not in self.idle.active and len(node.runtime.instances) == 1
+        return not node.tasks.running and node.name not in self.idle.active
 
     def end_together(self) -> None:
         """Let the roles of all nodes end without any being told of the others."""
@@ -289,11 +316,11 @@ class World:
 
     def announce_loss(self, name: str, why: str) -> None:
         """Tell those whom it concerns that this incarnation of a node is lost, half a round trip from now."""
-        self._announce(name, self._disconnect, self.nodes[name], why)
+        self._announce(name, self._disconnect, self.node(name), why)
 
     def announce_crash(self, name: str, after_s: float) -> None:
         """Tell the nodes without a link to a node that is about to crash, which would never find out by themselves."""
-        self.loop.at(self.loop.now_s() + after_s, None, self._announce, name, self._forget, self.nodes[name])
+        self.loop.at(self.loop.now_s() + after_s, None, self._announce, name, self._forget, self.node(name))
 
     def _forget(self, other: SimulatedNode, lost: SimulatedNode) -> None:
         link = other.links.manager.link_to(lost.name)
@@ -353,19 +380,19 @@ class World:
         self._notify()
 
     def _linked(self, node: SimulatedNode, peer: str) -> None:
+        self.roles.note_interest(node.name, peer)
         if self.idle is not None:
             if self.idle.is_restoring:
                 return
             self.idle.forget(node.name, peer)
             self.idle.activate(node)
         if node.alive:
-            self.roles.note_interest(node.name, peer)
             self.note(node.name, "linked", peer=peer)
             self.on_link(node.name, peer, None)
 
     def _lost(self, node: SimulatedNode, peer: str, why: str) -> None:
         if node.alive and not self._closing:
-            node.has_lost_link = self.nodes[peer].has_lost_link = True
+            node.has_lost_link = node.stays_open = self.node(peer).has_lost_link = True
             self.note(node.name, "lost", peer=peer, why=why)
             self.on_link(node.name, peer, why)
 
@@ -425,7 +452,7 @@ class World:
         try:
             self.note(name, "restart", state=state)
             node = self._add(before.spec, before.incarnation + 1, before.disk)
-            node.is_client = before.is_client
+            node.is_client, node.stays_open = before.is_client, True
             await self._open(node)
             if self.idle is not None:
                 self.idle.activate(node)

@@ -23,6 +23,7 @@ from rolecall.learn import ArrayDataset
 from rolecall.runtime.hosting import idle_nodes
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.relationships import _find_differences
+from rolecall.sim import idle
 
 X = np.random.default_rng(0).standard_normal((40_000, 4), dtype=np.float32)
 DATA = ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))
@@ -131,6 +132,21 @@ def test_a_checkpoint_has_the_states_of_closed_clients(options, close_early, tmp
         opened = {record.role for record in records if getattr(record, "status", None) == "ready"}
         assert sum(role.name == "trainer" for role in opened) <= 5
     assert history.digest == expected.digest
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("options", [{"builder": scaffold}, {"upload": "topk(0.5)"}, {"trainer": Counting}])
+def test_a_simulation_with_closed_clients_resumes_to_the_same_model(options, close_early, monkeypatch, tmp_path):
+    expected = rc.run_sync(make_app(devices="phone", **options), engine="sim")
+    closed = close_early()
+    monkeypatch.setattr(idle, "FEW_NODES", 0)
+    monkeypatch.setattr(idle, "SWEEP_S", 0.01)
+    history = rc.run_sync(make_app(devices="phone", network="4g", **options), engine="sim")
+    assert closed and (history.digest, history.sent_bytes[-1]) == (expected.digest, expected.sent_bytes[-1])
+    if "trainer" not in options:  # its attribute is in no checkpoint
+        app = make_app(rounds=4, network="4g", **options)
+        rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=2)
+        assert rc.run_sync(make_app(**options), engine="sim", resume=tmp_path).digest == expected.digest
 
 
 def test_a_checkpoint_has_a_state_that_has_returned_to_its_start(close_early, tmp_path):

@@ -7,7 +7,9 @@ import msgspec
 import pytest
 
 import rolecall as rc
+from rolecall.engines.launchers import local
 from rolecall.errors import RolecallError
+from rolecall.runtime.hosting import idle_nodes
 from rolecall.sim import idle
 from rolecall.sim.faults.faults import Crash, Cut, Isolate, Partition, Pause, Slow
 
@@ -49,10 +51,10 @@ class Server(rc.Role):
         await anyio.sleep_forever()
 
 
-def make_app(clients: int, network: str = "wan") -> rc.App:
+def make_app(clients: int, network: str = "wan", device: str = "edge") -> rc.App:
     return rc.App(
         name="population",
-        nodes={"server": rc.NodeSpec(), f"client[1-{clients}]": rc.NodeSpec(device="edge", network=network)},
+        nodes={"server": rc.NodeSpec(), f"client[1-{clients}]": rc.NodeSpec(device=device, network=network)},
         roles={"server": {"server": rc.RoleSpec(class_=Server)}, "client*": {"client": rc.RoleSpec(class_=Client)}},
         relationships={"server": {"clients": "*/client"}},
         on_failure="continue",
@@ -121,6 +123,26 @@ def test_the_first_call_of_a_client_takes_as_long_as_with_a_real_handshake(netwo
     assert simulate(make_app(3, network), script) == (pytest.approx(time_s, rel=0.002), events)
 
 
+def close_early(monkeypatch):
+    monkeypatch.setattr(local, "LARGE", 0)
+    monkeypatch.setattr(idle_nodes, "OPEN_NODES", 0)
+
+
+def test_closing_idle_clients_changes_no_time_and_no_state(monkeypatch):
+    async def script(sim, server):
+        seen = []
+        for cohort in ([2, 3], [4, 5], [2, 6], [3, 7], [2, 4]):
+            seen.append((await server.ask(cohort, 100_000), sim.time_s, await server.members()))
+            await anyio.sleep(5)
+        return seen, len(sim.world.open_nodes), len(sim.world.nodes["server"].links.network.roles)
+
+    monkeypatch.setattr(idle, "FEW_NODES", 0)
+    seen, *kept = simulate(make_app(8, "edge-mixed", "phone"), script)
+    close_early(monkeypatch)
+    assert simulate(make_app(8, "edge-mixed", "phone"), script) == (seen, 4, 3)
+    assert kept == [8, 7] and seen[-1][0] == [3, 2]
+
+
 def list_faults(node: str):
     return [
         Crash(node, 12.0),
@@ -138,13 +160,15 @@ def list_faults(node: str):
 IDLE, DORMANT = "client2", "client8"
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     "fault", [*list_faults(IDLE), *list_faults(DORMANT), Isolate("server", 12.0), Pause("server", 12.0)], ids=str
 )
 def test_a_fault_has_the_effect_that_it_has_with_all_nodes_open(fault, monkeypatch):
     async def script(sim, server):
         await server.ask([1, 2, 3, 4])
+        await anyio.sleep(3)
+        await server.ask([5])  # for which others are closed
         await anyio.sleep(3)
         before = len(sim.world.open_nodes), len(sim.world.network.connections)
         sim.now(fault)
@@ -163,8 +187,10 @@ def test_a_fault_has_the_effect_that_it_has_with_all_nodes_open(fault, monkeypat
     opened = simulate(make_app(8), script)
     monkeypatch.setattr(idle, "FEW_NODES", 0)
     dormant = simulate(make_app(8), script)
-    assert (opened[0], dormant[0]) == ((9, 4), (5, 1))  # the first client of a kind is open from the start
-    assert dormant[1:] == opened[1:]
+    close_early(monkeypatch)
+    closed = simulate(make_app(8), script)
+    assert (opened[0], dormant[0], closed[0]) == ((9, 5), (6, 1), (4, 1))  # client1 is open from the start
+    assert dormant[1:] == closed[1:] == opened[1:]
 
 
 def test_a_crash_is_announced_only_to_the_nodes_that_it_concerns():
@@ -182,3 +208,13 @@ def test_a_crash_is_announced_only_to_the_nodes_that_it_concerns():
 
     few, many = (simulate(make_app(100), lambda sim, server, n=n: script(sim, server, n)) for n in (40, 90))
     assert few == many < 10
+
+
+def test_a_restarted_node_has_its_memory_back():
+    async def script(sim, server):
+        sim.world.nodes["client2"].spec.device.claim("a model", 3 << 30)
+        sim.now(Crash("client2", 1.0))
+        await anyio.sleep(2)
+        return sim.world.nodes["client2"].spec.device.claimed_bytes
+
+    assert simulate(make_app(2), script) == 0

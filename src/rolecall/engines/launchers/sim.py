@@ -19,7 +19,7 @@ from rolecall.app.structure import calls, device_of, first_nodes, network_of
 from rolecall.core.channels import service
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
-from rolecall.core.records import SIMULATION, Metric, Observer, Record
+from rolecall.core.records import SIMULATION, Metric, Observer, Record, Status, StatusChange
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.run_state import RunResult, RunState, failure_of, not_deployed
 from rolecall.engines.handle import OnControl, require_joiner
@@ -30,6 +30,7 @@ from rolecall.engines.node.activity import NodeActivity
 from rolecall.engines.node.agent import Agent, managed_by
 from rolecall.engines.node.reports import DeployRequest
 from rolecall.runtime.hosting.context import NodeOptions
+from rolecall.runtime.hosting.idle_nodes import IdleNodes
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import NATIVE, DormantNodes
@@ -107,6 +108,7 @@ class WorldEngine(LocalEngine):
         self._partitions: PartitionWatcher | None = None
         self._ended: set[str] = set()
         """The nodes that are restarted when their partition heals."""
+        self._idle = IdleNodes(self._forget_node, lambda name: self.world.may_close(name))
         self.log = log or EventLog()
         self.ready, self.over = anyio.Event(), anyio.Event()
 
@@ -207,6 +209,12 @@ class WorldEngine(LocalEngine):
     def _start_dormant(self, node: Node) -> None:
         self._nodes[node.name] = node
         self._conductor.opened(node.name, cast(SimulatedAgent, node.native.role).deploy_at_once())
+        if self._closes_idle:
+            self._idle.add(node)
+
+    def _forget_node(self, name: str) -> None:
+        super()._forget_node(name)
+        self.world.forget(name)
 
     def _opened(self, node: SimulatedNode) -> None:
         agent = cast(SimulatedAgent, node.runtime.native.role)
@@ -241,6 +249,9 @@ class WorldEngine(LocalEngine):
     def close(self) -> None:
         """See `Connections`."""
         self.world.end_together()
+        stopped_s = self._run.elapsed_s
+        for role in self._run.cache.closed:
+            self._run.observe(StatusChange(stopped_s, role, Status.STOPPED.value))
 
     # ------------------------------------------------------------------------------------------ faults
 

@@ -24,10 +24,13 @@ _PLAIN_ITEMS: Final = 1_000
 
 
 class IdleNodes:
-    """The nodes that were opened when they were needed; `on_closed` is called with each that is dormant again."""
+    """The nodes that were opened when they were needed; `on_closed` is called with each that is dormant again.
 
-    def __init__(self, on_closed: Callable[[str], None]) -> None:
-        self._on_closed = on_closed
+    `may_close` is asked before a node is closed, for what only the engine knows of it.
+    """
+
+    def __init__(self, on_closed: Callable[[str], None], may_close: Callable[[str], bool] = lambda node: True) -> None:
+        self._on_closed, self._may_close = on_closed, may_close
         self._nodes = OrderedDict[str, Node]()
         self._opened = 0
 
@@ -61,7 +64,7 @@ class IdleNodes:
         instances = node.instances
         if not instances or not all(instance.is_idle for instance in instances):
             return False
-        if not all(map(_can_continue, instances[1:])):
+        if not self._may_close(node.name) or not all(map(_can_continue, instances[1:])):
             return False
         node.cache.closed.update((instance.id, _release_elements(instance)) for instance in instances[1:])
         node.close_idle()

@@ -190,6 +190,15 @@ class RemoteNodes(PeerLinks):
         """Forget the link to a host that is not lost."""
         del self._links[peer], self._servers[peer]
 
+    def forget_binding(self, role: RoleId) -> bool:
+        """Forget a living role that is not in use, for a directory that binds it again; return whether it was."""
+        if not (remote := self.roles[role]).retire():
+            return False
+        del self.roles[role], self._by_node[remote.home][role]
+        if not self._by_node[remote.home]:
+            del self._by_node[remote.home]
+        return True
+
     # ------------------------------------------------------------------------------------------ losses
 
     def leave(self, peer: str, why: str) -> tuple[list[RemoteRole], list[str]]:

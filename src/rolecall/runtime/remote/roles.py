@@ -75,6 +75,16 @@ class RemoteRole:
             found = self._lines[caller, name] = OrderedSender(self.when_room, held=self.next is not None)
         return found
 
+    def retire(self) -> bool:
+        """Make callers look the role up again, if it has only been called and nothing is under way; say whether."""
+        channels = [each for each in self.targets.values() if isinstance(each, RemoteChannel) and not each.under_way]
+        if self._topics or self.next is not None or len(channels) < len(self.targets):
+            return False
+        for channel in channels:
+            channel.closed = True
+        self.targets, self._lines = {}, None
+        return True
+
     # ------------------------------------------------------------------------------------------ moving
 
     def turn(self, to: str) -> asyncio.Future[None]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -146,7 +145,7 @@ class Device:
         self.claimed_bytes = 0
         """Memory in use."""
         self._free = [Core(profile.throttle) for _ in range(profile.cores)]
-        self._waiting: deque[asyncio.Future[Core]] = deque()
+        self._waiting: list[asyncio.Future[Core]] = []  # a deque would double the size of a device
 
     async def core(self) -> Core:
         """Wait in turn for a core; give it back with `release`."""
@@ -166,7 +165,7 @@ class Device:
     def release(self, core: Core) -> None:
         """Give a core back."""
         while self._waiting:
-            waiter = self._waiting.popleft()
+            waiter = self._waiting.pop(0)
             if not waiter.done():
                 waiter.set_result(core)
                 return

@@ -39,7 +39,8 @@ class Transport(Protocol):
 
 def link_limits(limits: LinkLimits | None = None) -> LinkLimits:
     """Return link limits for simulated nodes: they share no memory, like machines, and need no sockets."""
-    return msgspec.structs.replace(limits or LinkLimits(), shared_memory=None, links=maxsize, connections=maxsize)
+    limits = limits or LinkLimits()
+    return msgspec.structs.replace(limits, shared_memory=None, links=maxsize, connections=maxsize, fixes_links=True)
 
 
 class PacketLog(Protocol):

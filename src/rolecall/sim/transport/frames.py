@@ -265,6 +265,7 @@ class _Connecting:
         return self.theirs
 
     def _request(self) -> None:
+        self._transport.on_request(self.dst)
         manager = self._transport.managers.get(self.dst)
         if manager is not None:
             self.connection.back.carry(OVERHEAD_BYTES, self._resolve, None)
@@ -299,6 +300,8 @@ class FramesTransport:
         """Those that accept connections, by node."""
         self.silent: set[str] = set()
         """Crashed nodes, which do not even refuse connections."""
+        self.on_request: Callable[[str], None] = lambda node: None
+        """Called with the name of a node before it is asked for a connection."""
         self._serving: dict[asyncio.Task[None], str] = {}
 
     async def open(self, manager: LinkManager) -> str:
