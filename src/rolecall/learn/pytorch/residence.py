@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakSet
 
 import numpy as np
@@ -111,7 +111,7 @@ def _reserve(device: torch.device, layout: Layout, itemsize: int | None = None) 
     if device.type in ("cpu", "mps"):  # Apple's GPUs take one thread at a time, and any thread may read `Tensors`
         return None
     nbytes = sum(entry.size * (itemsize or DTYPES[entry.dtype].itemsize) for entry in _list_arrays(layout))
-    if device.index is None:
+    if cast("int | None", device.index) is None:
         device = torch.device(device.type, torch.get_device_module(device).current_device())
     limit = _find_limit(device)
     with _lock:
