@@ -41,6 +41,10 @@ class Places(Protocol):
     def drained(self) -> set[str]:
         """The nodes that were emptied by hand."""
 
+    @property
+    def open_dormant(self) -> Callable[[str], None]:
+        """Opens a node if it is dormant."""
+
     async def move(self, role: RoleId, to: str, source: str, limit_s: float | None = None) -> MovedRole:
         """Move a role; a node that joins later is started for it."""
 

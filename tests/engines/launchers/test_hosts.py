@@ -144,6 +144,7 @@ def test_more_workers_than_the_limit_of_links_are_refused() -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.soak
 def test_a_population_resumes_on_hosts(tmp_path: Path) -> None:
     options: dict[str, Any] = {"engine": "processes", "checkpoints": tmp_path, "checkpoint_every": 1}
     rc.run_sync(population(2_000, rounds=ROUNDS[:2]), **options)  # each checkpoint makes the clients dormant again

@@ -79,6 +79,16 @@ async def test_a_role_moves_while_others_call_it(engine: str, checked: bool) -> 
     assert history.final == rc.Tensors({"w": np.ones(1, np.float32)})
 
 
+@pytest.mark.integration
+@pytest.mark.soak
+@pytest.mark.parametrize("route", ["bcab", "cacb", "bcbca"])
+@pytest.mark.parametrize("workers", [1, 2])
+async def test_no_message_is_lost_in_moves_within_and_between_hosts(workers: int, route: str) -> None:
+    history = await rc.run(ledger_app(route, 250), engine="processes", workers=workers)
+    book, whole = history.returned["c/mover.around"], {who: list(range(250)) for who in WRITERS}
+    assert (book.calls, book.events, book.messages) == (whole, whole, whole)
+
+
 @pytest.mark.may_block("simulated nodes import on the loop of the simulation")
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_what_goes_with_it(engine: str) -> None:

@@ -32,7 +32,7 @@ from rolecall.engines.conductor.connections import AgentFailed, EveryNode
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import OnControl
 from rolecall.engines.node.agent import Agent, ConductorApi
-from rolecall.engines.node.host import HostAgent, NodesAnswer, NodesCall
+from rolecall.engines.node.host import WAITING, HostAgent, NodesAnswer, NodesCall
 from rolecall.engines.node.mapped_arrays import ArrayFiles
 from rolecall.engines.node.relaying import RelayedFrames
 from rolecall.engines.node.reports import (
@@ -73,8 +73,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_HOST_SHARE: Final = 0.8
-"""The share of a deadline after which a host answers for those of its nodes that are done."""
+_HOST_ANSWER_S: Final = 1.0
+"""How long after a deadline a host may take to answer for those of its nodes that are done."""
 _OF_ROLES: Final = (Metric, StatusChange, RoleEnded, RoutineEnded, ClassesFound)
 
 
@@ -303,8 +303,7 @@ class LinkedNodes(ConductorApi):
                 if nodes == [peer]:
                     answers[peer] = await self._ask(peer, name, *plan[peer])
                 else:
-                    limit_s = deadline_s and deadline_s * _HOST_SHARE
-                    call = NodesCall(name, _encode_plan(name, plan, nodes), limit_s, stops_at_error, self._closed)
+                    call = NodesCall(name, _encode_plan(name, plan, nodes), deadline_s, stops_at_error, self._closed)
                     self._take_answer(peer, name, await self._ask(peer, "call_nodes", call), answers, errors)
             except Exception as error:
                 errors.update(dict.fromkeys(nodes, error))
@@ -315,7 +314,8 @@ class LinkedNodes(ConductorApi):
         async def find_progress() -> float:
             return await self.find_transfer(waiting)
 
-        with nullcontext() if deadline_s is None else move_on_when_stalled(deadline_s, find_progress):
+        more_s = _HOST_ANSWER_S if name in WAITING and not self._hosts.keys().isdisjoint(waiting) else 0.0
+        with nullcontext() if deadline_s is None else move_on_when_stalled(deadline_s + more_s, find_progress):
             async with anyio.create_task_group() as tasks:
                 for peer, nodes in list(waiting.items()):
                     tasks.start_soon(ask, peer, nodes)

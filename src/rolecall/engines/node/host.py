@@ -239,7 +239,7 @@ class HostAgent(Agent):
             answers, errors = await call_agents(
                 call.name, plan, ask, call.deadline_s, stops_at_error=call.stops_at_error
             )
-        if directory.closing:
+        if directory.closing or call.name == "snapshots":  # once for all nodes
             await self._all_reported()
         failures = {node: (error, f"{node}/{self.id.name}.{call.name}") for node, error in errors.items()}
         return NodesAnswer(
@@ -329,6 +329,10 @@ class HostedAgent(Agent):
     @service(allow="manager", concurrent=True)
     async def set_up(self) -> dict[str, tuple[dict[str, int], bool]]:
         return {} if self.was_dormant else await super().set_up()
+
+    @service(allow="manager", concurrent=True)
+    async def snapshots(self, roles: list[RoleId] | None = None) -> dict[RoleId, TypedValue]:
+        return self._states.take_snapshots(roles)  # `call_nodes` waits for the records
 
     async def _report_activation(self, instance: RoleInstance, error: Exception | None) -> None:
         await super()._report_activation(instance, error)

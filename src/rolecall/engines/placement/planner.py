@@ -14,7 +14,7 @@ import msgspec
 from rolecall.app.spec import App
 from rolecall.app.structure import device_of
 from rolecall.core.errors import summary_of, traceback_of
-from rolecall.core.ids import RoleId
+from rolecall.core.ids import RoleId, select
 from rolecall.core.records import Metric, MetricValue
 from rolecall.engines.handle import ControlHandle, OnControl
 from rolecall.engines.placement.cluster import ClusterLoad, PlannedMove
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 RETURN_COOLDOWNS: Final = 10
 """A role avoids a node that it has left, or failed to reach, for this many cool-downs."""
 _REPORTS_MAX: Final = 1000
+_OPENED_TARGETS: Final = 16
+"""How many of the dormant nodes that a pattern of `targets` matches are opened."""
 
 
 def add_placement(
@@ -82,6 +84,9 @@ class PlacementPlanner:
     async def run(self) -> None:
         """Sample and plan until cancelled."""
         self._settings.policy.reset()
+        for pattern in self._targets.offload_targets or ():  # only open nodes are sampled, and so can be chosen
+            for node in select(pattern, self._handle.dormant)[:_OPENED_TARGETS]:
+                self._places.open_dormant(node)
         async with anyio.create_task_group() as moves:
             await self._sampler.run(partial(self._plan, moves))
 
