@@ -55,7 +55,8 @@ def count_calls(function):
     ("options", "settings", "most"), [({}, {}, 1.25), ({"train": descend}, {}, 2.4), ({}, {"objective": Shrink()}, 2.0)]
 )
 def test_a_job_copies_no_module_and_makes_few_calls(options, settings, most, monkeypatch):
-    model, local, x, y = TorchModel(network, **options), network(), torch.tensor(DATA.x), torch.tensor(DATA.y)
+    model, local = TorchModel(network, device="cpu", **options), network()
+    x, y = torch.tensor(DATA.x), torch.tensor(DATA.y)
     params, state, copies = model.parameters(), local.state_dict(), []
 
     def job():
