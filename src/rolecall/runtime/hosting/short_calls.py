@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import copy_context
-from time import monotonic, thread_time
+from time import monotonic, process_time, thread_time
 from typing import Any, Final, TypeAlias
 
 import anyio
@@ -29,6 +29,8 @@ SLICE_S: Final = 0.03
 """How long the thread runs calls before their callers get the results."""
 STUCK_S: Final = 0.2
 """Duration of a slice after which the calls that have not begun get threads of their own."""
+PATIENCE: Final = 4
+"""How often that time begins again because the event loop was busy."""
 TRIAL: Final = 8
 """Calls that a function gets to prove short, after it was not long in a thread of its own."""
 CREDIT: Final = 16
@@ -126,17 +128,29 @@ class ShortCalls:
         loop = asyncio.get_running_loop()
         try:
             while self._waiting:
-                timer = loop.call_later(STUCK_S, self._give_up)
+                self._watch(PATIENCE)
                 try:
                     await in_thread(self._run_slice, (loop,))
                 except RuntimeError:  # there is no thread to be had; each caller gets that error by itself
                     return
                 finally:
-                    timer.cancel()
+                    self._timer.cancel()
                 self._is_stuck = False
         finally:
             self._give_up()
             self._task, self._is_stuck = None, False
+
+    def _watch(self, patience: int) -> None:
+        """Give up after `STUCK_S`, or later if a busy event loop has kept the interpreter's lock from the thread."""
+        began_s = thread_time()
+
+        def look() -> None:
+            if patience and thread_time() - began_s > STUCK_S / 4:
+                self._watch(patience - 1)
+            else:
+                self._give_up()
+
+        self._timer: asyncio.TimerHandle = asyncio.get_running_loop().call_later(STUCK_S, look)
 
     def _give_up(self) -> None:
         """Return the waiting calls to their callers: the running one is long, or may be waiting for one of them."""
@@ -169,16 +183,16 @@ class ShortCalls:
         loop.call_soon_threadsafe(self._wake_callers)  # also if the task that waits for this slice was cancelled
 
     def _run_call(self, call: _Call) -> None:
-        began_s, computed_s = monotonic(), thread_time()
+        began_s, computed_s, busy_s = monotonic(), thread_time(), process_time()
         try:
             call.result = call.context.run(run_in_scope, call.scope, call.function, call.args)
         except BaseException as error:
             call.error = error
-        computed_s = thread_time() - computed_s
+        computed_s, busy_s = thread_time() - computed_s, process_time() - busy_s
         credit, took_s = self._credit[call.kind], monotonic() - began_s
         if computed_s > LONG_S:
             self._credit[call.kind] = 0
-        elif max(computed_s, took_s - computed_s) <= SHORT_S or took_s < self._parallel_s.get(call.kind, 0.0):
+        elif max(computed_s, took_s - busy_s) <= SHORT_S or took_s < self._parallel_s.get(call.kind, 0.0):
             self._credit[call.kind] = CREDIT
         else:
             self._credit[call.kind] = credit - 1 or -RETRY
