@@ -123,6 +123,8 @@ class IdleClients:
         a, b = self._nodes[name], self._nodes[peer]
         if not (a.is_client or b.is_client) or peer not in self._transport.managers:
             return False
+        if a.incarnation > 1 or b.incarnation > 1:  # the announcement of a restart would end a link that overtook it
+            return False
         if a.links.manager.link_to(peer) is not None or b.links.manager.link_to(name) is not None:
             return False
         if (a.has_lost_link and b.has_lost_link) or self.loop.scheduler.is_paused(peer):  # one may refuse the other

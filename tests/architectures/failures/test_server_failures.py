@@ -279,6 +279,13 @@ def test_a_restored_coordinator_counts_no_update_twice(name, delay_s):
     assert sum(samples for (samples,) in logged(history, "trained")) == sum(n for (n,) in logged(expected, "trained"))
 
 
+@pytest.mark.parametrize("name", STATEFUL if SOAK else ["tree"])
+def test_a_restored_coordinator_reaches_its_idle_clients(name, monkeypatch):
+    monkeypatch.setattr("rolecall.sim.idle.FEW_NODES", 0)
+    monkeypatch.setattr("rolecall.sim.idle.SWEEP_S", 0.05)
+    test_a_restored_coordinator_counts_no_update_twice(name, 0.015)
+
+
 @pytest.mark.parametrize("builder", [fedasync.app, hermes.app] if SOAK else [hermes.app])
 def test_asynchronous_workers_work_for_a_server_that_was_reassigned(builder):
     app = rc.with_policy(build(builder, 4, rounds=12, devices=[0.2, 1, 1, 0.5]), "reassign", backoff_s=0.1)
