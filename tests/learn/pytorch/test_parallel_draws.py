@@ -50,6 +50,12 @@ def serially(function: Callable[[], Any], seed: int) -> Any:
         return function()
 
 
+def hidden(function):
+    """Return the function behind an alias, so that only its runs can show what it shares."""
+    aliases = [function]
+    return lambda *args: aliases[0](*args)
+
+
 def in_threads(job: Callable[[int], Any], seeds: tuple[int, ...] = (1, 2)) -> list[Any]:
     with ThreadPoolExecutor(len(seeds)) as pool:
         return list(pool.map(job, seeds))
@@ -126,7 +132,7 @@ def test_functions_run_in_parallel_with_the_numbers_of_a_serial_loop(caplog):
             found[context.seed, name] = draw()
         module.bias.data += 1
 
-    model = TorchModel(linear, train=train)
+    model = TorchModel(linear, train=hidden(train))
     before = states()
     model.fit(model.parameters(), DATA, seed=0)  # the first job takes its turn
     together = threading.Barrier(2)
@@ -282,7 +288,7 @@ def test_late_draw_from_a_shared_generator_repeats_the_job_in_its_turn(stray, ca
     def draw(seed):
         return {"loss": torch.rand(()).item() + (stray() if seed >= 2 else 0)}
 
-    model = TorchModel(linear, train=lambda module, loader, context: draw(context.seed))
+    model = TorchModel(linear, train=hidden(lambda module, loader, context: draw(context.seed)))
     with PrivateRandom(0).drawing():  # leaves the second of two normal numbers in store
         random.gauss(0, 1), np.random.randn()
         found = [model.fit(model.parameters(), DATA, seed=seed, lr=0).loss for seed in range(4)]
@@ -303,7 +309,7 @@ def test_stray_draw_of_one_client_leaves_the_other_its_numbers():
             together.wait(WAIT_S)
         return draw(context.seed)
 
-    model = TorchModel(linear, train=train)
+    model = TorchModel(linear, train=hidden(train))
     model.fit(model.parameters(), DATA, lr=0)
     found = in_threads(lambda seed: model.fit(model.parameters(), DATA, seed=seed, lr=0).loss)
     assert found == [serially(lambda seed=seed: draw(seed), seed) for seed in (1, 2)]
@@ -317,7 +323,7 @@ def test_function_that_uses_a_shared_generator_from_the_start_is_never_repeated(
         calls.append(context.seed)
         return stray()
 
-    model = TorchModel(linear, train=train)
+    model = TorchModel(linear, train=hidden(train))
     found = [model.fit(model.parameters(), DATA, seed=seed, lr=0).loss for seed in range(3)]
     assert (calls, found) == ([0, 1, 2], [serially(stray, seed) for seed in range(3)])
 
@@ -362,7 +368,7 @@ def test_jobs_that_wait_for_their_turn_say_so_once(caplog):
                 break
         return random.random()
 
-    model = TorchModel(linear, train=train)
+    model = TorchModel(linear, train=hidden(train))
     model.fit(model.parameters(), DATA, lr=0)
     assert not caplog.records
     in_threads(lambda seed: model.fit(model.parameters(), DATA, seed=seed, lr=0), (1, 2, 3))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -24,6 +24,7 @@ from rolecall.learn.pytorch.layout import may_gain, try_channels_last
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
+from rolecall.learn.pytorch.shared_state import find_shared_state
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
 
 Epoch: TypeAlias = Callable[[int], Sequence[Indices]]
@@ -38,14 +39,14 @@ class Batching:
 
     Args:
         uses_rng: whether the module draws random numbers, where that is known.
-        own: in which modes, training (True) or testing (False), a function of the user's computes, which may draw.
+        own: the user's function, or Lightning module, that computes in training (True) or testing (False), if any.
         device: where the module is tried.
     """
 
     pool: ModulePool
     """Lends the copies that are tried; the model sets it."""
 
-    def __init__(self, module: nn.Module, uses_rng: bool | None, own: Collection[bool], device: Device) -> None:
+    def __init__(self, module: nn.Module, uses_rng: bool | None, own: Mapping[bool, object], device: Device) -> None:
         self._module, self._order, self._device = module, BatchOrder(), device
         self.settings = (uses_rng, tuple(own))
         self._draws: dict[bool | str, DrawPolicy] = {}
@@ -55,8 +56,10 @@ class Batching:
                 self._draws[training] = DrawPolicy(subject, "turns" if uses_rng else "none")
             elif has_hooks(module):
                 self._draws[training] = DrawPolicy(subject, "turns", "runs hooks, which may write to global variables")
+            elif own.get(training) is module:
+                self._draws[training] = DrawPolicy(subject, "turns", "uses Lightning, which is not thread-safe")
             elif training in own:
-                self._draws[training] = DrawPolicy(subject, "trial")
+                self._draws[training] = _choose_policy(DrawPolicy(subject, "trial"), module, own[training])
         self._repairs: dict[str, InputRepairs] = {}
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
@@ -129,7 +132,8 @@ class Batching:
         if training not in self._draws:
             with self._trial_copy() as module:
                 used = draws(module.train(training), sample_inputs(data, module, count=8))
-            self._draws.setdefault(training, DrawPolicy.from_trial_pass(self._name_job(training), used))
+            policy = DrawPolicy.from_trial_pass(self._name_job(training), used)
+            self._draws.setdefault(training, _choose_policy(policy, self._module) if used else policy)
         policy, has_items = self._draws[training], isinstance(data, ItemDataset)
         on_cpu = self._device == CPU or device_here(self._device) == CPU
         return DrawStream(policy, seed, _TRAINING + step, has_items=has_items, on_cpu=on_cpu)
@@ -137,8 +141,11 @@ class Batching:
     def stream_for_objectives(self, objectives: Sequence[object], seed: int) -> DrawStream:
         """Return where objectives draw from, so that they do not change the batches or the dropout of training."""
         subject = f"The objective {' or '.join(type(each).__name__ for each in objectives)}"
-        policy = self._draws.setdefault(subject, DrawPolicy(subject, "turns" if self.settings[0] else "trial"))
-        return DrawStream(policy, seed, _OBJECTIVES, on_cpu=device_here(self._device) == CPU)
+        if subject not in self._draws:
+            policy = DrawPolicy(subject, "turns" if self.settings[0] else "trial")
+            is_declared = self.settings[0] is not None
+            self._draws.setdefault(subject, policy if is_declared else _choose_policy(policy, None, *objectives))
+        return DrawStream(self._draws[subject], seed, _OBJECTIVES, on_cpu=device_here(self._device) == CPU)
 
     def _name_job(self, training: bool) -> str:
         return f"{'Training' if training else 'Testing'} {type(self._module).__name__}"
@@ -231,6 +238,13 @@ class Batching:
     def _trial_copy(self) -> AbstractContextManager[nn.Module]:
         """Give a copy of the module on the chosen device: some layers have no kernel for the processor."""
         return self.pool.trial_copy(device_here(self._device))
+
+
+def _choose_policy(policy: DrawPolicy, module: nn.Module | None, *code: object) -> DrawPolicy:
+    """Return a policy of turns if the classes of a module or other code share state between calls; else `policy`."""
+    classes = dict.fromkeys(map(type, module.modules())) if module is not None else ()
+    reason = find_shared_state(*code, *classes)
+    return policy if reason is None else DrawPolicy(policy.subject, "turns", reason)
 
 
 def has_hooks(module: nn.Module) -> bool:

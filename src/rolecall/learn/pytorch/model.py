@@ -87,9 +87,9 @@ class TorchModel:
         batched: train the small models of one process together, which is faster and differs only by rounding.
         channels_last: test convolutions on a CPU in that memory format where it is safe, which is faster and differs
             only by rounding. `forward` sees the usual layout, and training is unchanged.
-        uses_rng: True makes copies of the module train one at a time, as they must if they write to global variables.
-            False declares that they use no random numbers. By default they train in parallel, each with its own
-            generator, unless they turn out to use `random`, `np.random` or the generator of a GPU.
+        uses_rng: True makes copies of the module train one at a time, as they must if they share any state.
+            False declares that they use no random numbers and share nothing. By default they train in parallel, each
+            with its own generator, unless they are found to share a variable or a generator, such as `np.random`.
     """
 
     _is_shared = False
@@ -185,7 +185,8 @@ class TorchModel:
             raise ConfigError("TorchModel", problem, hint="Log them in `validation_step` instead")
         self._is_tested_by_lightning = self._is_lightning or hook is not None
         modes = ((True, train or self._is_lightning), (False, evaluate or self._is_tested_by_lightning))
-        own = [mode for mode, is_own in modes if is_own]
+        has_lightning = self._is_tested_by_lightning or lightning.is_lightning_module(self._module)
+        own = {mode: self._module if has_lightning else code for mode, code in modes if code}
         self._batching = Batching(self._module, uses_rng, own, self._device)
         self._reset()
         require_plain_steps(self._optimizer([*self._module.parameters()], 0.1))

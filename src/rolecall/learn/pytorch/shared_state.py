@@ -1,0 +1,148 @@
+"""Finds what a user's code shares between its calls, so that these must not run in parallel or be repeated.
+
+It follows the global and enclosing names of functions, their attributes, and the user's functions and classes that they
+lead to. It does not see aliases, or what installed packages do; `uses_rng=True` is for those.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import random
+import sysconfig
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice, takewhile
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import nn
+
+from rolecall.core.randomness import is_packaged
+
+_STATEFUL: Final = (
+    *(torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.Generator, Iterator),
+    *(random.Random, np.random.RandomState, np.random.Generator),
+    *(type(threading.Lock()), type(threading.RLock()), threading.Semaphore, threading.Condition),
+)
+_WRITING_METHODS: Final = frozenset(
+    ("add", "append", "appendleft", "clear", "extend", "fill", "insert", "pop", "popleft", "remove", "reset", "update")
+)
+_WRITES: Final = ("STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "DELETE_SUBSCR")
+_ATTRIBUTES: Final = ("LOAD_ATTR", "LOAD_METHOD")
+_LIBRARY: Final = sysconfig.get_path("stdlib")
+_VISITS_MAX: Final = 2_000
+_ITEMS_MAX: Final = 20
+_MISSING: Final = object()
+
+
+def find_shared_state(*roots: object) -> str | None:
+    """Return what these functions, objects or classes do to something that all their calls share; None if nothing."""
+    waiting = deque[tuple[object, object]]((root, None) for root in roots)
+    seen: dict[int, object] = {}
+    while waiting and len(seen) < _VISITS_MAX:
+        value, owner = waiting.popleft()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if isinstance(value, FunctionType):
+            waiting.append((vars(value).get("__wrapped__"), owner))
+            for name, found, is_written in _list_uses(value, owner) if _is_users(value) else ():
+                if is_written:
+                    return f"writes to `{name}`, which all clients share"
+                if _is_stateful(found):
+                    return f"uses `{name}`, whose state all clients share"
+                waiting.append((found, None))
+        elif isinstance(value, MethodType):
+            waiting.append((value.__func__, value.__self__))
+        elif isinstance(value, partial):
+            arguments = (*value.args, *value.keywords.values())
+            if stateful := [each for each in arguments if _is_stateful(each)]:
+                return f"is given one {type(stateful[0]).__name__} for all clients"
+            waiting.extend((each, None) for each in (value.func, *arguments))
+        else:
+            kind, owner = (value, None) if isinstance(value, type) else (type(value), value)
+            members = (item for base in kind.__mro__ for item in vars(base).items())
+            methods = (getattr(each, "__func__", each) for name, each in members if _is_method(name, each))
+            waiting.extend((each, owner) for each in methods if _is_users(each))
+    return None
+
+
+def _is_method(name: str, member: object) -> bool:
+    return isinstance(member, FunctionType | staticmethod | classmethod) and not name.endswith("init__")
+
+
+def _is_users(function: object) -> bool:
+    if not isinstance(function, FunctionType) or is_packaged(function):
+        return False
+    file = function.__code__.co_filename
+    return not file.startswith((_LIBRARY, "<frozen")) and "site-packages" not in file and "dist-packages" not in file
+
+
+def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, object, bool]]:
+    """Yield the dotted names by which a function reaches outside, each with its value and whether it is written."""
+    own = function.__code__
+    local = dict(zip(reversed(own.co_varnames[: own.co_argcount]), reversed(function.__defaults__ or ()), strict=False))
+    for name, cell in zip(own.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # it is still empty
+            local[name] = cell.cell_contents
+    if owner is not None and own.co_argcount:
+        local[own.co_varnames[0]] = owner
+    for code in _list_codes(own):
+        steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+        written = {_start(step) for step in steps if _is_write(step)}  # an expression starts where its first name does
+        for index, step in enumerate(steps):
+            name = (
+                step.argval[-1] if step.opname.startswith("LOAD_FAST") and type(step.argval) is tuple else step.argval
+            )
+            if step.opname == "STORE_GLOBAL" or (step.opname == "STORE_DEREF" and name in own.co_freevars):
+                yield name, None, True
+            is_local = step.opname.startswith(("LOAD_FAST", "LOAD_DEREF"))
+            known = function.__globals__ if step.opname == "LOAD_GLOBAL" else local if is_local else None
+            if known is None or name not in known:
+                continue
+            value = known[name]
+            yield name, value, False
+            for attribute in takewhile(lambda each: each.opname in _ATTRIBUTES, islice(steps, index + 1, None)):
+                if (inner := inspect.getattr_static(value, attribute.argval, _MISSING)) is _MISSING:
+                    break
+                if inspect.ismethoddescriptor(inner) and not isinstance(value, ModuleType | type):
+                    break
+                name, value = f"{name}.{attribute.argval}", inner
+                yield name, value, False
+            if _start(step) in written and not (isinstance(value, ModuleType) or callable(value)):
+                yield name, value, True
+
+
+def _list_codes(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from _list_codes(inner)
+
+
+def _start(step: dis.Instruction) -> tuple[int | None, int | None]:
+    return (step.positions.lineno, step.positions.col_offset) if step.positions else (None, None)
+
+
+def _is_write(step: dis.Instruction) -> bool:
+    if step.opname in _ATTRIBUTES:  # torch's methods that work in place end with one underscore
+        return step.argval in _WRITING_METHODS or (step.argval.endswith("_") and not step.argval.endswith("__"))
+    return step.opname in _WRITES
+
+
+def _is_stateful(value: Any, *, is_item: bool = False) -> bool:
+    if type(value) in (list, tuple, dict) and not is_item:
+        items = value.values() if type(value) is dict else value
+        return any(_is_stateful(item, is_item=True) for item in islice(items, _ITEMS_MAX))
+    if isinstance(value, nn.Module):  # a loss of torch keeps nothing; a metric of torchmetrics has `update`
+        is_loss = type(value).__module__ == nn.CrossEntropyLoss.__module__
+        return not is_loss and (hasattr(value, "update") or any(True for _ in value.state_dict()))
+    if isinstance(value, type):  # Lightning's trainer replaces methods of `DataLoader` while it runs
+        return value.__name__ == "Trainer" and "lightning" in value.__module__
+    return isinstance(value.__self__ if inspect.isroutine(value) and hasattr(value, "__self__") else value, _STATEFUL)
