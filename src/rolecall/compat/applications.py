@@ -95,4 +95,5 @@ def set_path(network: Any, a: str, b: str, path: LinkModel, *, both: bool = True
         return default if isinstance(default, LinkModel) else default(source, target)
 
     network._default = link
-    network._configure(a)
+    network.pair(a, b).configure()
+    network.pair(b, a).configure()

@@ -181,9 +181,9 @@ def delay_snapshots(monkeypatch, seconds):
     """Let the snapshots of w1 take some time to arrive."""
     fetch = snapshots.SnapshotKeeper._fetch
 
-    async def slowly(keeper, node):
-        found = await fetch(keeper, node)
-        await anyio.sleep(seconds if node == "w1" else 0)
+    async def slowly(keeper, nodes):
+        found = await fetch(keeper, nodes)
+        await anyio.sleep(seconds if "w1" in nodes else 0)
         return found
 
     monkeypatch.setattr(snapshots.SnapshotKeeper, "_fetch", slowly)
@@ -315,9 +315,9 @@ async def test_all_rounds_since_the_last_snapshot_are_charged(failing, lost, mon
     expected = await spend(private(4 + lost))
     fetch, asked = snapshots.SnapshotKeeper._fetch, []
 
-    async def fail_at_times(keeper, node):
-        asked.append(node)
-        return None if node == "server" and asked.count(node) in failing else await fetch(keeper, node)
+    async def fail_at_times(keeper, nodes):
+        asked.append(nodes)
+        return None if nodes == ["server"] and asked.count(nodes) in failing else await fetch(keeper, nodes)
 
     monkeypatch.setattr(snapshots.SnapshotKeeper, "_fetch", fail_at_times)
     assert await spend(private(4), crash_in=3) == pytest.approx(expected)
