@@ -96,7 +96,7 @@ def _torch() -> _Generator | None:
 
 @cache
 def _make_torch_generator(torch: Any) -> _Generator:
-    shared = getattr(torch.default_generator, "__wrapped__", torch.default_generator)  # see `pytorch.redirecting`
+    shared = getattr(torch.random.default_generator, "__wrapped__", torch.random.default_generator)  # see `redirecting`
     read, seed = shared.get_state, shared.manual_seed
     return _Generator(
         read, shared.set_state, seed, lambda: seed(torch.Generator().initial_seed()), lambda: read().numpy().tobytes()
@@ -204,8 +204,12 @@ class PrivateRandom:
 
         After `timeout_s` they come from wherever the other thread draws. With `once`, nothing is kept to go on from.
         """
+        watch = _here.watch
         with unwatched():
-            if not _turns.take(timeout_s):
+            if watch is not None and watch.is_exact:
+                if not _turns.take(watch.owner.patience_s):
+                    watch.owner.give_up()
+            elif not _turns.take(timeout_s):
                 yield
                 return
             try:
@@ -316,12 +320,14 @@ class _Turns:
                 self._thread = None
                 self._changed.notify_all()
 
-    def share(self) -> None:
-        """Wait until it is no other thread's turn, and keep it so until `unshare`."""
+    def share(self, timeout_s: float) -> bool:
+        """Wait until it is no other thread's turn, and keep it so until `unshare`; return whether that has come."""
         with self._changed:
-            if not self.is_mine and (self._thread is not None or self.waiting):
-                self._wait(lambda: self._thread is None, math.inf)
+            is_free = self.is_mine or (self._thread is None and not self.waiting)
+            if not is_free and not self._wait(lambda: self._thread is None, timeout_s):
+                return False
             self.sharing.add(threading.get_ident())
+            return True
 
     def unshare(self) -> None:
         """Undo `share`."""
@@ -350,7 +356,8 @@ class Watch:
 
     Args:
         exact: keep other threads from taking their turn meanwhile, since that would hide a use.
-        owner: what `find_watch_owner` returns within it.
+        owner: what `find_watch_owner` returns within it. If an exact watch has waited `owner.patience_s` to go on or
+            to take a turn, `owner.give_up()` raises `StrayDraw`.
     """
 
     def __init__(self, of: tuple[str, ...], *, exact: bool = False, owner: Any = None) -> None:
@@ -364,7 +371,7 @@ class Watch:
         self._outer = _here.watch
         if self._outer is not None:
             self._outer._pause()
-        self._resume()
+        self._resume(is_first=True)
         return self
 
     def __exit__(self, *raised: object) -> None:
@@ -372,9 +379,9 @@ class Watch:
         if self._outer is not None:
             self._outer._resume()
 
-    def _resume(self) -> None:
-        if self.is_exact:
-            _turns.share()
+    def _resume(self, *, is_first: bool = False) -> None:
+        if self.is_exact and not _turns.share(math.inf if is_first else self.owner.patience_s):
+            self.owner.give_up()
         count = _turns.count
         self._turns = None if _turns.is_of_another else count
         self._marks = [*map(call, self._markers.values())]
@@ -447,7 +454,7 @@ def _check_before_restoring() -> None:
 
 
 class StrayDraw(BaseException):
-    """A shared generator was used beside other jobs, so a job's result is void. A user's code must not catch it."""
+    """A job needs a turn but runs beside others, so its result is void. A user's code must not catch it."""
 
 
 def repeatable(job: Callable[P, T]) -> Callable[P, T]:
@@ -499,7 +506,8 @@ def unwatched() -> Iterator[None]:
     try:
         yield
     finally:
-        watch._resume()
+        if not isinstance(sys.exc_info()[1], StrayDraw):  # a void job has nothing to wait for
+            watch._resume()
 
 
 @contextmanager

@@ -16,16 +16,18 @@ import pytest
 import torch
 from torch import distributions, nn
 from torch.nn import functional as F
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.utils.parametrize import cached
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
-from rolecall.core.randomness import PrivateRandom, seed_process, states
+from rolecall.core.randomness import PrivateRandom, must_wait, seed_process, states
 from rolecall.learn import ArrayDataset, Objective, TorchModel
 from rolecall.learn.pytorch import drawing, notices, redirecting
 
 WAIT_S = 20
 imported_generator = redirecting.SHARED
-"""What `from torch import default_generator` gives before the first `TorchModel` is made."""
+"""What `from torch import default_generator` gives."""
 X = np.random.default_rng(0).standard_normal((8, 4), dtype=np.float32)
 DATA = ArrayDataset(X, np.arange(8) % 2)
 
@@ -114,9 +116,8 @@ DRAWS: dict[str, Callable[[], Any]] = {
     "vmap": lambda: torch.vmap(F.dropout, randomness="different")(ones()),
     "inference mode": torch.inference_mode()(lambda: F.dropout(ones())),
     "fork_rng": forked,
-    "get_state": restored,
     "named default": lambda: (
-        torch.rand(3, generator=torch.default_generator) + torch.poisson(ones(3), imported_generator)
+        torch.rand(3, generator=torch.random.default_generator) + torch.poisson(ones(3), imported_generator)
     ),
     "own generator": lambda: torch.rand(3, generator=torch.Generator().manual_seed(5)),
     "manual_seed": lambda: torch.rand(3) + torch.rand(3, generator=torch.manual_seed(torch.initial_seed() // 2)),
@@ -159,6 +160,18 @@ def test_default_generator_works_as_before_outside_jobs():
         assert torch.equal(torch.cat([torch.rand(2), torch.rand(2, generator=torch.default_generator)]), expected)
         assert torch.equal(torch.rand(4, generator=twin), expected)
         assert torch.equal(imported_generator.get_state(), torch.get_rng_state())
+        assert torch.manual_seed(3) is torch.default_generator
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore")
+def test_default_generator_can_be_named_in_compiled_code():
+    def draw(x):
+        torch.default_generator.manual_seed(5)
+        return x + torch.rand(4, generator=torch.default_generator)
+
+    with PrivateRandom(0).drawing():
+        assert torch.equal(torch.compile(draw, backend="eager")(ones(4)), draw(ones(4)))
 
 
 class Meeting(nn.Module):
@@ -278,6 +291,7 @@ STRAYS: dict[str, Callable[[], float]] = {
     "numpy's stored normal": np.random.randn,
     "restored random": hidden_python,
     "restored numpy": hidden_numpy,
+    "restored torch": lambda: restored().sum().item(),
     "imported generator": lambda: (imported_generator.manual_seed(4), torch.rand(()).item())[1],
     "other thread": lambda: in_threads(lambda _: torch.rand(()).item(), (0,))[0],
 }
@@ -315,7 +329,7 @@ def test_stray_draw_of_one_client_leaves_the_other_its_numbers():
     assert found == [serially(lambda seed=seed: draw(seed), seed) for seed in (1, 2)]
 
 
-@pytest.mark.parametrize("stray", [*STRAYS.values()][:6], ids=[*STRAYS][:6])
+@pytest.mark.parametrize("stray", [*STRAYS.values()][:7], ids=[*STRAYS][:7])
 def test_function_that_uses_a_shared_generator_from_the_start_is_never_repeated(stray):
     calls = []
 
@@ -374,3 +388,118 @@ def test_jobs_that_wait_for_their_turn_say_so_once(caplog):
     in_threads(lambda seed: model.fit(model.parameters(), DATA, seed=seed, lr=0), (1, 2, 3))
     cause = "Training Linear uses `random`, so the clients of a process take turns"
     assert caplog.messages == [f'{cause}. Those in separate processes, as with engine="processes", do not.']
+
+
+def has_turn() -> bool:
+    return in_threads(lambda _: must_wait(), (0,))[0]
+
+
+def set_and_reset(put, value, before):
+    put(value)
+    put(before)
+
+
+def within(manager):
+    with manager:
+        pass
+
+
+SETTINGS: dict[str, Callable[[], Any]] = {
+    "jvp": lambda: torch.func.jvp(torch.sin, (ones(),), (ones(),)),
+    "dual level": lambda: within(torch.autograd.forward_ad.dual_level()),
+    "attention": lambda: within(sdpa_kernel(SDPBackend.MATH)),
+    "cached": lambda: within(cached()),
+    "dtype": lambda: set_and_reset(torch.set_default_dtype, torch.float64, torch.float32),
+    "precision": lambda: torch.set_float32_matmul_precision(torch.get_float32_matmul_precision()),
+    "deterministic": lambda: set_and_reset(torch.set_deterministic_debug_mode, 2, 0),
+    "flags": lambda: within(torch.backends.nnpack.flags(enabled=False)),
+    "attribute": lambda: set_and_reset(lambda on: setattr(torch.backends.mkldnn, "enabled", on), False, True),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("first", [0, 2])
+@pytest.mark.parametrize("change", SETTINGS.values(), ids=SETTINGS)
+def test_settings_of_the_process_are_changed_only_in_a_turn(change, first, caplog):
+    turns = []
+
+    def train(module, loader, context):
+        if context.seed >= first:
+            change()
+            turns.append(has_turn())
+
+    model = TorchModel(linear, train=train)
+    for seed in range(first + 2):
+        model.fit(model.parameters(), DATA, seed=seed, lr=0)
+    assert turns == [True, True]
+    assert caplog.text.count("are repeated") == bool(first)
+
+
+@pytest.mark.parametrize("uses_rng", [None, False])
+@pytest.mark.parametrize("first", [0, 2])
+@pytest.mark.parametrize("way", ["index", "method", "part", "inner"])
+def test_function_that_reads_its_dataset_itself_does_so_in_a_turn(way, first, uses_rng):
+    turns = []
+
+    class File(torch.utils.data.Dataset):
+        targets = np.arange(8) % 2
+
+        def __len__(self):
+            return 8
+
+        def __getitem__(self, index):
+            return self.load(index), index % 2
+
+        def load(self, index):
+            turns.append(has_turn())
+            return torch.from_numpy(X[index]) + torch.rand(4)
+
+    read = {
+        "index": lambda items: items[1][0],
+        "method": lambda items: items.load(1),
+        "part": lambda items: items[1][0],
+        "inner": lambda items: items.datasets[0][1][0],
+    }[way]
+    items = {"part": torch.utils.data.Subset(File(), [1, 2, 3]), "inner": File() + File()}.get(way, File())
+
+    def train(module, loader, context):
+        return read(loader.dataset).sum().item() if context.seed >= first else 0.0
+
+    def fit(model):
+        return [model.fit(model.parameters(), items, seed=seed, lr=0).loss for seed in range(4)]
+
+    assert fit(TorchModel(linear, train=train, uses_rng=uses_rng)) == fit(
+        TorchModel(linear, train=train, uses_rng=True)
+    )
+    assert all(turns)
+
+
+def test_error_of_a_parallel_job_says_how_to_take_turns():
+    model = TorchModel(linear, train=lambda module, loader, context: 1 / (1 - context.seed))
+    model.fit(model.parameters(), DATA, seed=0, lr=0)
+    with pytest.raises(ZeroDivisionError, match="uses_rng=True"):
+        model.fit(model.parameters(), DATA, seed=1, lr=0)
+
+
+def test_lock_around_the_loader_leads_to_turns_and_not_to_a_deadlock(monkeypatch, caplog):
+    monkeypatch.setattr(drawing, "PATIENCE_S", 0.05)
+    lock, together, waiting, acquired = threading.Lock(), threading.Barrier(2), {1, 2}, []
+
+    def train(module, loader, context):
+        if context.seed in waiting:
+            waiting.remove(context.seed)
+            together.wait(WAIT_S)
+        acquired.append(lock.acquire(timeout=WAIT_S))
+        try:
+            return next(iter(loader))[0].sum().item()
+        finally:
+            lock.release()
+
+    def fit(model, seed):
+        return model.fit(model.parameters(), Augmented(), seed=seed, lr=0).loss
+
+    model, in_turns = TorchModel(linear, train=train), TorchModel(linear, train=train, uses_rng=True)
+    fit(model, 0)
+    assert in_threads(lambda seed: fit(model, seed)) == [fit(in_turns, seed) for seed in (1, 2)]
+    assert all(acquired)
+    assert caplog.text.count("are repeated") == 1

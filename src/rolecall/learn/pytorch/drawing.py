@@ -1,7 +1,8 @@
 """Where a job takes its random numbers from: a generator of its own, or in turns from those that the process shares.
 
 Both give the same numbers. Only torch's generator for the CPU can be replaced for one thread (see `redirecting`), so
-jobs take turns if they use `random`, `np.random` or that of a GPU.
+jobs take turns if they use `random`, `np.random` or that of a GPU. So do jobs that change torch's settings for the
+process, or read their data set without a `DataLoader`.
 """
 
 from __future__ import annotations
@@ -10,11 +11,14 @@ import logging
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import cached_property
-from typing import Final, Literal, Self, TypeAlias
+from functools import cached_property, partial, wraps
+from inspect import isfunction
+from typing import Any, Final, Literal, Self, TypeAlias
 
 import torch
+from torch.utils.data import Dataset
 
+from rolecall.core.errors import CallerError
 from rolecall.core.randomness import (
     GENERATORS,
     PrivateRandom,
@@ -25,13 +29,16 @@ from rolecall.core.randomness import (
     must_wait,
     unwatched,
 )
-from rolecall.learn.pytorch.internals import wrap_batch_reads
+from rolecall.learn.pytorch.internals import announce_default_generator, announce_settings, wrap_batch_reads
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.redirecting import SHARED
 
 Mode: TypeAlias = Literal["none", "unlikely", "trial", "parallel", "turns"]
 
 logger = logging.getLogger(__name__)
+
+PATIENCE_S: Final = 10.0
+"""How long a parallel job waits for others, which may in turn wait for a lock of the user's that it holds."""
 
 _NAMES: Final = {
     "random": "`random`",
@@ -40,6 +47,7 @@ _NAMES: Final = {
     "accelerator": "the generator of a GPU",
 }
 _OF_HOST: Final = ("random", "numpy")
+_READS: Final = ("__getitem__", "__getitems__", "__iter__")
 _WATCHED: Final = {"none": (), "unlikely": _OF_HOST, "trial": (*_OF_HOST, "accelerator"), "parallel": GENERATORS}
 
 
@@ -61,6 +69,7 @@ class DrawPolicy:
 
     def __init__(self, subject: str, mode: Mode, reason: str = "") -> None:
         self.subject, self.mode, self.reason = subject, mode, reason
+        self.has_stalled = False
 
     def __deepcopy__(self, memo: object) -> Self:
         return self
@@ -77,9 +86,9 @@ class DrawPolicy:
         if self.mode == "trial":
             self.mode = "parallel"
 
-    def take_turns(self, used: Collection[str]) -> None:
-        """Have all further jobs take turns, since one has used these generators."""
-        self.reason, self.mode = f"uses {_describe(used)}", "turns"
+    def take_turns(self, reason: str) -> None:
+        """Have all further jobs take turns."""
+        self.reason, self.mode = reason, "turns"
 
 
 _reported = threading.Lock()
@@ -142,15 +151,36 @@ class DrawStream:
                 with self._private.drawing(), Watch(_WATCHED["trial"], owner=self) as watch:
                     yield
                 if watch.used:
-                    policy.take_turns(watch.used)
+                    policy.take_turns(f"uses {_describe(watch.used)}")
                 after_job(policy.end_trial)
             else:
                 with Watch(_WATCHED[self._mode], exact=self.may_draw, owner=self) as watch:
                     yield
             if watch.used and self._mode != "trial":
                 self._handle_stray(watch.used)
+        except Exception as error:
+            if self._mode == "parallel" and not isinstance(error, CallerError):
+                error.add_note("Clients ran in parallel threads. If they share state, give TorchModel uses_rng=True.")
+            raise
         finally:
             self._is_drawing = False
+
+    def require_turn(self, reason: str) -> None:
+        """Have this job and all further ones take turns; to be called before it does what needs one."""
+        if self._mode == "trial":
+            self._policy.take_turns(reason)
+        elif self._mode == "parallel":  # waiting for a turn here could deadlock, if the user's code holds a lock
+            self._repeat(f"{self._policy.subject} {reason}", reason)
+
+    @property
+    def patience_s(self) -> float:
+        """How long this parallel job waits for others; once one has given up, the next to get its lock does so too."""
+        return 0.0 if self._policy.has_stalled else PATIENCE_S
+
+    def give_up(self) -> None:
+        """Have this parallel job repeated in a turn, which releases the locks that it holds."""
+        self._policy.has_stalled = True
+        self.require_turn("has waited long for other clients, perhaps while it held a lock")
 
     def _handle_stray(self, used: Collection[str]) -> None:
         problem = f"{self._policy.subject}, or code in another thread, has used {_describe(used)}"
@@ -158,8 +188,11 @@ class DrawStream:
             cure = "If it is the module or its loss, give TorchModel uses_rng=True; in a role, use self.rng()"
             warn_once(f"{problem}, so the run's seed may not reproduce the results. {cure}.")
             return
+        self._repeat(problem, f"uses {_describe(used)}")
+
+    def _repeat(self, problem: str, reason: str) -> None:
         if self._policy.mode != "turns":
-            self._policy.take_turns(used)
+            self._policy.take_turns(reason)
             cure = "Give TorchModel uses_rng=True if they must not run twice, as when they count their calls"
             logger.warning("%s. The calls that were running are repeated, one at a time. %s.", problem, cure)
         raise StrayDraw
@@ -179,7 +212,46 @@ def _reading_here() -> AbstractContextManager[None]:
     return nullcontext() if stream is None else stream.reading()
 
 
+def _require_turn(reason: str) -> None:
+    if (stream := find_watch_owner()) is not None:
+        stream.require_turn(reason)
+
+
 wrap_batch_reads(_reading_here)
+announce_settings(partial(_require_turn, "changes a setting of torch that all threads share"))
+announce_default_generator(partial(_require_turn, "uses `torch.default_generator`"))
+
+
+def guard_reads(dataset: object, depth: int = 4) -> None:
+    """Have jobs take turns that call the methods of a data set, or of one within it, outside a `DataLoader`.
+
+    The methods are wrapped in their classes, since a user's function gets the data set itself and not a proxy.
+    """
+    for kind in type(dataset).__mro__:
+        if kind.__module__ == "torch.utils.data.dataset":  # these only index what they hold
+            continue
+        for name, method in [*vars(kind).items()]:
+            may_read = name in _READS or (isinstance(dataset, Dataset) and not name.startswith("__"))
+            if may_read and isfunction(method) and not hasattr(method, "_takes_turns"):
+                setattr(kind, name, _guard(method))
+    for value in [*getattr(dataset, "__dict__", {}).values()] if depth else ():
+        is_group = type(value) in (list, tuple) and value and isinstance(value[0], Dataset)
+        for part in value if is_group else (value,):
+            if isinstance(part, Dataset):
+                guard_reads(part, depth - 1)
+
+
+def _guard(method: Any) -> Any:
+    @wraps(method)
+    def read(*args: Any, **kwargs: Any) -> Any:
+        if find_watch_owner() is None:
+            return method(*args, **kwargs)
+        _require_turn("reads its dataset without a DataLoader")
+        with _reading_here():
+            return method(*args, **kwargs)
+
+    vars(read)["_takes_turns"] = True
+    return read
 
 
 def _describe(generators: Collection[str]) -> str:

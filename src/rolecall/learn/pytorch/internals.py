@@ -6,15 +6,18 @@ slower, public way.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import partial, wraps
 from typing import Any, TypeAlias
 
 import torch
 from torch import nn
+from torch._functorch import eager_transforms
 from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
 from torch.nn.modules.batchnorm import _NormBase as NormBase
+from torch.nn.utils import parametrize
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
@@ -22,6 +25,12 @@ from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 __all__ = ("BatchNorm", "NormBase", "TorchDispatchMode", "tree_leaves", "tree_map", "tree_map_only")
 
 Table: TypeAlias = MutableMapping[str, torch.Tensor | None]
+
+_SETTERS = (
+    *("_set_default_dtype", "_set_default_tensor_type", "_set_deterministic_", "_set_float32_", "_set_fp32_"),
+    *("_set_sdp_", "_set_math_sdp_", "_set_cudnn_", "_set_cublas_", "_set_mkldnn_", "_set_onednn_", "_set_nnpack_"),
+)
+"""How the names begin of the functions in `torch._C` that change what all threads compute."""
 
 _LIBRARY = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
 """Its kernels last as long as it does."""
@@ -91,6 +100,63 @@ def wrap_batch_reads(around: Callable[[], AbstractContextManager[None]]) -> None
             return read(self)
 
     _SingleProcessDataLoaderIter._next_data = read_within  # type: ignore[method-assign]
+
+
+def announce_settings(notify: Callable[[], None]) -> None:
+    """Have `notify` called before a thread changes a setting of torch that holds for all threads."""
+
+    def announce(owner: Any, name: str) -> None:
+        change = getattr(owner, name)
+
+        @wraps(change)
+        def notify_and_change(*args: Any, **kwargs: Any) -> Any:
+            if not _is_compiling():
+                notify()
+            return change(*args, **kwargs)
+
+        _never_compile(notify_and_change)
+        setattr(owner, name, notify_and_change)
+
+    def announce_entry(steps: Callable[[], Iterator[Any]]) -> Callable[[], Iterator[Any]]:
+        def notify_and_enter() -> Iterator[Any]:  # `torch.compile` traces a manager only if this is a generator
+            if not _is_compiling():
+                notify()
+            yield from steps()
+
+        return notify_and_enter
+
+    for name in dir(torch._C):
+        if name.startswith(_SETTERS):
+            announce(torch._C, name)
+    announce(torch.backends.ContextProp, "__set__")
+    announce(torch.backends.mha, "set_fastpath_enabled")
+    announce(torch.autograd.forward_ad, "enter_dual_level")
+    for manager in (parametrize.cached, eager_transforms.jvp_increment_nesting):
+        for cell in manager.__closure__ or ():  # its generator function: other code holds the manager itself
+            cell.cell_contents = announce_entry(cell.cell_contents)
+
+
+def announce_default_generator(notify: Callable[[], None]) -> None:
+    """Have `notify` called when `torch.default_generator` is looked up; `torch.compile` would refuse a proxy."""
+    generator, find_other = vars(torch).pop("default_generator"), vars(torch)["__getattr__"]
+
+    def find(name: str) -> Any:
+        if name != "default_generator":
+            return find_other(name)
+        if not _is_compiling() and not sys._getframe(1).f_globals.get("__name__", "").startswith("torch."):
+            notify()  # not for the parts of torch that an optimizer imports
+        return generator
+
+    _never_compile(find)
+    vars(torch)["__getattr__"] = find
+
+
+def _is_compiling() -> bool:
+    """Return whether this thread is within `torch.compile`'s compiler, which saves and restores many settings."""
+    if torch.compiler.is_dynamo_compiling():
+        return True
+    lock = getattr(sys.modules.get("torch._dynamo.convert_frame"), "compile_lock", None)
+    return lock is not None and bool(lock._is_owned())
 
 
 def _never_compile(function: Callable[..., Any]) -> None:

@@ -27,6 +27,7 @@ from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.data.streams import SampleStream
 from rolecall.learn.pytorch.batching import Epoch
 from rolecall.learn.pytorch.devices import CPU
+from rolecall.learn.pytorch.drawing import guard_reads
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()
@@ -53,6 +54,8 @@ def make_loader(
         options = {name: value for name, value in data.loading.items() if name not in ("batch_size", "shuffle")}
         options["collate_fn"] = data.collate or data.batch
         dataset = _user_dataset(data if chosen is None else data.subset(chosen))
+        guard_reads(dataset)
+        guard_reads(data.items)
     else:
         dataset = ArraySamples(data, module, chosen)
     sampler = EpochSampler(batches)

@@ -32,7 +32,7 @@ def _find_generator() -> torch.Generator:
 
 
 class _DefaultGenerator(torch.Generator):
-    """`torch.default_generator`, through which `torch.manual_seed` and activation checkpointing reach the thread's."""
+    """`torch.random.default_generator`, through which `torch.manual_seed` and checkpointing reach the thread's."""
 
     __wrapped__ = SHARED
 
@@ -44,7 +44,7 @@ class _DefaultGenerator(torch.Generator):
 
 _DEFAULT: Final = _DefaultGenerator()
 _ALIASES: Final = set(map(internals.identify_generator, (SHARED, super(_DefaultGenerator, _DEFAULT))))
-"""What an operator gets for `generator=torch.default_generator`, from before and after it was replaced."""
+"""What an operator gets for `generator=torch.random.default_generator`, from before and after it was replaced."""
 
 
 def _draw(overload: Any, place: int | None, keys: Any, *args: Any, **kwargs: Any) -> Any:
@@ -66,4 +66,4 @@ def _draw(overload: Any, place: int | None, keys: Any, *args: Any, **kwargs: Any
 for _name in OPERATORS:
     for _overload, _place in internals.list_cpu_overloads(_name):
         internals.add_kernel(_overload, _draw, _overload, _place)
-vars(torch)["default_generator"] = vars(torch.random)["default_generator"] = _DEFAULT
+vars(torch.random)["default_generator"] = _DEFAULT
