@@ -428,7 +428,7 @@ def test_settings_of_the_process_are_changed_only_in_a_turn(change, first, caplo
             change()
             turns.append(has_turn())
 
-    model = TorchModel(linear, train=train)
+    model = TorchModel(linear, train=hidden(train))
     for seed in range(first + 2):
         model.fit(model.parameters(), DATA, seed=seed, lr=0)
     assert turns == [True, True]
@@ -468,8 +468,8 @@ def test_function_that_reads_its_dataset_itself_does_so_in_a_turn(way, first, us
     def fit(model):
         return [model.fit(model.parameters(), items, seed=seed, lr=0).loss for seed in range(4)]
 
-    assert fit(TorchModel(linear, train=train, uses_rng=uses_rng)) == fit(
-        TorchModel(linear, train=train, uses_rng=True)
+    assert fit(TorchModel(linear, train=hidden(train), uses_rng=uses_rng)) == fit(
+        TorchModel(linear, train=hidden(train), uses_rng=True)
     )
     assert all(turns)
 
@@ -498,7 +498,7 @@ def test_lock_around_the_loader_leads_to_turns_and_not_to_a_deadlock(monkeypatch
     def fit(model, seed):
         return model.fit(model.parameters(), Augmented(), seed=seed, lr=0).loss
 
-    model, in_turns = TorchModel(linear, train=train), TorchModel(linear, train=train, uses_rng=True)
+    model, in_turns = TorchModel(linear, train=hidden(train)), TorchModel(linear, train=hidden(train), uses_rng=True)
     fit(model, 0)
     assert in_threads(lambda seed: fit(model, seed)) == [fit(in_turns, seed) for seed in (1, 2)]
     assert all(acquired)
