@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET
 
 from rolecall.app import importing, structure
-from rolecall.app.conversion import app_of, is_numbers, is_packed, shown, tree_of
+from rolecall.app.conversion import app_of, is_form, is_numbers, is_packed, shown, tree_of
 from rolecall.app.files import merged
 from rolecall.app.population import LARGE, Population, RolesByName
 from rolecall.app.spec import (
@@ -36,7 +36,7 @@ from rolecall.app.spec import (
     with_fields,
     with_source,
 )
-from rolecall.app.values import Substitution, ValueScope, is_form, overridden, plain, resolved, separate_own_parameters
+from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern
@@ -436,8 +436,8 @@ class _Stencil:
         for slot, scoped in self._elements.items():
             options = resolve(elements[slot].options, scoped, "elements", slot, "options")
             elements[slot] = msgspec.structs.replace(elements[slot], options=options)
-        options = resolve(first.options, self._options, "options") if self._options else first.options
-        return msgspec.structs.replace(first, options=options, elements=elements)
+        own = resolve(first.options, self._options, "options") if self._options else first.options
+        return msgspec.structs.replace(first, options=own, elements=elements)
 
 
 def _select_scoped(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -271,6 +271,7 @@ def _add_constructor(cls: type) -> None:
     required = {name for name, each in options.items() if each.default is REQUIRED}
 
     def __init__(self: Configurable, *args: Any, **kwargs: Any) -> None:
+        bound: inspect.BoundArguments | None = None
         if inner is None and not args and required <= kwargs.keys() <= options.keys():  # as a run calls it
             given = kwargs
         else:
@@ -286,7 +287,7 @@ def _add_constructor(cls: type) -> None:
                 setattr(self, f"_given_{name}", value)
             if not declared.is_late or value != declared.default:
                 setattr(self, name, value)
-        if inner is not None:
+        if inner is not None and bound is not None:
             inner.__init__(*bound.args, **bound.kwargs)  # type: ignore[misc]
         if is_outermost:
             self.__post_init__()
