@@ -82,6 +82,11 @@ def test_released_runs_are_read_with_a_message(directory):
     assert has_trace or run.bytes_at(1) is None
 
 
+def test_a_loss_that_is_logged_at_level_info_is_an_incident(tmp_path):
+    (tmp_path / "log.txt").write_text("    1.500000  info     client9: the node is lost: killed\n")
+    assert [(i.kind, i.node) for i in read(tmp_path).incidents] == [("lost", "client9")]
+
+
 def test_incidents_of_a_run_without_a_trace_come_from_its_log(tmp_path):
     lines = ["    1.500000  error    client1: the node is lost: killed", "    2.000000  status   client10/a is failed"]
     (tmp_path / "log.txt").write_text("\n".join(lines) + "\n")

@@ -40,7 +40,7 @@ _METRIC: Final = msgspec.json.Decoder(dict[str, bool | int | float | str | None]
 _BATCH: Final = msgspec.json.Decoder(TraceBatch)
 _DAMAGE: Final = (ValueError, KeyError, TypeError, OverflowError, RecursionError)
 _LOGGED_STATUS: Final = re.compile(r" *(\d+\.\d+)  status   (([^/\s]+)/\S+) is (failed|moved)$")
-_LOGGED_LOSS: Final = re.compile(r" *(\d+\.\d+)  error    (\S+): the node is lost: (.*)")
+_LOGGED_LOSS: Final = re.compile(r" *(\d+\.\d+)  (?:error|info) +(\S+): the node is lost: (.*)")
 
 
 def find_run(path: Path) -> Path:

@@ -6,9 +6,11 @@ import gc
 import sys
 from collections import Counter
 
+import anyio
 import msgspec
 import numpy as np
 import pytest
+import torch
 from torch import nn
 
 import rolecall as rc
@@ -19,7 +21,7 @@ from rolecall.architectures import fedavg, fedbuff, scaffold
 from rolecall.architectures.base import RandomSelector, Trainer
 from rolecall.architectures.base.server.combining import _draw_order
 from rolecall.engines.launchers import local
-from rolecall.learn import ArrayDataset
+from rolecall.learn import ArrayDataset, TorchModel
 from rolecall.runtime.hosting import idle_nodes
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.relationships import _find_differences
@@ -68,6 +70,40 @@ class Poisoning(Trainer):
         if not self.is_poisoned:
             self.is_poisoned, self.data.y = True, 1 - self.data.y
         return await super().fitted(params, step, seed)
+
+
+class Relabeling(Trainer):
+    """Changes its data once, below their own attributes, and fails if the change is undone."""
+
+    has_changed = False
+
+    async def fitted(self, params, step, seed):
+        if not self.has_changed:
+            self.has_changed = True
+            self.change()
+        assert self.is_changed()
+        return await super().fitted(params, step, seed)
+
+    def change(self):
+        self.data.held_out.x = np.full_like(self.data.held_out.x, 7)
+
+    def is_changed(self):
+        return self.data.held_out.x[0, 0] == 7
+
+
+class Unlocking(Relabeling):
+    def change(self):
+        self.data.held_out.x.flags.writeable = True
+        self.data.held_out.x[0, 0] = 7
+
+
+@pytest.mark.parametrize("trainer", [Relabeling, Unlocking])
+def test_a_closed_client_keeps_nested_changes_of_its_data(trainer, close_early, tmp_path):
+    app = fedavg.app(Net, FEW, clients=6, rounds=2, seed=1, trainer=trainer)
+    expected = rc.run_sync(app)
+    closed = close_early()
+    assert rc.run_sync(app, checkpoints=tmp_path, checkpoint_every=1).digest == expected.digest
+    assert closed
 
 
 class Holding(Trainer):
@@ -147,6 +183,29 @@ def test_a_simulation_with_closed_clients_resumes_to_the_same_model(options, clo
         app = make_app(rounds=4, network="4g", **options)
         rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=2)
         assert rc.run_sync(make_app(**options), engine="sim", resume=tmp_path).digest == expected.digest
+
+
+def count_trainings(net, loader, context):
+    context.state["count"] = context.state.get("count", torch.zeros(1)) + 1
+
+
+def test_a_restarted_client_that_had_not_trained_has_lost_nothing(caplog):
+    class Ordered(RandomSelector):
+        async def select(self, round, clients):
+            await anyio.sleep(10)
+            return [rc.RoleId(f"client{number}/trainer") for number in ((1, 2, 3) if round > 1 else (4,))]
+
+    async def main():
+        model = TorchModel(Net(), train=count_trainings)
+        app = fedavg.app(model, FEW, test=TEST, clients=40, rounds=2, seed=1, selector=Ordered)
+        async with rc.simulation(rc.with_policy(app, "rerun")) as sim:
+            for node in ("client1", "client2"):  # open from the start, and dormant
+                sim.at(5).crash(node)
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=1)
+    assert {failure.role for failure in history.failures} == {"client1/trainer", "client2/trainer"}
+    assert "restarted without" not in caplog.text
 
 
 def test_a_checkpoint_has_a_state_that_has_returned_to_its_start(close_early, tmp_path):

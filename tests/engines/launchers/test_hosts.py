@@ -12,6 +12,7 @@ import pytest
 import rolecall as rc
 from rolecall.app.portable import FOLDED, portable, received
 from rolecall.app.spec import Recovery
+from rolecall.engines.conductor import snapshots
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.launchers import workers
 from rolecall.engines.launchers.processes import ProcessLauncher
@@ -24,13 +25,14 @@ ROUNDS = [[3, 4, 5, 6], [7, 8, 3, 4], [9, 10, 5, 8], [3, 11, 12, 13]]
 
 def population(clients: int, data: Any = None, *, rounds: list[list[int]] = ROUNDS, **more: Any) -> rc.App:
     server = {key: more.pop(key) for key in ("kills_in", "marker") if key in more}
+    server_class = more.pop("server", "Server")
     values = np.arange(clients, dtype=np.float64) ** 2 if data is None else data
     element = rc.ElementSpec(factory="hosted_roles:load", options={"values": values})
     return rc.App(
         name="population",
         nodes={"server": rc.NodeSpec(), f"c[1-{clients}]": rc.NodeSpec()},
         roles={
-            "server": {"server": rc.RoleSpec("hosted_roles:Server", {"rounds": rounds, **server})},
+            "server": {"server": rc.RoleSpec(f"hosted_roles:{server_class}", {"rounds": rounds, **server})},
             "c*": {"client": rc.RoleSpec("hosted_roles:Client", {"index": "$ordinal"}, {"data": element})},
         },
         relationships={"server": {"clients": "c*/client"}},
@@ -111,6 +113,51 @@ def test_a_killed_host_returns_with_its_dormant_nodes(clients: int, tmp_path: Pa
     assert set(history.lost_nodes) == {f"c{number}" for number in range(1, clients, 2)}
     assert (history.returned, history.states) == (undisturbed.returned, undisturbed.states)
     assert len(history.failures) < 120
+
+
+@pytest.mark.parametrize("policy", ["rerun", "reassign"])
+@pytest.mark.parametrize(
+    "engine", ["local", "sim", pytest.param("processes", marks=[pytest.mark.integration, pytest.mark.soak])]
+)
+def test_clients_that_were_opened_in_a_long_round_are_rolled_back(
+    engine: str, policy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "PERIOD_S", 0.05)
+    app = population(40, server="SlowlyFailingServer", on_failure=policy, recovery=Recovery(backoff_s=0.01))
+    history = rc.run_sync(app, engine=engine)
+    assert [failure.role for failure in history.failures] == ["server/server"]
+    assert history.states == rc.run_sync(population(40)).states
+
+
+@pytest.mark.integration
+def test_the_loss_of_a_host_is_summarized_and_rolled_back_past_a_checkpoint(tmp_path: Path) -> None:
+    rounds, recovery = [[3, 4], [6, 7], [8, 9]], Recovery(backoff_s=0.05, snapshot_every=3)
+    app = population(
+        40, rounds=rounds, kills_in=2, marker=str(tmp_path / "killed"), on_failure="rerun", recovery=recovery
+    )
+    records: list[Any] = []
+    history = rc.run_sync(
+        app, engine="processes", workers=2, checkpoints=tmp_path / "run", checkpoint_every=1, observers=[records.append]
+    )
+    assert "server" in history.lost_nodes
+    assert history.states == rc.run_sync(population(40, rounds=rounds)).states
+    errors = [record.text for record in records if getattr(record, "level", None) == "error"]
+    assert sum("the node is lost" in text for text in errors) == 5
+    assert sum("with 15 more nodes" in text for text in errors) == 1 and len(history.lost_nodes) == 21
+
+
+@pytest.mark.integration
+def test_a_host_cannot_report_on_a_node_of_another_host() -> None:
+    records: list[Any] = []
+    history = rc.run_sync(
+        population(40, server="MisreportingServer"), engine="processes", workers=2, observers=[records.append]
+    )  # the server is with the even clients
+    assert [record.role for record in records if "marked" in getattr(record, "values", ())] == ["c2/client"]
+    errors = [record.text for record in records if getattr(record, "level", None) == "error"]
+    assert len(errors) == 3
+    for text, subject in zip(errors, ("c1/client", "c3", "c39"), strict=True):
+        assert f"report of {subject}" in text
+    assert history.states == rc.run_sync(population(40)).states
 
 
 @pytest.mark.integration

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import random
+import threading
 import time
 from collections.abc import AsyncIterator
 
@@ -10,6 +12,7 @@ import anyio
 import pytest
 
 import rolecall as rc
+from rolecall.core.randomness import PrivateRandom
 
 LOADED = []
 
@@ -41,7 +44,7 @@ class Holder(rc.Role):
         return self.number
 
 
-def application(main, count=6):
+def application(main, count=6, holder=Holder, options=None):
     class Driver(rc.Role):
         holders: rc.Group[Holder] = rc.many()
         nodes: rc.Group[rc.NodeRole] = rc.many()
@@ -57,7 +60,7 @@ def application(main, count=6):
         nodes={"hub": rc.NodeSpec(), f"n[1-{count}]": rc.NodeSpec()},
         roles={
             "hub": {"driver": rc.RoleSpec(Driver)},
-            "n*": {"holder": rc.RoleSpec(Holder, elements={"number": number})},
+            "n*": {"holder": rc.RoleSpec(holder, options or {}, {"number": number})},
         },
         relationships={"hub": {"holders": "n*/holder", "nodes": "n*/node"}, "n*/node": {"manager": "hub/driver"}},
         start="hub/driver.run",
@@ -166,3 +169,73 @@ def test_active_roles_do_not_overtake_dormant_ones_that_were_called_before():
     )
     rc.run_sync(app)
     assert len(order) == 8 and order.index("n4/counter") < order.index("n8/counter")
+
+
+class Drawing(Holder):
+    def __init__(self):
+        self.drawn = random.random()
+
+    @rc.service
+    async def read(self) -> int:
+        return int(self.drawn * 2**50)
+
+
+class DrawingByImport(Drawing):
+    def __init__(self):
+        from random import random
+
+        self.drawn = [random() for _ in range(2)][1]
+
+
+def draw():
+    return random.random()
+
+
+class DrawingByOption(Drawing):
+    def __init__(self, source):
+        self.drawn = source()
+
+
+@pytest.mark.parametrize(
+    ("holder", "options"), [(Drawing, {}), (DrawingByImport, {}), (DrawingByOption, {"source": draw})]
+)
+def test_a_constructor_draws_the_same_while_another_job_draws(holder, options):
+    found, entered, done = [], threading.Event(), threading.Event()
+
+    def hold_generators():
+        with PrivateRandom(0).drawing():
+            entered.set()
+            done.wait()
+
+    async def read(self):
+        found.append(await self.holders.at(2).read())
+
+    async def read_meanwhile(self):
+        (thread := threading.Thread(target=hold_generators)).start()
+        try:
+            entered.wait()
+            await self.nodes.at(2).status()  # which opens the node
+        finally:
+            done.set()
+            thread.join()
+        await read(self)
+
+    for main in (read, read_meanwhile):
+        rc.run_sync(application(main, 3, holder, options), seed=1)
+    assert found[0] == found[1]
+
+
+def test_a_constructor_that_cannot_draw_is_run_at_the_first_call():
+    class Plain(Holder):
+        scale: float = rc.option(1.0)
+
+        def __post_init__(self):
+            super().__post_init__()
+            self.sizes = [max(1, int(self.scale * each)) for each in range(3)]
+
+    async def main(self):
+        pass
+
+    records = []
+    rc.run_sync(application(main, 6, Plain), observers=[records.append])
+    assert {record.role for record in records if getattr(record, "role", "").endswith("holder")} == {"n1/holder"}

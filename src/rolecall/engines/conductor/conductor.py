@@ -262,8 +262,8 @@ class Conductor:
 
     # ------------------------------------------------------------------------------------------ events
 
-    def lose(self, node: str, why: str) -> None:
-        """Take a node for lost: tell the others, and judge its loss."""
+    def lose(self, node: str, why: str, level: str = "error") -> None:
+        """Take a node for lost: tell the others, judge its loss, and log it at a level."""
         if node in self._lost:
             return
         self._members.remove(node, why)
@@ -271,7 +271,7 @@ class Conductor:
             return
         if self._run.cache.trace is not None:
             self._run.cache.trace.add_incident(self._run.elapsed_s, "lost", node, why=why)
-        self._routines.lose(node, why, is_at_work=self._worked)
+        self._routines.lose(node, why, is_at_work=self._worked, level=level)
 
     def lose_together(self, nodes: Sequence[str], why: str) -> None:
         """Take the nodes of a host for lost. Of many dormant ones, one of each kind is judged for all."""
@@ -282,11 +282,13 @@ class Conductor:
         unjudged = {node: self.dormant.pop(node) for node in dormant if node in self.dormant}
         self.lost_dormant |= unjudged
         self._lost |= dict.fromkeys(unjudged, why)
-        for node in nodes:
-            self.lose(node, why)
-        if unjudged and not self._closing:
+        judged = [node for node in nodes if node not in self._lost]
+        for position, node in enumerate(judged):
+            self.lose(node, why, "error" if position < NAMED else "info")
+        if (others := [*judged[NAMED:], *unjudged]) and not self._closing:
             self._run.lost_nodes |= dict.fromkeys(unjudged, why)
-            self._run.log("error", next(iter(unjudged)), f"it is lost, among {len(unjudged):,} dormant nodes: {why}")
+            more = f" with {len(others) - 1:,} more nodes of its host" if len(others) > 1 else ""
+            self._run.log("error", others[0], f"it is lost{more}: {why}")
 
     def receive(self, node: str, record: Reported) -> None:
         """Receive a record of a node."""

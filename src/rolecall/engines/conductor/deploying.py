@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import anyio
 import anyio.to_thread
+from msgspec.structs import replace
 
 from rolecall.core.errors import ApplicationFailed, RolecallError
 from rolecall.core.ids import RoleId
@@ -174,7 +175,11 @@ class Deployer:
     async def _deploy_late(self, node: str) -> None:
         agent = self._members.agent(node)
         await self._connections.prepare([node])
-        hosted = await agent.deploy(self._places.request(self._run.request(node), node, self._run.app))
+        request = self._places.request(self._run.request(node), node, self._run.app)
+        own = (RoleId.of(node, name) for name in self._run.app.roles.get(node, ()))
+        if request.was_lost and all(map(self._snapshots.can_restore, (*own, *request.moved))):
+            request = replace(request, was_lost=False)  # a role that gets no snapshot had nothing to lose
+        hosted = await agent.deploy(request)
         self._places.deployed(node, hosted)
         async with self._places.changing:  # first: it refuses roles whose node it does not know
             await self._connections.bind([node], self._roles)

@@ -5,11 +5,9 @@ from __future__ import annotations
 import copy
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache
 from itertools import repeat
 from operator import add, attrgetter
-from types import FunctionType
-from typing import Any
 
 from msgspec import UNSET
 
@@ -18,13 +16,12 @@ from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId, select
 from rolecall.core.randomness import is_packaged
-from rolecall.core.role import Role, State
+from rolecall.core.role import Role
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.node.reports import DeclaredState, TypedValue
+from rolecall.runtime.hosting.constructors import CONSTRUCTORS, may_construct_late
 from rolecall.runtime.hosting.run_cache import ClosedRole
-from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
-
-_CONSTRUCTORS = frozenset(("__init__", "__post_init__"))
+from rolecall.runtime.hosting.snapshot import snapshot_type
 
 
 def dormant_nodes(run: RunState, *, closes_resumed: bool = False) -> dict[str, tuple[str, ...]]:
@@ -40,7 +37,8 @@ def dormant_nodes(run: RunState, *, closes_resumed: bool = False) -> dict[str, t
     for sample, nodes in groups_of(run.app).items():
         hostings = run.deployed.hostings[sample]
         first = [node for node in nodes if specs[node].join == "start"] if has_late else nodes
-        if first and all(hosting.may_be_dormant and not _may_set_state(hosting.role_class) for hosting in hostings):
+        may_wait = (each.may_be_dormant and may_construct_late(each.role_class, each.options) for each in hostings)
+        if first and all(may_wait):
             kind = tuple(hosting.kind for hosting in hostings)
             found |= dict.fromkeys(first if kind in opened else first[1:], tuple(each.id.name for each in hostings))
             opened.add(kind)
@@ -61,7 +59,7 @@ def dormant_nodes(run: RunState, *, closes_resumed: bool = False) -> dict[str, t
 def _restore_closed(run: RunState, role: RoleId, saved: TypedValue) -> ClosedRole | None:
     """Return a role with its saved state; None if its node has to be opened, which also reports any error."""
     hosting = run.deployed.find(role)
-    if hosting is None or not all(is_packaged(getattr(hosting.role_class, name)) for name in _CONSTRUCTORS):
+    if hosting is None or not all(is_packaged(getattr(hosting.role_class, name)) for name in CONSTRUCTORS):
         return None
     try:
         snapshot = saved.of_type(snapshot_type(hosting.role_class), f"{role}: state")
@@ -73,19 +71,6 @@ def _restore_closed(run: RunState, role: RoleId, saved: TypedValue) -> ClosedRol
     if (declared := declarations(hosting.role_class).state) is not None:
         declared.write(made, copy.deepcopy(snapshot.state))
     return ClosedRole(made, snapshot.draws or None, None)
-
-
-@lru_cache(maxsize=64)
-def _may_set_state(role_class: type[Role]) -> bool:
-    """Return whether a constructor of the user's names the role's state, or a method that may write it.
-
-    The state of such a role is known only once it has been constructed.
-    """
-    own = [base for base in role_class.__mro__ if not is_packaged(base)]
-    constructors = (vars(base).get(name) for base in own for name in _CONSTRUCTORS)
-    names = {name for each in constructors for name in getattr(getattr(each, "__code__", None), "co_names", ())}
-    members = (getattr(role_class, name, None) for name in names - _CONSTRUCTORS)
-    return any(isinstance(member, State | FunctionType) for member in members)
 
 
 def add_initial_states(run: RunState, dormant: Mapping[str, Iterable[str]], result: RunResult) -> None:
@@ -114,12 +99,10 @@ def take_closed_snapshots(run: RunState) -> dict[RoleId, TypedValue]:
     changed = {role for role, _ in _list_changed(new)}
     earlier = () if run.checkpoints is None else run.checkpoints.roles  # or their earlier states would be carried over
     for role, closed in new.items():
-        made, closed.saved = type(closed.role), None
         if role in changed or closed.draws or role in earlier:
-            declared = declarations(made).state
-            state = None if declared is None else copy.deepcopy(declared.read(closed.role))  # it may be reopened
-            snapshot = RoleSnapshot[Any, Any](state=state, extra=None, draws=closed.draws or {})
-            closed.saved = TypedValue.encoded(snapshot, snapshot_type(made), f"{role}: state")
+            closed.save(role, TypedValue.encoded)
+        else:
+            closed.saved = None
     return {role: closed.saved for role, closed in run.cache.closed.items() if closed.saved is not None}
 
 

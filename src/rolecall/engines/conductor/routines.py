@@ -195,14 +195,14 @@ class Routines:
         if self._mains.pop(role, None) is not None:
             self._run.routine_ended(returned=False)
 
-    def lose(self, node: str, why: str, *, is_at_work: bool) -> None:
+    def lose(self, node: str, why: str, *, is_at_work: bool, level: str) -> None:
         """Judge the loss of a node with its roles."""
         roles = self._places.lose(node)
         if roles is None and node in self._run.lost_nodes:  # it has died again before it had them back
             roles = {}
         failure = failure_of(f"node {node}", "the run", errors.NodeLost(RoleId.of(node, NATIVE), why, "unknown"))
         others = None if roles is None else self.supervisor.take_over(node, roles, "lost", why, failure)
-        self._run.lose(node, why, failure, others)
+        self._run.lose(node, why, failure, others, level)
         for role in [role for role, home in self._mains.items() if home == node]:
             del self._mains[role]
             if is_at_work:

@@ -298,11 +298,13 @@ class RunState:
         else:
             self.end(failure)
 
-    def lose(self, node: str, why: str, failure: Exception, roles: Collection[RoleId] | None) -> None:
+    def lose(
+        self, node: str, why: str, failure: Exception, roles: Collection[RoleId] | None, level: str = "error"
+    ) -> None:
         """End the run because a node is lost, unless the application goes on without those of its roles."""
         self.lost_nodes[node] = why
         if self.tolerates_node(node, roles):
-            self.log("error", node, f"the node is lost: {why}")
+            self.log(level, node, f"the node is lost: {why}")
             for role in roles or ():
                 self.record_failure(role, node, "lost", "resign", why)
             self.tolerate(failure)

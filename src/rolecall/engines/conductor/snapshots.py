@@ -51,6 +51,8 @@ class SnapshotKeeper:
         self._rounds: dict[str, int] = {}
         """For each routine, the rounds of the run before its snapshot, as checkpoints count them."""
         self._covered: set[RoleId] = set()
+        self._has_driven = False
+        """Whether a start call has had snapshots taken; these cover the nodes that were dormant then, too."""
         self._asked: dict[asyncio.Task[_Saved | None], list[str]] = {}
         self._late: set[str] = set()
         """The nodes whose snapshots have missed a safe point; they are not asked again until these have arrived."""
@@ -63,6 +65,19 @@ class SnapshotKeeper:
     def is_current(self, role: RoleId) -> bool:
         """Return whether a snapshot of a role has been taken in this run."""
         return role in self._saved
+
+    def can_restore(self, role: RoleId) -> bool:
+        """Return whether the state of a role at an earlier moment is known, which may be the one it starts with."""
+        return role in self._saved or self._was_dormant(role)
+
+    def _was_dormant(self, role: RoleId) -> bool:
+        """Return whether a role was opened after the last snapshots of a start call, and so had not begun then."""
+        if not self._has_driven or role in self._saved or role in self._behind or role in self._started:
+            return False
+        return role in self._run.roles and self._run.roles[role].may_be_dormant
+
+    def _is_covered(self, role: RoleId) -> bool:
+        return role in self._covered or self._was_dormant(role)
 
     def size_of(self, role: RoleId) -> int:
         """Return the size of the last snapshot of a role in bytes, or 0."""
@@ -108,6 +123,7 @@ class SnapshotKeeper:
         self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
         self._behind.difference_update(own)
         self._covered.update(own)
+        self._has_driven |= is_start_call
         self._rounds[routine] = before + rounds
         self._run.repeats.commit(own)
         return True
@@ -144,7 +160,7 @@ class SnapshotKeeper:
                 due = (
                     node
                     for node, roles in self._places.roles.items()
-                    if not self._covered.issuperset(roles) and anew.isdisjoint(roles) and node not in asked
+                    if not all(map(self._is_covered, roles)) and anew.isdisjoint(roles) and node not in asked
                 )
                 for task in self._ask(filter(self._has_restarting, due)):
                     task.add_done_callback(self._keep_uncovered)
@@ -153,7 +169,7 @@ class SnapshotKeeper:
                 task.cancel()
 
     def _keep_uncovered(self, task: asyncio.Task[_Saved | None]) -> None:
-        self._saved |= {role: saved for role, saved in _result_of(task).items() if role not in self._covered}
+        self._saved |= {role: saved for role, saved in _result_of(task).items() if not self._is_covered(role)}
 
     def _is_resumable(self, role: str, channel: str) -> bool:
         hosting = self._run.roles.get(RoleId(role))
@@ -214,7 +230,7 @@ class SnapshotKeeper:
         elif routine not in self._rounds:
             self._warn_of_rollback(role, living, "no snapshot was taken at a safe point of the call")
         else:
-            behind = {each for each in driven if not self._is_in_step(each)}
+            behind = {each for each in driven if each in self._behind or not self._is_covered(each)}
             self._warn_of_rollback(role, behind, "they have no snapshot from the start of the round")
             living -= behind
             saved = self.take_for_restart(sorted(living))
@@ -233,12 +249,6 @@ class SnapshotKeeper:
         self._run.repeats.rewind([each for each in self._run.repeats.roles if each not in self._places.mains])
         if self._checkpointer is not None:
             await self._checkpointer.continue_counting(node, routine, self._rounds.get(routine))
-
-    def _is_in_step(self, role: RoleId) -> bool:
-        """Return whether a role can return to the last safe point; one whose node was opened since had not begun."""
-        if role in self._covered or role in self._saved:
-            return role in self._covered and role not in self._behind
-        return role not in self._behind and role in self._run.roles and self._run.roles[role].may_be_dormant
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:

@@ -41,7 +41,6 @@ from rolecall.engines.node.shipments import Pieces
 from rolecall.engines.node.transfers import signature_of
 from rolecall.runtime.hosting.idle_nodes import IdleNodes
 from rolecall.runtime.hosting.node import Node
-from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
 from rolecall.runtime.messaging.directory import DormantNodes
 from rolecall.runtime.messaging.failures import portable, to_wire
 from rolecall.wire import ArgsCodec
@@ -278,19 +277,10 @@ def _encode_closed(role: RoleId, closed: ClosedRole) -> TypedValue | None:
     return None if state is None else TypedValue.encoded(copy.deepcopy(state.value), state.type, f"{role}: state")
 
 
-def _save_closed(role: RoleId, closed: ClosedRole) -> TypedValue | None:
-    if closed.saved is msgspec.UNSET:
-        state, closed.saved = _read_closed(closed), None
-        if state is not None or closed.draws:
-            snapshot = RoleSnapshot[Any, Any](state=state and state.value, extra=None, draws=closed.draws or {})
-            closed.saved = TypedValue.encoded(snapshot, snapshot_type(type(closed.role)), f"{role}: state")
-    return cast("TypedValue | None", closed.saved)
-
-
 _FOR_CLOSED: Final[dict[str, Callable[[RoleId, ClosedRole], object]]] = {
     "summarize_states": _summarize_closed,
     "states": _encode_closed,
-    "snapshots": _save_closed,
+    "snapshots": lambda role, closed: closed.save(role, TypedValue.encoded),
 }
 """What these services of an agent return for a role whose node is dormant again."""
 

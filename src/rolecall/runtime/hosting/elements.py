@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from typing import Any, Final, TypeAlias
 
 import msgspec
+import numpy as np
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.context import Computation
@@ -20,7 +21,7 @@ from rolecall.core.errors import ElementError, RolecallError, nearest, summary_o
 from rolecall.core.on_use import OnUse
 from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
 from rolecall.runtime.hosting.baselines import Baseline
-from rolecall.runtime.hosting.contents import is_plain_object, is_private, kind_of
+from rolecall.runtime.hosting.contents import SCALARS, is_dataset, is_plain_object, is_private, kind_of
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.run_cache import RunCache
@@ -155,9 +156,28 @@ def _count_copied_bytes(name: str, source: ElementSource, cache: RunCache) -> in
 
 
 def list_attributes(value: Any) -> tuple[Any, ...]:
-    """Return an object and the values of its attributes, by which a later change of one is noticed."""
+    """Return an object and the values of its attributes, by which a later change of one is noticed.
+
+    Those of a data set include what is nested in it, such as `held_out`, and whether its arrays are still read-only.
+    What is nested in a replica is shared with its template, and so outlives it.
+    """
+    found = [value, *_read_attributes(value)]
+    if is_dataset(value):
+        seen = {id(value)}
+        for each in found:  # which grows meanwhile
+            if isinstance(each, np.ndarray):
+                found.append(each.flags.writeable)
+            elif type(each) is dict:
+                found.append(bool(each))  # a legend is empty, or shared with the whole data set
+            elif not isinstance(each, SCALARS) and id(each) not in seen and is_dataset(each):
+                seen.add(id(each))
+                found += _read_attributes(each)
+    return tuple(found)
+
+
+def _read_attributes(value: Any) -> list[Any]:
     names = getattr(type(value), "__slots__", ())
-    return value, *getattr(value, "__dict__", {}).values(), *(getattr(value, n) for n in names if n != "__weakref__")
+    return [*getattr(value, "__dict__", {}).values(), *(getattr(value, n, None) for n in names if n != "__weakref__")]
 
 
 def loaded_elements(instance: ElementOwner, sources: Mapping[str, ElementSource]) -> RoleElements:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import copy
 import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Hashable
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Protocol, Self, TypeVar, cast
 
 import msgspec
 
+from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId
 from rolecall.core.role import Role
 from rolecall.runtime.hosting.baselines import Baseline
+from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
 from rolecall.runtime.messaging.tracing import TraceBuffer
+
+T = TypeVar("T")
 
 REPEATS: Final = 5
 """How often a warning is shown that differs from earlier ones only in its numbers."""
@@ -40,6 +45,18 @@ class ClosedRole(msgspec.Struct):
     draws: dict[str, int] | None
     baselines: dict[str, Baseline] | None
     saved: Any = msgspec.UNSET
+
+    def save(self, role: RoleId, encode: Callable[[Any, Any, str], T]) -> T | None:
+        """Return the snapshot as `encode(value, hint, where)` returns it, or None if there is nothing to save."""
+        if self.saved is msgspec.UNSET:
+            made, saved = type(self.role), None
+            declared = declarations(made).state
+            state = None if declared is None else copy.deepcopy(declared.read(self.role))  # it may be reopened
+            if state is not None or self.draws:
+                snapshot = RoleSnapshot[Any, Any](state=state, extra=None, draws=self.draws or {})
+                saved = encode(snapshot, snapshot_type(made), f"{role}: state")
+            self.saved = saved
+        return cast("T | None", self.saved)
 
 
 class _Template:
