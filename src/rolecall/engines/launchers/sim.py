@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Collection, Container, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar, cast
 
@@ -48,8 +47,6 @@ from rolecall.wire.link.limits import LinkLimits
 T = TypeVar("T")
 DEFAULT_NETWORK = "lan"
 """The line of a node for which the application names none."""
-RECORDS_S = 0.02
-"""How long, in real time, a record of a simulation may wait for its observers."""
 
 
 class SimulatedAgent(LocalAgent):
@@ -456,19 +453,15 @@ class _Aside:
         self._inner: VirtualLoop | None = None
         self._inner_stop: anyio.Event | None = None
         self._main: asyncio.Task[Any] | None = None
-        self._records: deque[tuple[Observer, Record]] = deque()
 
     async def run(self) -> RunResult:
         """Simulate, and pass on what both sides have to say."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._relay)
-            tasks.start_soon(self._pass_records_on)
             try:
                 ending, failure = await anyio.to_thread.run_sync(self._simulate), None
             except Exception as error:  # raised below: the task group would wrap it
                 ending, failure = None, error
-            finally:
-                self._tell_observers()
             tasks.cancel_scope.cancel()
         if failure is not None:
             raise failure
@@ -524,18 +517,7 @@ class _Aside:
             run.best = None  # reference cycles would keep that model
 
     def _observer(self, observer: Observer) -> Observer:
-        return lambda record: self._records.append((observer, record))
+        def told(record: Record) -> None:
+            self._outer.call_soon_threadsafe(observer, record)
 
-    async def _pass_records_on(self) -> None:
-        """Pass records on in batches: waking this thread for each would hold the simulation up."""
-        while True:
-            await anyio.sleep(RECORDS_S)
-            self._tell_observers()
-
-    def _tell_observers(self) -> None:
-        for _ in range(len(self._records)):
-            observer, record = self._records.popleft()
-            try:
-                observer(record)
-            except Exception as error:
-                self._outer.call_exception_handler({"message": f"the observer {observer!r} failed", "exception": error})
+        return told
