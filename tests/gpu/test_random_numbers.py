@@ -108,7 +108,8 @@ class LateNoise(nn.Linear):
     """Has dropout, and uses numpy's generator only for a batch of three, which a trial pass does not have."""
 
     def forward(self, x):
-        return super().forward(nn.functional.dropout(x) + (np.random.rand() if len(x) == 3 else 0))
+        draw = vars(np.random)["rand"]  # by a name that only a run can resolve
+        return super().forward(nn.functional.dropout(x) + (draw() if len(x) == 3 else 0))
 
 
 def test_late_draw_from_numpy_beside_dropout_follows_the_seed(caplog):

@@ -36,16 +36,18 @@ def build(name, rounds, device="auto", sites=SITES, **options):
 
 def count_copies(name, engine, **options):
     """Return how many models are copied to the device and to the host in a round, for each worker."""
+    # At the end of an asynchronous run, timing decides whether each worker's last model is copied.
+    more = 24 if name in ("asp", "fedasync") else 6
     short, long = (
         measure(
             lambda rounds=rounds: rc.run_sync(
                 build(name, rounds, **options), engine=engine, seed=1, overrides=ONE_THREAD
             )
         )[0]
-        for rounds in (2, 8)
+        for rounds in (2, 2 + more)
     )
     return tuple(
-        (long[key] - short[key]) / MODEL_BYTES / 6 / len(SITES) for key in ("bytes to device", "bytes to host")
+        (long[key] - short[key]) / MODEL_BYTES / more / len(SITES) for key in ("bytes to device", "bytes to host")
     )
 
 

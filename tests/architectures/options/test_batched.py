@@ -222,7 +222,7 @@ def test_modules_that_cannot_be_stacked_train_one_by_one(
     layer: Any, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     saved_passes(lambda batched: fedavg.app(TorchModel(partial(Net, layer), batched=batched), shares(40, 40), rounds=3))
-    [warning] = caplog.messages
+    [warning] = [text for text in caplog.messages if "`PASSES`" not in text]  # which this module shares
     assert "one by one" in warning and why in warning
 
 

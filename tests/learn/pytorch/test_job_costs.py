@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import sys
 import weakref
 from collections import OrderedDict
@@ -13,7 +14,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parametrize
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader
 
 from rolecall.learn import ArrayDataset, Objective, TorchModel, train
 from rolecall.learn.data.dataset import batches_of_epoch
@@ -51,6 +52,16 @@ def count_calls(function):
     return events.count("call")
 
 
+@pytest.fixture
+def _plain_loaders(monkeypatch):
+    """Remove the wrappers that Lightning leaves on the loaders' classes when it raises in an earlier test."""
+    for base in (DataLoader, BatchSampler):
+        for kind in (base, *base.__subclasses__()):
+            for name in vars(kind).keys() & {"__init__", "__setattr__", "__delattr__"}:
+                monkeypatch.setattr(kind, name, inspect.unwrap(vars(kind)[name]))
+
+
+@pytest.mark.usefixtures("_plain_loaders")
 @pytest.mark.parametrize(
     ("options", "settings", "most"), [({}, {}, 1.25), ({"train": descend}, {}, 2.4), ({}, {"objective": Shrink()}, 2.0)]
 )

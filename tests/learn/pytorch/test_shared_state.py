@@ -103,6 +103,6 @@ class UsesScratch(Objective):
 
 def test_objective_with_a_scratch_module_gives_the_result_of_turns():
     def digest(**options):
-        return run(TorchModel(lambda: nn.Linear(4, 2), seed=0, **options), objective=UsesScratch()).digest
+        return run(TorchModel(lambda: nn.Linear(4, 2), seed=0, device="cpu", **options), objective=UsesScratch()).digest
 
     assert digest() == digest(uses_rng=True)
