@@ -1,4 +1,4 @@
-"""Resolve annotations lazily, wherever a role class was defined, and list the members of a class."""
+"""Resolve annotations lazily, wherever a role class was defined, and list the members of a class or code."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 import sys
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 if sys.version_info >= (3, 14):
@@ -169,3 +169,11 @@ def members_of(cls: type, kind: type[T]) -> dict[str, T]:
     """Return the members of a class that are of a kind, by name, those of the bases first."""
     members: dict[str, Any] = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
     return {name: value for name, value in members.items() if isinstance(value, kind)}
+
+
+def list_codes(code: types.CodeType) -> Iterator[types.CodeType]:
+    """Yield the code of a function, and that of the functions and comprehensions within it."""
+    yield code
+    for inner in code.co_consts:
+        if isinstance(inner, types.CodeType):
+            yield from list_codes(inner)

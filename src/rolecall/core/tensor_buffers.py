@@ -191,8 +191,14 @@ def to_array(name: str, value: Any) -> tuple[str, Array]:
     return dtype, array
 
 
+@lru_cache(maxsize=64)
+def name_dtype(dtype: torch.dtype) -> str:
+    """Return the name of a dtype of torch, as `DTYPES` has it."""
+    return str(dtype).removeprefix("torch.")
+
+
 def _torch_source(torch: Any, name: str, value: torch.Tensor) -> tuple[str, Array]:
-    dtype = str(value.dtype).removeprefix("torch.")
+    dtype = name_dtype(value.dtype)
     if dtype not in DTYPES or value.layout != torch.strided:
         raise WrongType(f"tensor {name!r}", f"a dense tensor of {', '.join(DTYPES)}", f"{dtype}, {value.layout}")
     if dtype == "bfloat16":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final
 
@@ -21,7 +21,7 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.recovery.migration import RolePlaces
-from rolecall.runtime.hosting.waits import NAMED
+from rolecall.runtime.hosting.waits import list_some
 
 WAIT_S: Final = 2.0
 """The least time that a start call waits for the snapshots of other nodes, in a run with a deadline."""
@@ -140,7 +140,7 @@ class SnapshotKeeper:
             if not task.done():
                 self._late.update(nodes)
                 task.add_done_callback(partial(self._keep_late, nodes))
-                names = _list_some(nodes)
+                names = list_some(nodes)
                 text = f"its snapshot has not arrived within {limit_s:g} s, so the roles of {names} cannot be rolled"
                 self._run.warn_once(nodes[0], f"{text} back with this round. If that recurs, raise deadline_s")
 
@@ -252,13 +252,9 @@ class SnapshotKeeper:
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:
-            names = _list_some(sorted(left))
+            names = list_some(sorted(left))
             text = f"the rollback is not consistent: {names} may differ from an undisturbed run, because {why}"
             self._run.log("warning", role, text)
-
-
-def _list_some(names: Sequence[str]) -> str:
-    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
 
 
 def _result_of(task: asyncio.Task[_Saved | None]) -> _Saved:

@@ -281,6 +281,10 @@ class LocalEngine:
         """See `Connections`."""
         self._directory.closing = True
         self._bulk.close()
+        self._report_closed_roles()
+
+    def _report_closed_roles(self) -> None:
+        """Report the roles of nodes that are dormant again as stopped, since no agent does."""
         stopped_s = self._run.elapsed_s
         for role in self._run.cache.closed:
             self._run.observe(StatusChange(stopped_s, role, Status.STOPPED.value))

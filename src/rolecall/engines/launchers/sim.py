@@ -18,7 +18,7 @@ from rolecall.app.structure import calls, device_of, first_nodes, network_of
 from rolecall.core.channels import service
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
-from rolecall.core.records import SIMULATION, Metric, Observer, Record, Status, StatusChange
+from rolecall.core.records import SIMULATION, Metric, Observer, Record
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.run_state import RunResult, RunState, failure_of, not_deployed
 from rolecall.engines.handle import OnControl, require_joiner
@@ -246,9 +246,7 @@ class WorldEngine(LocalEngine):
     def close(self) -> None:
         """See `Connections`."""
         self.world.end_together()
-        stopped_s = self._run.elapsed_s
-        for role in self._run.cache.closed:
-            self._run.observe(StatusChange(stopped_s, role, Status.STOPPED.value))
+        self._report_closed_roles()
 
     # ------------------------------------------------------------------------------------------ faults
 

@@ -8,7 +8,6 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from enum import Enum
-from functools import cache
 from itertools import chain
 from operator import is_
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
@@ -20,7 +19,7 @@ from torch import nn
 
 from rolecall.core.errors import CallerError
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.core.tensor_buffers import Array, Layout, TensorSpec, layout_of
+from rolecall.core.tensor_buffers import Array, Layout, TensorSpec, layout_of, name_dtype
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch import internals
@@ -244,7 +243,7 @@ class WorkingCopy:
             return self._entries.state(self.module)
         if self._layout is None:
             kinds = ((name, places[name].tensor, part) for name, part in shared.items())
-            spec = (TensorSpec(name, _name_dtype(value.dtype), tuple(value.shape), part) for name, value, part in kinds)
+            spec = (TensorSpec(name, name_dtype(value.dtype), tuple(value.shape), part) for name, value, part in kinds)
             self._layout = layout_of(tuple(spec))
         return Tensors._of(self._layout, self._layout.filled({name: places[name].array for name in shared}))
 
@@ -387,11 +386,6 @@ class _Place(NamedTuple):
     alias: torch.Tensor
     address: int
     array: Array
-
-
-@cache
-def _name_dtype(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")
 
 
 def _find_places(layers: Iterable[tuple[str, nn.Module]], names: Collection[str]) -> dict[str, _Place] | None:

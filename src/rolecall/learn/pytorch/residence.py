@@ -23,7 +23,7 @@ import torch
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.running_mean import RunningMean
-from rolecall.core.tensor_buffers import DTYPES, Array, Layout, Part, TensorSpec, layout_of, to_array
+from rolecall.core.tensor_buffers import DTYPES, Array, Layout, Part, TensorSpec, layout_of, name_dtype, to_array
 from rolecall.core.tensors import Tensors
 
 LIMIT: Final = "ROLECALL_RESIDENT_MB"
@@ -46,7 +46,7 @@ def capture(values: Mapping[str, Any], parts: Mapping[str, Part] | None = None) 
     rest = {name: to_array(name, value) for name, value in values.items() if not _is_float_array(value)}
     kinds = {name: (dtype, array.shape) for name, (dtype, array) in rest.items()}
     arrays = {name: value for name, value in values.items() if name not in rest}
-    kinds |= {name: (str(value.dtype).removeprefix("torch."), tuple(value.shape)) for name, value in arrays.items()}
+    kinds |= {name: (name_dtype(value.dtype), tuple(value.shape)) for name, value in arrays.items()}
     layout = layout_of(tuple(TensorSpec(name, *kinds[name], (parts or {}).get(name, "trained")) for name in values))
     if arrays.keys() != {entry.name for entry in _list_arrays(layout)} or not (room := _reserve(device, layout)):
         return Tensors(values, parts)

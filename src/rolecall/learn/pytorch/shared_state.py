@@ -16,13 +16,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import nn
 
+from rolecall.core.annotations import list_codes
 from rolecall.core.randomness import is_packaged
 
 _STATEFUL: Final = (
@@ -93,7 +94,7 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
             local[name] = cell.cell_contents
     if owner is not None and own.co_argcount:
         local[own.co_varnames[0]] = owner
-    for code in _list_codes(own):
+    for code in list_codes(own):
         steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
         written = {_start(step) for step in steps if _is_write(step)}  # an expression starts where its first name does
         for index, step in enumerate(steps):
@@ -117,13 +118,6 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
                 yield name, value, False
             if _start(step) in written and not (isinstance(value, ModuleType) or callable(value)):
                 yield name, value, True
-
-
-def _list_codes(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _list_codes(inner)
 
 
 def _start(step: dis.Instruction) -> tuple[int | None, int | None]:

@@ -279,16 +279,20 @@ def usable_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def _kind_of(function: Callable[..., Any], cost: float | None) -> Hashable:
-    """Return what calls of any role have in common that take about equally long; it keeps none of their data alive."""
+def _unwrap_partial(function: Callable[..., Any]) -> Callable[..., Any]:
     while isinstance(function, partial):
         function = function.func
+    return function
+
+
+def _kind_of(function: Callable[..., Any], cost: float | None) -> Hashable:
+    """Return what calls of any role have in common that take about equally long; it keeps none of their data alive."""
+    function = _unwrap_partial(function)
     code = getattr(function, "__code__", None) or getattr(function, "__qualname__", None) or type(function)
     return code, frexp(cost)[1] if isinstance(cost, int | float) else None
 
 
 def _identity(function: Callable[..., Any]) -> tuple[int, object]:
     """Return what the calls of a function have in common: the object it is bound to, and the function of its class."""
-    while isinstance(function, partial):
-        function = function.func
+    function = _unwrap_partial(function)
     return id(getattr(function, "__self__", None)), getattr(function, "__func__", function)

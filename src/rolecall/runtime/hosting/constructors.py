@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import dis
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import lru_cache
-from types import CodeType, FunctionType, ModuleType
+from itertools import chain
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 import numpy as np
 
+from rolecall.core.annotations import list_codes
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
 from rolecall.runtime.hosting.contents import SCALARS
@@ -45,7 +47,7 @@ def _are_inert(role_class: type[Role]) -> bool:
             named = [cell.cell_contents for cell in function.__closure__ or ()]
         except ValueError:  # a variable has no value yet
             return False
-        for step in _list_instructions(function.__code__):
+        for step in chain.from_iterable(map(dis.get_instructions, list_codes(function.__code__))):
             if step.opname == "IMPORT_NAME":
                 return False
             if step.opname == "LOAD_GLOBAL":
@@ -58,13 +60,6 @@ def _are_inert(role_class: type[Role]) -> bool:
         if not _is_inert([others, function.__defaults__, function.__kwdefaults__]):
             return False
     return True
-
-
-def _list_instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _list_instructions(constant)
 
 
 def _is_inert(value: Any, depth: int = _DEPTH) -> bool:

@@ -44,7 +44,7 @@ InThread: TypeAlias = Callable[[Callable[..., None], tuple[Any, ...]], Awaitable
 
 
 class _Call:
-    """One call, which belongs to whoever takes `claim` first: the thread, or a caller that takes it back."""
+    """One call. The worker thread acquires `claim` to run it, or the event loop to withdraw it."""
 
     __slots__ = ("args", "claim", "context", "error", "function", "kind", "over", "result", "scope")
 

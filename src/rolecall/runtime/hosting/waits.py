@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, TypeAlias
@@ -45,10 +45,9 @@ class RoleWait(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Return a sentence for the log and for `status`; it names five members at most."""
-        named = [f"{who} ({_EXPLAINED[condition]})" for who, condition in list(self.members.items())[:NAMED]]
-        more = f" and {len(self.members) - NAMED} more" if len(self.members) > NAMED else ""
+        named = list_some([f"{who} ({_EXPLAINED[condition]})" for who, condition in self.members.items()])
         subject = self.what if self.round is None else f"round {self.round} ({self.what})"
-        return f"{subject} has waited {self.waited_s:.0f} s for {', '.join(named)}{more}"
+        return f"{subject} has waited {self.waited_s:.0f} s for {named}"
 
 
 class OpenWait:
@@ -149,3 +148,8 @@ def find_condition(node: Any, role: RoleId) -> Condition:
 def explain_condition(node: Any, role: RoleId) -> str:
     """Return whether a role that does not answer is hung or dead, in words."""
     return _EXPLAINED[find_condition(node, role)]
+
+
+def list_some(names: Sequence[str]) -> str:
+    """Return the first `NAMED` names for a message, and how many others there are."""
+    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")

@@ -155,9 +155,9 @@ class RemoteRole:
             topic.move(partial(directory.local_topic, self.id, topic.declaration.name))
 
     def leave(self, nodes: Container[str], why: str) -> bool:
-        """Take note that some nodes are lost; return whether the role is, too.
+        """Handle the loss of some nodes, and return whether the role is lost.
 
-        Where it has moved on from there, only what is under way to that node is lost.
+        If it has moved away from one of them, only the pending messages to that node fail.
         """
         if (self.next or self.home) in nodes:
             return True

@@ -24,7 +24,7 @@ from msgspec.msgpack import Ext
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import RolecallError
 from rolecall.core.python_internals import is_protocol, is_runtime_protocol
-from rolecall.core.tensor_buffers import DTYPES, TensorSpec
+from rolecall.core.tensor_buffers import DTYPES, TensorSpec, name_dtype
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.devices import restore_device
 from rolecall.wire.serialization.limits import DEFAULT_LIMITS, DecodingContext, Malformed
@@ -69,7 +69,7 @@ def raw_parts(value: Any) -> tuple[str, npt.NDArray[Any]]:
 
 def _torch_parts(value: Any) -> tuple[str, npt.NDArray[Any]]:
     torch = sys.modules["torch"]
-    name = str(value.dtype).removeprefix("torch.")
+    name = name_dtype(value.dtype)
     if name not in STORAGE or value.layout != torch.strided or value.is_meta:
         found = f"torch.Tensor of dtype {name}, {value.layout}, on {value.device}"
         raise Unencodable(found, f"Send a dense tensor. {_ADVICE}")

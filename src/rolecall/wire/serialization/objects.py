@@ -27,6 +27,7 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
+from rolecall.core.tensor_buffers import name_dtype
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.devices import restore_device
 from rolecall.wire.serialization.extensions import TEXT, Unencodable, is_torch, raw_parts
@@ -126,7 +127,7 @@ class ObjectPacker(ABC):
         if isinstance(value, np.ndarray):
             return ["array", value, value.flags.writeable]
         parameter = isinstance(value, sys.modules["torch"].nn.Parameter)
-        entry = ["tensor", value.detach(), str(value.dtype).removeprefix("torch."), value.requires_grad, parameter]
+        entry = ["tensor", value.detach(), name_dtype(value.dtype), value.requires_grad, parameter]
         flags = {name: flag for name, flag in vars(value).items() if flag is None or type(flag) in (bool, int, float)}
         return [*entry, flags] if parameter and flags else entry  # such as `_no_weight_decay`
 

@@ -16,8 +16,8 @@ from rolecall.core.errors import ConfigError, TooFewClients
 from rolecall.core.groups import Within
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
+from rolecall.runtime.hosting.waits import list_some
 
-_NAMED = 5
 _WAIT_S = rc.option(0.0, "how long such a round first waits for clients to return or join", minimum=0)
 
 
@@ -66,8 +66,7 @@ class MinimumGuard(rc.Extension, RoundCoordinator):
         clients = self.counted_clients
         if len(clients) < minimum.clients:
             lost = [who for who in self._seen_clients if who not in clients]
-            more = f" and {len(lost) - _NAMED} more" if len(lost) > _NAMED else ""
-            named = f" Lost: {', '.join(lost[:_NAMED])}{more}." if lost else ""
+            named = f" Lost: {list_some(lost)}." if lost else ""
             raise TooFewClients(
                 f"round {round} has {len(clients)} clients, and min_clients is {minimum.clients}.{named} The model and "
                 f"the metrics of {round - 1} rounds are kept. Lower min_clients, or restart lost clients with "
