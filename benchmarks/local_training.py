@@ -8,7 +8,7 @@
 loop makes the same steps and the same means in torch, with a module for each node. `peers-batched`: the same with
 `batched=True`.
 
-`ring-16` and `ring-1024`: D-PSGD with default settings and the user's own module, a perceptron 64-48-48-10 (14 kB). A
+`ring-16` and `ring-1024`: D-PSGD with default settings and the user's own module, a perceptron 64-48-48-10 (24 kB). A
 round is one step on a node's 20 samples, and every tenth ends with a test of each node on 200. Ten rounds are timed
 together, on both sides.
 

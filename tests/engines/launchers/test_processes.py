@@ -354,7 +354,9 @@ def test_the_soft_limit_of_open_files_is_raised(tmp_path: Path) -> None:
 def test_too_few_open_files_are_named_before_anything_starts(tmp_path: Path) -> None:
     done = limited(tmp_path, "-n 32")
     assert done.returncode == 2, done.stderr
-    assert re.search(r"\d \w+: they need about \d+ open files and sockets, .* may have 32. .*`ulimit -n", done.stderr)
+    peers = r"\b(4 nodes|[1-3] workers)"  # nodes share workers on a machine with fewer cores
+    problem = r"they need about \d+ open files and sockets, .* may have 32. .*`ulimit -n"
+    assert re.search(f"{peers}: {problem}", done.stderr)
 
 
 # ---------------------------------------------------------------------------------------------- the parent
