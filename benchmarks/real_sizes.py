@@ -42,7 +42,7 @@ ROWS: dict[str, list[tuple[Work, tuple[str, ...]]]] = {
     "transformer": [(Work("transformer", 1_000, 50, 4), ("local", "pfl"))],
     "small": [
         (Work("14 kB", 3_400, 100, 100), ("local", "own", "batched", "pfl", "loop")),
-        (Work("14 kB", 100_000, 50, 20), ("local", "pfl")),
+        (Work("14 kB", 100_000, 50, 80), ("local", "pfl")),
     ],
     "unequal": [
         (Work("CNN", 1_000, 50, 4, unequal=True), ("local", "pfl")),
