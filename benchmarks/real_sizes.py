@@ -42,13 +42,13 @@ ROWS: dict[str, list[tuple[Work, tuple[str, ...]]]] = {
     "transformer": [(Work("transformer", 1_000, 50, 4), ("local", "pfl"))],
     "small": [
         (Work("14 kB", 3_400, 100, 100), ("local", "own", "batched", "pfl", "loop")),
-        (Work("14 kB", 100_000, 50, 80), ("local", "pfl")),
+        (Work("14 kB", 100_000, 50, 130), ("local", "pfl")),
     ],
     "unequal": [
         (Work("CNN", 1_000, 50, 4, unequal=True), ("local", "pfl")),
         (Work("14 kB", 3_400, 100, 100, unequal=True), ("local", "batched", "pfl")),
     ],
-    "large": [(Work("45 MB", 100, 10, 10), ("local", "pfl", "loop"))],
+    "large": [(Work("45 MB", 100, 10, 14), ("local", "pfl", "loop"))],
     "populations": [(Work("14 kB", clients, 50, 200), ENGINES) for clients in (1_000, 100_000)],
     "fedbuff": [(Work("14 kB", 100_000, 1_000, 1_000), ("fedbuff",))],
     "million": [(Work("14 kB", 1_000_000, 50, 20), (*ENGINES, "pfl"))],
