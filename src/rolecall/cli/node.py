@@ -12,8 +12,10 @@ import typer
 
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import Certs, DataDir, Debug, FormatOption, HeartbeatTimeout, SecretFile, command, notify
+from rolecall.cli.site_options import MinNoise, MinSecureSum, NamedData, Private, make_site_policy
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId, expand_range
+from rolecall.core.site_policy import set_site_policy
 from rolecall.observe.events import Format, Printer
 
 if TYPE_CHECKING:
@@ -90,6 +92,10 @@ def node(
             help="The most links that each node keeps; by default the application's limits.links, or 1,024.",
         ),
     ] = None,
+    private: Private = False,
+    data: NamedData = None,
+    min_secure_sum: MinSecureSum = None,
+    min_noise: MinNoise = None,
 ) -> None:
     """Start a node that waits for applications and runs the roles assigned to it.
 
@@ -112,6 +118,7 @@ def node(
         from rolecall.engines.node.server import NodeServerConfig
 
         use_data_dir(data_dir)
+        set_site_policy(make_site_policy(private, data, min_secure_sum, min_noise))
         nodes = _nodes(names)
         addresses = _addresses(len(nodes), listen, join, advertise)
         _serve(
