@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Container, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from rolecall.app.node_role import MovedRole, NodeRole
     from rolecall.app.spec import App
     from rolecall.engines.targets import TargetRule
+    from rolecall.wire.link.manager import LinkManager
 
 
 class Places(Protocol):
@@ -165,6 +167,15 @@ def require_joiner(app: App, name: str, there: Container[str]) -> None:
 
 
 OnControl = Callable[[ControlHandle], None]
+
+REMOTE_CONTROL: ContextVar[Callable[[LinkManager, ControlHandle], Awaitable[None]]] = ContextVar("remote_control")
+"""Adds the control service to a conductor's port. The commands set it around a run; a script's run has none."""
+
+
+async def offer_control(manager: LinkManager, handle: ControlHandle) -> None:
+    """Let commands reach a run at its conductor's address, even while it waits for nodes. Call it before listening."""
+    if Credentials.of().listen is not None and (offer := REMOTE_CONTROL.get(None)) is not None:
+        await offer(manager, handle)
 
 
 # -------------------------------------------------------------------------------------------------------------- access

@@ -8,6 +8,7 @@ reach the wakeup descriptor of the parent's event loop.
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import os
 import signal
@@ -176,6 +177,34 @@ def run_aside(
 
 _ABORT_S: Final = 2.0
 """How long an aborted run may take to end before its process is ended."""
+_HANGUP: Final[int | None] = getattr(signal, "SIGHUP", None)
+_hung_up: Final[set[int]] = set()
+
+
+def list_stop_signals() -> list[int]:
+    """Return the signals that stop a command gracefully. SIGHUP stays ignored under `nohup`."""
+    hangup = [] if _HANGUP is None or signal.getsignal(_HANGUP) == signal.SIG_IGN else [_HANGUP]
+    return [signal.SIGINT, signal.SIGTERM, *hangup]
+
+
+def is_output_closed(error: BaseException) -> bool:
+    """Return whether a write failed because the output has lost its reader or its terminal."""
+    if isinstance(error, OSError) and error.errno == errno.EIO:  # which may come before the signal
+        return _discard_closed_terminal()
+    return isinstance(error, BrokenPipeError)
+
+
+def _discard_closed_terminal() -> bool:
+    """Redirect the standard streams of a closed terminal to the null device; return whether there ever were any."""
+    for descriptor in (1, 2):
+        try:
+            os.write(descriptor, b"")
+        except OSError as error:
+            if error.errno == errno.EIO:
+                _hung_up.add(descriptor)
+                with open(os.devnull, "wb") as nowhere:
+                    os.dup2(nowhere.fileno(), descriptor)
+    return bool(_hung_up)
 
 
 class Interrupts(AbstractContextManager["Interrupts"]):
@@ -194,11 +223,11 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         notice: Callable[[str], object],
         last_words: Callable[[int], None] | None = None,
         *,
-        signals: Iterable[int] = (signal.SIGINT, signal.SIGTERM),
+        signals: Iterable[int] | None = None,
         stop: anyio.Event | None = None,
     ) -> None:
         self._notice, self._last_words, self._stop = notice, last_words, stop
-        self._handled = handled(dict.fromkeys(signals, self._received))
+        self._handled = handled(dict.fromkeys(list_stop_signals() if signals is None else signals, self._received))
         self._loop: asyncio.AbstractEventLoop | None = None
         self._scope: anyio.CancelScope | None = None
         self._stopping = False
@@ -231,12 +260,17 @@ class Interrupts(AbstractContextManager["Interrupts"]):
             self._soon(self._loop, self._stop.set)
 
     def _received(self, number: int, frame: FrameType | None) -> None:
+        if number == _HANGUP:
+            _discard_closed_terminal()
+            if self._signal is not None:  # the shell and the kernel each send one, and neither asks to abort
+                return
         if self._loop is None:
             raise Aborted(number)  # nothing runs yet that could be stopped
         first, self._signal = self._signal is None, number
         if first:
             self.stop()
-            self._notice("Stopping gracefully; interrupt again to abort.")
+            with suppress(OSError):  # the same signal may have ended the reader of a pipe
+                self._notice("Stopping gracefully; interrupt again to abort.")
         elif self._last_words is None and self._scope is not None and self._scope.cancel_called:
             raise KeyboardInterrupt
         else:

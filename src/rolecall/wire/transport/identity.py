@@ -264,6 +264,8 @@ class TlsFiles(msgspec.Struct, frozen=True, kw_only=True):
     authority: Path
     certificate: Path
     key: Path
+    revocations: Path | None = None
+    """The authority's revocation list, which need not exist yet; by default `ca.crl` beside `ca.pem`."""
 
     @classmethod
     def in_directory(cls, directory: str | Path, node: str) -> TlsFiles:
