@@ -1,0 +1,119 @@
+"""Finds the source files of packages, and those that an application needs. All of it blocks."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib.util
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from rolecall.app.importing import is_installed, modules, own_file
+from rolecall.core.errors import ConfigError
+from rolecall.engines.code.archive import Archive, list_sources, module_of, read_archive, refuse
+
+
+def find_root(name: str) -> tuple[Path, str] | None:
+    """Return the directory that a module of the user's is imported from, and the name of what is there."""
+    file, top = own_file(name), name.partition(".")[0]
+    if file is None:
+        return None
+    depth = name.count(".") + (file.name == "__init__.py")
+    return (file.parents[depth], top) if depth < len(file.parents) else None
+
+
+def find_roots(application: dict[str, Any]) -> set[Path]:
+    """Return the directories of the modules that an application names, except for installed ones."""
+    return {found[0] for name in modules(application) if (found := find_root(name)) is not None}
+
+
+def locate(top: str) -> list[Path]:
+    """Return the file of a top-level module, or the directories of a package, without importing it."""
+    try:
+        spec = importlib.util.find_spec(top)
+    except (ImportError, ValueError):
+        return []
+    if spec is None:
+        return []
+    places = spec.submodule_search_locations or ([spec.origin] if spec.has_location and spec.origin else [])
+    return [Path(place).absolute() for place in places]
+
+
+def find_sources(package: str) -> dict[str, Path]:
+    """Return the Python files of a module or package, by their paths in an archive."""
+    top, found = package.partition(".")[0], dict[str, Path]()
+    for place in reversed(locate(top)):
+        if place.is_dir():
+            found |= list_sources(place, f"{top}/")
+        elif place.suffix == ".py":
+            found[f"{top}.py"] = place
+    return {path: file for path, file in found.items() if f"{module_of(path)}.".startswith(f"{package}.")}
+
+
+def hash_modules(package: str) -> dict[str, str]:
+    """Return the hash of each readable module of a package, by name."""
+    hashes = {}
+    for path, file in find_sources(package).items():
+        with suppress(OSError):
+            hashes[module_of(path)] = hashlib.sha256(file.read_bytes()).hexdigest()
+    return hashes
+
+
+class ApplicationCode:
+    """The user's packages that an application names, and those beside them that they import.
+
+    They are read once, so that a site that joins late gets what the others run. Unlike containers, sites belong to
+    other people: they get no unrelated scripts and no data files, which would also change the hash.
+    """
+
+    def __init__(self, application: dict[str, Any]) -> None:
+        self._roots = find_roots(application)
+        self._named = {name.partition(".")[0] for name in modules(application)}
+        self._archives: dict[str, Archive | ConfigError] = {}
+        self._imports: dict[str, set[str]] = {}
+        self.packages = self._find_needed(()) | {"rolecall"}
+        """The top-level packages that the application uses, including installed ones."""
+
+    def pack(self, without: Collection[str]) -> Archive:
+        """Return the archive for a site that has some top-level packages itself; raise `ConfigError`."""
+        archive: Archive = {}
+        for top in sorted(self._find_needed(without)):
+            if isinstance(found := self._archives.get(top, {}), ConfigError):
+                raise found
+            archive |= found
+        return archive
+
+    def _find_needed(self, without: Collection[str]) -> set[str]:
+        needed, pending = set[str](), set(self._named)
+        while pending := pending.difference(needed, without):
+            needed.add(top := pending.pop())
+            if top not in self._imports:
+                self._imports[top] = self._read(top) if self._is_own(top) else set()
+            pending |= self._imports[top]
+        return needed
+
+    def _is_own(self, top: str) -> bool:
+        places = [] if top in ("rolecall", "__main__") else locate(top)
+        return any(not is_installed(place) and not self._roots.isdisjoint(place.parents) for place in places)
+
+    def _read(self, top: str) -> set[str]:
+        """Read a package, and return what it imports. An error is kept for the sites that need the package."""
+        archive: Archive = {}
+        try:
+            archive = self._archives[top] = read_archive(find_sources(top))
+        except ConfigError as error:
+            self._archives[top] = error
+        except OSError as error:
+            self._archives[top] = refuse(f"{error.filename} cannot be read ({error.strerror})", "Check the file")
+        return {name.partition(".")[0] for source in archive.values() for name in _list_imports(source)}
+
+
+def _list_imports(source: bytes) -> Iterator[str]:
+    with suppress(SyntaxError, ValueError, RecursionError):  # reported if the module is ever imported
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+                yield node.module
