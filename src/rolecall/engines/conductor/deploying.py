@@ -10,10 +10,12 @@ import anyio
 import anyio.to_thread
 from msgspec.structs import replace
 
+from rolecall.core.data_layout import DataLayout
 from rolecall.core.errors import ApplicationFailed, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
 from rolecall.engines.conductor.connections import AgentFailed
+from rolecall.engines.conductor.data_agreement import DataAgreement
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, failure_of, not_deployed
 from rolecall.engines.conductor.snapshots import SnapshotKeeper
@@ -47,7 +49,7 @@ class Deployer:
         self._connections, self._roles = members.connections, places.roles
         self.progress = StartProgress(run)
         self.not_set_up: dict[RoleId, Exception] = {}
-        self._classes: dict[str, tuple[dict[str, int], bool]] = {}
+        self.data = DataAgreement(run, members)
         self._admissions: dict[str, asyncio.Future[None]] = {}
         """The deployments to nodes that joined while others were at work."""
         self._tasks: TaskGroup | None = None
@@ -89,6 +91,7 @@ class Deployer:
 
     async def set_up(self) -> None:
         """Set all roles up side by side; return when they are ready and hear each other."""
+        await self.data.fit(self._roles)
         self.progress.roles = sum(map(len, self._roles.values()))
         self._run.observers.append(self.progress)
         try:
@@ -102,15 +105,11 @@ class Deployer:
             self._run.not_set_up(role, error)
             self._places.mains.pop(role, None)
         self.not_set_up.clear()
-        self.check_classes({role: found for of_node in answers.values() for role, found in of_node.items()})
+        self.data.compare({role: found for of_node in answers.values() for role, found in of_node.items()})
 
-    def check_classes(self, found: Mapping[str, tuple[dict[str, int], bool]]) -> None:
-        """Raise `ConfigError` if the data of these roles number their classes otherwise than those seen so far."""
-        if new := {role: classes for role, classes in found.items() if classes not in self._classes.values()}:
-            from rolecall.learn.data.classes import require_same_classes  # runs without such data need no numpy
-
-            self._classes |= new
-            require_same_classes(self._classes)
+    def check_classes(self, found: Mapping[str, list[DataLayout]]) -> None:
+        """See `DataAgreement.compare`."""
+        self.data.compare(found)
 
     # ------------------------------------------------------------------------------------------ later
 
@@ -186,15 +185,17 @@ class Deployer:
         roles = [found.role for found in hosted]
         await self._connections.announce(node, roles)
         await self.restore(node, roles)
-        await agent.set_up()
+        layouts = await agent.set_up()
         for role in roles:
             if (error := self.not_set_up.pop(role, None)) is not None:
                 raise failure_of(role, "setup", error)
+        self.data.compare(layouts)
         await self._on_ready(node, hosted)
         self._run.log("info", node, f"has joined: {', '.join(role.name for role in roles) or 'no role'}")
 
     async def restore(self, node: str, roles: Iterable[RoleId]) -> None:
         """Give roles that start while others work their last snapshots, or their states in the last checkpoint."""
+        await self.data.tell(node)
         roles = list(roles)
         saved = self._snapshots.take_for_restart(roles)
         checkpoints = self._run.checkpoints

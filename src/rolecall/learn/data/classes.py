@@ -126,7 +126,7 @@ class SiteReader:
         if self._tested is None:
             [site], _ = _align([site], {}, is_personal=False)
         else:
-            if self._tested.is_certain and _conflict([*numberings_of(site), self._tested]):
+            if self._tested.is_certain and have_conflict([*numberings_of(site), self._tested]):
                 site = _renumber(site, self._tested.numbers, "those of the test data")
             _warn_of_disagreement([*numberings_of(site), self._tested])
         if isinstance(site, ItemDataset) and not self._is_personal and (own := numberings_of(site)):
@@ -141,7 +141,7 @@ def _align(
 ) -> tuple[list[Dataset], dict[str, Dataset]]:
     trained = _distinct(numbering for site in sites for numbering in numberings_of(site))
     every = _distinct([*trained, *(found for test in tests.values() for found in numberings_of(test))])
-    numbers = _choose_numbers(trained, every, is_personal) if _conflict(every) else None
+    numbers = _choose_numbers(trained, every, is_personal) if have_conflict(every) else None
     if numbers is None:
         _warn_of_disagreement(every)
         return sites, tests
@@ -169,11 +169,11 @@ def require_same_classes(by_role: Mapping[str, tuple[dict[str, int], bool]]) -> 
         numbering = Numbering(*by_role[role])
         first.setdefault(frozenset(numbering.numbers.items()), (role, numbering))
     every = [numbering for _, numbering in first.values()]
-    if not _conflict(every):
+    if not have_conflict(every):
         _warn_of_disagreement(every)
         return
     for (role, one), (other_role, other) in combinations(first.values(), 2):
-        if _conflict([one, other]):
+        if have_conflict([one, other]):
             problem = f"{role} numbers its classes {_format(one.numbers)}, and {other_role} {_format(other.numbers)}"
             hint = "Return rolecall.learn.renumber_classes(data, ALL_CLASS_NAMES) from the function that reads them"
             raise ConfigError("data", problem, hint=hint)
@@ -219,7 +219,7 @@ def _agree(numberings: Iterable[Numbering]) -> bool:
     return len(pairs) == len({name for name, _ in pairs}) == len({number for _, number in pairs})
 
 
-def _conflict(numberings: Iterable[Numbering]) -> bool:
+def have_conflict(numberings: Iterable[Numbering]) -> bool:
     """Return whether a class certainly has two numbers. Two names with one number may be `neg` and `negative`."""
     pairs = _pairs(each for each in numberings if each.is_certain)
     is_single_label = len({number for _, number in pairs}) == 1  # a folder for each class, of which nothing is learnt

@@ -12,7 +12,8 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rolecall.learn.data.table_files import TableFile, list_names
+from rolecall.learn.data.table_files import TableFile
+from rolecall.learn.data.table_names import list_names
 from rolecall.learn.data.table_values import parse_numbers
 
 logger = logging.getLogger(__name__)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import csv
 import io
 import re
-import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -17,6 +16,7 @@ from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import DataError, nearest
 from rolecall.core.imports import require_package
 from rolecall.learn.data.sources import read_content
+from rolecall.learn.data.table_names import find_name, list_names
 from rolecall.learn.data.table_options import TableOptions
 
 with require_package("pyarrow", needed_for="reading CSV and Parquet files", extra="data"):
@@ -132,25 +132,6 @@ def read_file(path: Path, label: str, options: TableOptions | None, default_name
         raise DataError(path, "it has no rows of data", "Export it again, or leave it out")
     _name_columns(table, names, columns)
     return table
-
-
-def find_name(name: str, names: Iterable[str]) -> str | None:
-    """Return `name` if it is among `names`, or else the only one that differs from it in case and spacing alone."""
-    if name in names:
-        return name
-    found = [other for other in names if fold_name(other) == fold_name(name)]
-    return found[0] if len(found) == 1 else None
-
-
-def fold_name(name: str) -> str:
-    """Return a name without differences of case, spacing and Unicode form."""
-    return " ".join(unicodedata.normalize("NFC", name).casefold().split())
-
-
-def list_names(names: Iterable[object]) -> str:
-    """Return the first names for a message."""
-    first = [repr(name)[:60] for name in islice(names, 13)]
-    return ", ".join([*first[:12], "..."] if len(first) > 12 else first)
 
 
 def _suggest_column(name: str, names: Sequence[str], has_header: bool) -> str:

@@ -18,7 +18,8 @@ from rolecall.core.errors import DataError, nearest
 from rolecall.core.ids import natural_key
 from rolecall.learn.data.dataset import ArrayDataset
 from rolecall.learn.data.table_checks import remove_totals, warn_of_identifiers, warn_of_sums, warn_of_untrained
-from rolecall.learn.data.table_files import MISSING, TableFile, find_name, fold_name, list_names, read_file
+from rolecall.learn.data.table_files import MISSING, TableFile, read_file
+from rolecall.learn.data.table_names import find_name, fold_name, list_names
 from rolecall.learn.data.table_options import TableOptions
 from rolecall.learn.data.table_values import find_decimal, parse_names, parse_numbers, require_numbers
 
