@@ -54,6 +54,7 @@ def make_site_policy(
     if min_noise is not None and not 0 < min_noise < math.inf:
         raise ConfigError("--min-noise", f"{min_noise:g} is not a positive number", hint="Pass one such as 1.0")
     return SitePolicy(
+        is_site=True,
         is_private=private or min_secure_sum is not None or min_noise is not None,  # or snapshots would bypass them
         data=parse_named_data(data),
         min_secure_sum=min_secure_sum,

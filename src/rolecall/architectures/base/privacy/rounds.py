@@ -13,7 +13,8 @@ import rolecall as rc
 from rolecall.architectures.base.building.needs import check_combination, find_needs
 from rolecall.architectures.base.encoding import EncodedResult
 from rolecall.architectures.base.host import merging, record_release
-from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureSummation
+from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureSummation, SecureTraining
+from rolecall.architectures.base.privacy.site_rules import find_violation
 from rolecall.architectures.base.rounds.coordinators import Collected, Coordinator
 from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomSelector
 from rolecall.architectures.base.tolerance import Sent, answered, ask_optional
@@ -22,6 +23,7 @@ from rolecall.architectures.base.transforming import keeps_state
 from rolecall.core.errors import ConfigError
 from rolecall.core.privacy_account import PrivacyRelease
 from rolecall.core.signatures import Signature
+from rolecall.core.site_policy import SitePolicy, get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update, mean_metrics
 from rolecall.learn.merging import Weighting, validate_updates
@@ -106,8 +108,12 @@ class PrivateTraining(rc.Extension, Learner):
     def _name_protection(self) -> str | None:
         return "privacy" if isinstance(self.privacy, LocalDP) else super()._name_protection()
 
+    def _find_site_violation(self, policy: SitePolicy) -> str | None:
+        return find_violation(policy, self, self.secure if isinstance(self, SecureTraining) else None, self.privacy)
+
     async def _release(self, result: Sent, params: Tensors, round: int, *, is_masked: bool = False) -> Sent:
         result = await super()._release(result, params, round, is_masked=is_masked)
+        get_site_policy().check_role(self, self.id)  # a restored state may have replaced its elements
         if not isinstance(self.privacy, LocalDP):
             return result
         if not isinstance(result, Update):

@@ -6,6 +6,7 @@ and a client that is told to migrate finishes the sum first.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack
@@ -20,9 +21,11 @@ import rolecall as rc
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import Sent, Tolerant
 from rolecall.architectures.base.training.trainers import Learner
+from rolecall.core.disclosure import disclose
 from rolecall.core.endpoints import ItemStream
 from rolecall.core.errors import ConfigError
 from rolecall.core.groups import Within
+from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update
@@ -55,6 +58,7 @@ class SecureReply(msgspec.Struct, frozen=True, omit_defaults=True):
     vectors: list[npt.NDArray[Any]] = []
     overflow: str | None = None
     noise_multiplier: float = 0.0
+    min_clients: int = 0
 
 
 class SecureTraining(rc.Extension, Learner):
@@ -82,7 +86,8 @@ class SecureTraining(rc.Extension, Learner):
         try:
             summand = await merging(self, params, format.encode, update, params, self._unreported)
         except FixedPointOverflow as error:
-            yield SecureReply(overflow=str(error))
+            without_values = "its change is beyond the range of the sum. Raise `step` or `bits` of SecureSum."
+            yield SecureReply(overflow=without_values if get_site_policy().is_private else str(error))
             return
         for name in summand.omitted:
             self.logger.warning("its metric %r is not finite, or too large for a secure sum; not averaged", name)
@@ -104,11 +109,15 @@ class SecureTraining(rc.Extension, Learner):
         self, token: bytes, noise: float, metrics: list[str], get_vectors: Callable[[list[str]], list[Array]]
     ) -> AsyncIterator[SecureReply]:
         """Yield the replies of one sum; `get_vectors` is called with the names of the metrics of all clients."""
-        client = MaskingClient(str(self.id))
-        yield SecureReply(keys=client.public_keys, metrics=metrics, noise_multiplier=noise)
+        client, least = MaskingClient(str(self.id)), get_site_policy().min_secure_sum or 0
+        yield SecureReply(keys=client.public_keys, metrics=metrics, noise_multiplier=noise, min_clients=least)
 
         order = await self.secure_orders.take(token)
         neighbourhood = order.neighbourhood or Neighbourhood({}, 0)
+        # Counting the uploads would not do: without this client, the others could still reveal its seed.
+        if neighbourhood.threshold < least:
+            problem = f"its site requires a sum of {least} clients, and the threshold is {neighbourhood.threshold}"
+            raise disclose(SecureSumFailed(f"{self.id}: {problem}. Give SecureSum(threshold={least})."))
         yield SecureReply(shares=await self.compute(client.share_secrets, neighbourhood, cost=0))
 
         order = await self.secure_orders.take(token)
@@ -189,6 +198,7 @@ class SecureSummation(Tolerant):
         """Run the stages up to the upload; return the server's side of the sum, and the names of the metrics in it."""
         keys, names = dict[str, PublicKeys](), set[str]()
         overflows, noises = dict[rc.RoleId, str](), dict[rc.RoleId, float]()
+        required = dict[rc.RoleId, int]()
 
         def add_keys(who: rc.RoleId, reply: SecureReply) -> None:
             if reply.overflow is not None:
@@ -200,6 +210,8 @@ class SecureSummation(Tolerant):
                 raise InvalidUpdate(who, problem)
             keys[str(who)], noises[who] = reply.keys, reply.noise_multiplier
             names.update(reply.metrics)
+            if reply.min_clients:
+                required[who] = reply.min_clients
 
         await stages.run(orders, add_keys)
         await self._check_noise(noises, round)
@@ -210,6 +222,8 @@ class SecureSummation(Tolerant):
         if len(keys) < max(1, Within(quorum=self.quorum).least(len(keys) + len(stages.failures))):
             self._close_round(dict.fromkeys(stages.clients, Update(stages.params, 1)), stages.failures, round)
         metrics = sorted(names)[:MOST_METRICS]
+        if required:
+            settings = await self.compute(_raise_threshold, settings, required, len(keys), cost=0)
         server = await self.compute(UnmaskingServer, settings, keys, layout(metrics), cost=0)
 
         orders = {name: SecureOrder(token, neighbourhood=own) for name, own in server.get_neighbourhoods().items()}
@@ -218,6 +232,15 @@ class SecureSummation(Tolerant):
         orders = {name: SecureOrder(token, shares=shares, metrics=metrics) for name, shares in routed.items()}
         await stages.run(orders, lambda who, reply: server.add_masked(str(who), reply.vectors))
         return server, metrics
+
+
+def _raise_threshold(settings: SecureSum, required: Mapping[rc.RoleId, int], clients: int) -> SecureSum:
+    """Return settings with which no sum can be unmasked that is smaller than a client's site requires."""
+    least, who = max((count, who) for who, count in required.items())
+    if clients < least:
+        problem = f"The site of {who} requires a secure sum of {least} clients, and {clients} took part."
+        raise SecureSumFailed(f"{problem} Select more clients for a round, or wait for more with --min-nodes.")
+    return settings if settings.plan_graph(clients)[1] >= least else dataclasses.replace(settings, threshold=least)
 
 
 class _Stages:

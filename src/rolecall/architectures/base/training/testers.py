@@ -20,6 +20,7 @@ from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
 from rolecall.core.options import check_values
 from rolecall.core.tensor_buffers import Array
+from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Gradient, Parametric, Scorable, Score, label_histogram, test_set
 from rolecall.learn.data.dataset import class_labels
@@ -247,8 +248,8 @@ class DataReporter(rc.Extension):
 
     @rc.service
     async def describe(self) -> DataReport:
-        """Return the number of samples and of each label."""
-        labels = class_labels(self.data.y)
+        """Return the number of samples and of each label; a private site withholds the latter."""
+        labels = None if get_site_policy().is_private else class_labels(self.data.y)
         if labels is None or labels.dtype.kind not in "biu" or not labels.size:
             return DataReport(len(self.data), [])
         are_classes = 0 <= labels.min() <= labels.max() < MOST_CLASSES
