@@ -16,7 +16,7 @@ import anyio.lowlevel
 import anyio.to_thread
 from msgspec.structs import replace
 
-from rolecall.app.importing import ImportPolicy, adopt_arguments, modules, sources
+from rolecall.app.importing import ImportPolicy, adopt_arguments, modules
 from rolecall.app.node_role import MovedRole
 from rolecall.app.portable import FOLDED, imported, portable, received, together
 from rolecall.app.resolution import Deployment, deployment, one_more
@@ -24,6 +24,7 @@ from rolecall.app.spec import App, Limits, NodeSpec, RoleSpec
 from rolecall.app.structure import calls, pace_of
 from rolecall.core.channels import service, task
 from rolecall.core.context import caller
+from rolecall.core.data_layout import DataLayout
 from rolecall.core.errors import ConfigError, LifecycleError, NotEncodable, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import PrivacyRelease, Spending
@@ -56,6 +57,7 @@ from rolecall.engines.node.reports import (
 )
 from rolecall.engines.node.restarting import RoutineProgress, RoutineTimes, reset_state, start_together
 from rolecall.engines.node.saving import RoleStates, list_roles
+from rolecall.engines.node.site_data import DataAgent, describe_data, describe_new_data
 from rolecall.engines.node.tracing import start_tracing, stop_tracing
 from rolecall.engines.node.transfers import TransferAgent, set_link_limits
 from rolecall.engines.placement.monitor import MonitoredNode
@@ -117,7 +119,7 @@ class ConductorApi(Role):
         """Carry frames from the caller to another node; return when that has them."""
 
 
-class Agent(MovingAgent, TransferAgent, MonitoredNode):
+class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
     """Manages a node for a conductor, which is in its relationship `manager`; `policy` is the node's for imports."""
 
     def __init__(self, conductor: RoleId, policy: ImportPolicy) -> None:
@@ -219,8 +221,8 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
         """Let the conductor judge a role that was dormant as it judges the others at the start."""
         if error is not None:
             self._routine_ended(instance.id, ACTIVATION, error)
-        elif (classes := _classes_of(instance)) is not None:
-            self.report(ClassesFound(instance.id, classes))
+        elif layouts := describe_new_data(instance):
+            self.report(ClassesFound(instance.id, layouts))
         else:
             return
         await self._all_reported()  # before a caller can continue and finish the run
@@ -234,10 +236,6 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
             raise ConfigError(f"app {tree.get('name')!r}", "it is not expanded", hint="Send what `rc.expand` returns")
         app = await anyio.to_thread.run_sync(received, tree) if FOLDED in tree else received(tree)
         deployed = await anyio.to_thread.run_sync(deployment, app, (self._node.name,))
-        for module, source in (await anyio.to_thread.run_sync(sources, request.sources)).items():
-            if source != request.sources[module]:
-                problem = f"its module {module!r} is not the conductor's version. Copy the file, and restart the node"
-                self._node.log("warning", self.id, problem)
         await anyio.lowlevel.checkpoint()  # the thread does not notice that the caller has given up
         self._node.began_s = began_s
         seed_process(seed_for(app.seed or 0, "process", self._node.name))  # with the modules that roles have imported
@@ -383,10 +381,10 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
     # ------------------------------------------------------------------------------------------ working
 
     @service(allow="manager", concurrent=True)
-    async def set_up(self) -> dict[str, tuple[dict[str, int], bool]]:
+    async def set_up(self) -> dict[str, list[DataLayout]]:
         """Set the deployed roles up side by side; return when they are ready and their subscriptions acknowledged.
 
-        Failures have been reported as `RoutineEnded` by then. Returns, by role, the `shared_classes` of its data.
+        Failures have been reported as `RoutineEnded` by then. Returns, by role, the layouts of its data.
         """
 
         async def start(instance: RoleInstance) -> None:
@@ -409,7 +407,8 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
                 instance.hosting = replace(instance.hosting, snapshot=None)  # or its memory would never be free
         await self._heard()
         await self._all_reported()
-        return {str(instance.id): found for instance in roles if (found := _classes_of(instance))}
+        ready = (instance for instance in roles if instance.status is Status.READY)
+        return {str(instance.id): found for instance in ready if (found := describe_data(instance))}
 
     @service(allow="manager")
     async def start_mains(self, roles: list[RoleId] | None = None) -> None:
@@ -716,12 +715,6 @@ class Agent(MovingAgent, TransferAgent, MonitoredNode):
             await self._send_records(encoded[len(encoded) // 2 :])
         except RoleLost as error:  # this node ends, or waits for the next conductor
             logger.debug("%s: %d records are lost: %s", self._node.name, len(encoded), error)
-
-
-def _classes_of(instance: RoleInstance) -> tuple[dict[str, int], bool] | None:
-    """Return the `shared_classes` of a role's data, if they are loaded and have any."""
-    data = vars(instance.role).get("data") if "data" in instance.declared.elements else None
-    return getattr(data, "shared_classes", None)
 
 
 def managed_by(conductor: str, configured: Mapping[str, Target]) -> Target:

@@ -17,6 +17,7 @@ from rolecall.app.population import LARGE
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.core.channels import service
 from rolecall.core.context import HERE
+from rolecall.core.data_layout import DataLayout
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
@@ -317,7 +318,7 @@ class HostedAgent(Agent):
         return self.was_dormant or super()._is_kind_started(hosting)
 
     @service(allow="manager", concurrent=True)
-    async def set_up(self) -> dict[str, tuple[dict[str, int], bool]]:
+    async def set_up(self) -> dict[str, list[DataLayout]]:
         return {} if self.was_dormant else await super().set_up()
 
     @service(allow="manager", concurrent=True)

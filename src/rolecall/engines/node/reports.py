@@ -13,6 +13,7 @@ import numpy as np
 
 from rolecall.app.portable import portable_role
 from rolecall.app.spec import RoleSpec
+from rolecall.core.data_layout import DataLayout
 from rolecall.core.errors import NotEncodable
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, StatusChange, sound_text
@@ -186,10 +187,10 @@ Legend: TypeAlias = dict[str, dict[str, int]]
 
 
 class ClassesFound(msgspec.Struct, frozen=True, tag="classes"):
-    """A role that was dormant has loaded data with these `shared_classes`."""
+    """A role that was dormant has loaded data with these layouts."""
 
     role: RoleId
-    classes: tuple[dict[str, int], bool]
+    classes: list[DataLayout]
 
 
 class Logged(msgspec.Struct, frozen=True, tag="logged", omit_defaults=True):

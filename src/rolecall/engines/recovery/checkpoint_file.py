@@ -63,6 +63,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         frozen: the checksums of the model's entries that no state has; None in format 1.
         legends: how the data of one role of each name numbered their features and classes.
         criterion: what the scores are of, see `EarlyStopping.criterion`; None without early stopping.
+        preprocessing: that of the run's `SiteTable`, as JSON.
         ledger: the privacy ledger, see `Ledger.pack`; None without one, and before version 0.4.
     """
 
@@ -80,6 +81,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     legends: dict[RoleId, Legend] = {}
     criterion: str | None = None
     ledger: Array | None = None
+    preprocessing: str | None = None
 
     def metrics(self) -> list[Metric]:
         """Return what was logged up to this checkpoint, by time."""

@@ -31,6 +31,7 @@ import msgspec
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, Topology
 from rolecall.app.structure import calls, graph_of
+from rolecall.core.data_layout import PREPROCESSING_FILE
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, DataError, summary_of
 from rolecall.core.files import into_place, new_directory, remove_unfinished
@@ -49,7 +50,7 @@ from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
 
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
-_FILES = (*_MODEL.values(), *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
+_FILES = (*_MODEL.values(), PREPROCESSING_FILE, *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
 _RELEASED_BYTES = 1 << 20
 _MAPS = {bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF)}
 """The first bytes of a map in MessagePack."""
@@ -93,6 +94,7 @@ class Checkpoints:
         """The checksums of the model's frozen entries, once they are known."""
         self._is_source_best = self._has_released = False
         self.ledger = Ledger()
+        self.preprocessing = resumed.preprocessing if resumed is not None else None
 
     def open_ledger(self, deployed: Deployment, is_resuming: bool) -> None:
         """Read the privacy ledger that the run continues, or begin one; see `ledger_places.open_ledger`."""
@@ -189,7 +191,7 @@ class Checkpoints:
 
     def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
         """Return a checkpoint as it is written: with the last saved states of the roles that were lost since."""
-        checkpoint = msgspec.structs.replace(checkpoint, ledger=self.ledger.pack())
+        checkpoint = msgspec.structs.replace(checkpoint, ledger=self.ledger.pack(), preprocessing=self.preprocessing)
         roles = checkpoint.roles
         if not self.roles <= roles.keys():
             before = self.last()
@@ -212,6 +214,9 @@ class Checkpoints:
         if self._source is not None:
             for best in (_CHECKPOINT.format("best"), _MODEL["best"]):
                 _keep(self._source.with_name(best), self.directory / best)
+        if self.preprocessing is not None:
+            with into_place(self.directory / PREPROCESSING_FILE) as unfinished:
+                unfinished.write_text(self.preprocessing, encoding="utf-8")
         self._is_own = True
         return aside
 
@@ -397,7 +402,7 @@ def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
             found = next((found for part in parts if isinstance(found := getattr(part, kept, None), Tensors)), None)
             if found and (made, kept) not in asked:
                 asked.add((made, kept))
-                model = built(hosting.elements["model"], 0)
+                model = built(hosting.elements["model"], 0, checkpoint.preprocessing)
                 problem = _other_shape(model, found) if kept == "params" else _other_optimizer(model, found)
                 if problem is not None:
                     hint = "Use the model and the optimizer of that run, or start again without resume"
@@ -437,6 +442,7 @@ def _data_of(deployed: Deployment) -> dict[RoleId, str]:
     for hosting in deployed.samples():
         if "data" in hosting.elements:
             options = {**hosting.elements["data"].options, "seed": deployed.app.seed}
+            options.pop("fitted", None)
             found[hosting.id] = ", ".join(f"{name} {_in_short(value)}" for name, value in options.items())
     if has_secure_sum(deployed.app):  # which hides the sample counts
         return {role: _drop_sizes(data) for role, data in found.items()}

@@ -16,6 +16,7 @@ import numpy as np
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.context import Computation
+from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.elements import ElementDeclaration, check_element
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
 from rolecall.core.on_use import OnUse
@@ -76,13 +77,15 @@ class EncodedOption(msgspec.Struct, frozen=True):
     decode: Callable[[], Any]
 
 
-def built(source: ElementSource, seed: int) -> Any:
+def built(source: ElementSource, seed: int, fitted: str | None = None) -> Any:
     """Return a new element outside any role, with the seed that roles get; what it restores from is left alone."""
     options = {
         name: given.decode() if isinstance(given, EncodedOption) else given for name, given in source.options.items()
     }
     if "seed" not in options and _takes_seed(source.make):
         options["seed"] = seed
+    if fitted is not None and hasattr(source.make, NEEDS_FITTED):
+        options["fitted"] = fitted
     with _drawing(source, seed):
         value = source.make(**options)
         initialized = None if source.initialize is None else source.initialize(value)
@@ -123,6 +126,8 @@ async def load_elements(instance: ElementOwner, sources: Mapping[str, ElementSou
         source = sources.get(name) or _default(instance, declaration)
         skips_file = has_moved and declaration.load == "eager" and source.shared is None
         setattr(instance.role, name, await _filled(instance, declaration, source, skips_file))
+    if (check := instance.node.cache.check_data) is not None:
+        check(instance)
 
 
 def loads_at_once(instance: ElementOwner, sources: Mapping[str, ElementSource]) -> bool:
@@ -480,6 +485,8 @@ class _Builder:
         """Make, initialise, restore and check."""
         source, files = self._source, self._instance.node.options.files
         options = {name: self._decoded(option) for name, option in options.items()}
+        if (fitted := self._instance.node.cache.fitted) is not None and hasattr(source.make, NEEDS_FITTED):
+            options["fitted"] = fitted
         with _drawing(source, seed):
             value = self._called(source.make, **self._with_seed(options))
             if source.initialize is not None:

@@ -17,6 +17,7 @@ import numpy as np
 
 from rolecall.core.annotations import signature_of, type_name
 from rolecall.core.channels import MAILBOX_BYTES, MAILBOX_MESSAGES, Bound, ChannelOptions, Inbox
+from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.declarations import declarations
 from rolecall.core.endpoints import EventOverflow, GroupCall, Subscription, TaskHandle
 from rolecall.core.errors import CallerError, ConfigError, NotAllowed, RelationshipError, RolecallError, RoleLost
@@ -99,8 +100,10 @@ class ResolvedRole(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def may_be_dormant(self) -> bool:
         """Whether nothing would notice if the elements were loaded only at the first call."""
-        has_files = any(source.save or source.restore or source.shared for source in self.elements.values())
-        return not has_files and _is_passive(self.role_class)
+        for source in self.elements.values():
+            if source.save or source.restore or source.shared or hasattr(source.make, NEEDS_FITTED):
+                return False
+        return _is_passive(self.role_class)
 
     @property
     def kind(self) -> Hashable:

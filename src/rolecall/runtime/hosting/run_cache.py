@@ -86,6 +86,12 @@ class RunCache:
         """The trace records of these nodes, if the run is traced."""
         self.takes_snapshots = False
         """Whether the run takes snapshots, so that it pays to record what elements are when they are built."""
+        self.fitted: str | None = None
+        """The preprocessing of the run's tables, as JSON; see `needs_fitted`."""
+        self.check_data: Callable[[Any], None] | None = None
+        """Raises for a role whose newly loaded data do not fit those of the others."""
+        self.layouts: set[Hashable] = set()
+        """The layouts of data that have been reported to the conductor."""
         self._templates: dict[str, dict[str, _Template]] = {}
         self._objects: dict[int, tuple[list[Any], Any]] = {}
         self._decoding = threading.Lock()
