@@ -22,11 +22,14 @@ from typing import Any, Final
 
 import msgspec
 
+from rolecall.app.admitted_names import is_reflective, is_standard, may_be_standard
 from rolecall.app.conversion import is_packed, leaves
 from rolecall.app.spec import KeyPath, SourceMap
+from rolecall.core.disclosure import disclose
 from rolecall.core.elements import factories
 from rolecall.core.errors import ConfigError, nearest, summary_of
 from rolecall.core.files import script_name
+from rolecall.core.import_guard import check_import, set_import_guard
 from rolecall.core.tracebacks import is_runtime, is_users
 from rolecall.runtime.hosting.contents import SCRATCH
 from rolecall.wire.serialization.objects import names_in
@@ -126,9 +129,15 @@ def find(name: Any, search: Sequence[str] = ()) -> Any:
 
     Raises:
         NotFound: there is no such module or no such name in it, or the module fails when it is imported.
+        ConfigError: this process is a node that does not allow the name.
     """
     if not isinstance(name, str):
         return name
+    check_import(name)
+    return _find(name, search)
+
+
+def _find(name: str, search: Sequence[str] = ()) -> Any:
     module_name, colon, qualname = name.partition(":")
     if not colon and name in factories():
         return factories()[name]
@@ -356,8 +365,13 @@ def own_file(name: str) -> Path | None:
     found = getattr(sys.modules.get("__main__" if name == script_name() else name), "__file__", None)
     if found is None or name.partition(".")[0] == "rolecall":
         return None
-    file, installed = Path(found).absolute(), {"site-packages", "dist-packages"}
-    return None if installed.intersection(file.parts) or file.is_relative_to(_STANDARD_LIBRARY) else file
+    file = Path(found).absolute()
+    return None if is_installed(file) else file
+
+
+def is_installed(path: Path) -> bool:
+    """Return whether an absolute path belongs to an installed package or to Python."""
+    return not {"site-packages", "dist-packages"}.isdisjoint(path.parts) or path.is_relative_to(_STANDARD_LIBRARY)
 
 
 def sources(names: Iterable[str]) -> dict[str, str]:
@@ -369,6 +383,9 @@ def sources(names: Iterable[str]) -> dict[str, str]:
 def _source(name: str) -> str | None:
     file = own_file(name)
     return None if file is None else hashlib.blake2b(file.read_bytes(), digest_size=8).hexdigest()
+
+
+_ALLOW_HINT: Final = "Start the node with `--allow PACKAGE` to permit it"
 
 
 class ImportPolicy(msgspec.Struct, frozen=True):
@@ -401,7 +418,7 @@ class ImportPolicy(msgspec.Struct, frozen=True):
                 raise keys.error(
                     path,
                     f"node {node!r} does not import {name!r}, only {', '.join(self.packages)} and their submodules",
-                    "Start the node with `--allow PACKAGE` to permit it",
+                    _ALLOW_HINT,
                 )
         for directory in tree.get("import_from", ()):
             if directory not in self.directories:
@@ -418,19 +435,41 @@ class ImportPolicy(msgspec.Struct, frozen=True):
             return
         keys = SourceMap(source or f"app {tree.get('name')!r}")
         for path, name in references(tree, node):
-            found = load(name, keys.where(path))
-            origin = getattr(found, "__module__", None)
-            if ":" in name and (not isinstance(origin, str) or not self._includes(origin)):
-                whence = f"is defined in {origin}" if origin else "is a module, or of unknown origin"
-                raise keys.error(
-                    path,
-                    f"{name!r} {whence}, and node {node!r} allows only objects from {', '.join(self.packages)}",
-                    "Start the node with `--allow PACKAGE` to permit it",
-                )
+            self._check_name(name, keys.where(path), f"node {node!r}")
+
+    def guard_process(self) -> None:
+        """Apply this policy to every import by name in this process, wherever the name comes from."""
+
+        def guard(name: str) -> None:
+            if ":" in name and _imported.get() is None:  # an allowed module may import what it likes
+                self._check_name(name, "import", "this node")
+
+        set_import_guard(guard)
+
+    def _check_name(self, name: str, where: str, who: str) -> None:
+        """Raise `ConfigError` if a name or its object is refused. Its module is imported only if that is allowed."""
+        packages = ", ".join(self.packages)
+        if not self._allows(name):
+            problem = f"{who} does not import {name!r}, only {packages} and their submodules"
+            raise disclose(ConfigError(where, problem, hint=_ALLOW_HINT))
+        try:
+            found = _find(name)
+        except NotFound as error:
+            raise ConfigError(where, error.problem, hint=error.hint) from error.__cause__
+        if ":" not in name or is_standard(name, found):
+            return
+        origin = getattr(found, "__module__", None)
+        if not isinstance(origin, str) or not self._includes(origin):
+            whence = f"is defined in {origin}" if origin else "is a module, or of unknown origin"
+            problem = f"{name!r} {whence}, and {who} allows only objects from {packages}"
+            raise disclose(ConfigError(where, problem, hint=_ALLOW_HINT))
+        if is_reflective(name, found):
+            problem = f"{name!r} is internal to rolecall, and {who} does not run it"
+            raise disclose(ConfigError(where, problem, hint="Name a public class or function"))
 
     def _allows(self, name: str) -> bool:
         module, colon, _ = name.partition(":")
-        return self._includes(module) if colon else name in factories()
+        return (self._includes(module) or (self.strict and may_be_standard(name))) if colon else name in factories()
 
     def _includes(self, module: str) -> bool:
         return any(module == package or module.startswith(f"{package}.") for package in self.packages)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import re
 import sys
+import tokenize
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -56,6 +58,8 @@ def check_archive(archive: Archive) -> None:
     for path in archive:
         if not _PATH.fullmatch(path):
             raise refuse(f"{path[:200]!r} is not the relative path of a Python module", "Rename the file")
+        if not _is_utf8(archive[path]):  # in UTF-7, what looks like a comment can be code
+            raise refuse(f"{path} is not encoded as UTF-8", "Convert it, and remove its `coding:` line")
         if (other := seen.setdefault(module_of(path).casefold(), path)) != path:  # some file systems ignore case
             raise refuse(f"{other} and {path} have the same module name", "Rename one of them")
     for name in packages_of(archive):
@@ -66,6 +70,14 @@ def check_archive(archive: Archive) -> None:
 def refuse(problem: str, hint: str) -> ConfigError:
     """Return the error for an archive that a site does not take. It may leave a private site."""
     return disclose(ConfigError("the application's code", problem, hint=hint))
+
+
+def _is_utf8(source: bytes) -> bool:
+    try:
+        encoding, _ = tokenize.detect_encoding(iter(source.splitlines(keepends=True)).__next__)
+    except SyntaxError:
+        return False
+    return codecs.lookup(encoding).name in ("utf-8", "utf-8-sig", "ascii")
 
 
 def _check_size(files: int, size: int) -> None:

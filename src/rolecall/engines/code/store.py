@@ -116,7 +116,9 @@ class CodeStore:
     def approve(self, digest: str) -> None:
         """Approve an archive; raise `ConfigError` if the files that the operator could read are not its own."""
         self.read(digest)
-        write_whole(self.directory / digest / "approved", [digest.encode()], mode=0o600)
+        mark = self.directory / digest / "approved"
+        write_whole(mark, [digest.encode()])
+        mark.chmod(0o644)  # the node's user must be able to read an approval by root
 
     def withdraw(self, digest: str) -> None:
         """Remove an approval, if there is one."""

@@ -52,6 +52,7 @@ class SiteAgent(Agent, CodeApi):
         """Whether an application may have imported modules."""
         self.is_wanted = False
         """Whether a conductor has taken this node for one of its application."""
+        self.is_withdrawn = False
 
     @service(allow="manager")
     async def describe_code(self) -> SiteCode:
@@ -60,12 +61,13 @@ class SiteAgent(Agent, CodeApi):
 
     @service(allow="manager")
     async def compare_code(self, release: str, packages: dict[str, dict[str, str]]) -> list[str]:
-        differences = []
+        def compare() -> list[str]:
+            found = (compare_package(name, packages[name]) for name in self._policy.packages if packages.get(name))
+            return [difference for difference in found if difference is not None]
+
+        differences = await anyio.to_thread.run_sync(compare)
         if release != __version__:
             differences.append(f"it has rolecall {__version__}, and the conductor {release}. Install the same on both")
-        for package in filter(packages.get, self._policy.packages):
-            if found := await anyio.to_thread.run_sync(compare_package, package, packages[package]):
-                differences.append(found)
         for difference in differences:
             logger.warning("%s: %s", self._node.name, printable(difference))
         return differences
@@ -132,6 +134,7 @@ class SiteAgent(Agent, CodeApi):
             while await anyio.to_thread.run_sync(store.is_approved, digest):  # noqa: ASYNC110 - another process writes
                 await anyio.sleep(_WATCH_S)
             self._node.audit("withdraw_code", hash=digest)
+            self.is_withdrawn = True
             self._leave_run()
 
         self.is_used, self._offer = True, None
@@ -145,11 +148,7 @@ class SiteAgent(Agent, CodeApi):
         self.is_used = self.is_wanted = True
         if self._code_refusal is not None:
             raise self._code_refusal
-        try:
-            return await super()._resolved(request)
-        except Exception as error:
-            logger.error("%s: the deployment failed: %s", self._node.name, printable(summary_of(error)))
-            raise
+        return await super()._resolved(request)
 
     def _routine_ended(self, role: RoleId, phase: str, error: Exception | None) -> None:
         if error is not None:

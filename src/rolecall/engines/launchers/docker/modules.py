@@ -7,8 +7,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Final
 
-from rolecall.app.importing import modules, own_file
 from rolecall.core.errors import ConfigError
+from rolecall.engines.code.sources import find_root, find_roots
 
 _MODULES_MAX_BYTES: Final = 64 << 20
 
@@ -22,9 +22,9 @@ def own_modules(application: dict[str, Any], mounts: Collection[str]) -> dict[st
     Raises:
         ConfigError: the files are too large to send to every container.
     """
-    roots = {found[0] for name in modules(application) if (found := _place(name)) is not None}
+    roots = find_roots(application)
     there = {file.name: file for root in roots for file in root.glob("*.py")}
-    for root, top in {found for name in list(sys.modules) if (found := _place(name)) is not None and found[0] in roots}:
+    for root, top in {found for found in map(find_root, list(sys.modules)) if found is not None and found[0] in roots}:
         files = (path for path in (root / top).rglob("*") if path.is_file() and "__pycache__" not in path.parts)
         there |= {path.relative_to(root).as_posix(): path for path in files}
     linked = [mount for mount in mounts if mount != "."]
@@ -36,12 +36,3 @@ def own_modules(application: dict[str, Any], mounts: Collection[str]) -> dict[st
             where, f"the modules to send to the containers exceed {_MODULES_MAX_BYTES >> 20} MB", hint=hint
         )
     return {name: file.read_bytes() for name, file in there.items()}
-
-
-def _place(name: str) -> tuple[Path, str] | None:
-    """Return the directory that a module of the user's is imported from, and the name of what is there."""
-    file, top = own_file(name), name.partition(".")[0]
-    if file is None:
-        return None
-    depth = name.count(".") + (file.name == "__init__.py")
-    return (file.parents[depth], top) if depth < len(file.parents) else None

@@ -229,7 +229,7 @@ class _Server:
     def _become(self, name: str, descriptors: Sequence[int], server: int) -> None:
         """Turn the copy of this process into one of its own."""
         os.setsid()
-        _die_with_parent(server)
+        die_with_parent(server)
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # what a role starts would inherit that it is ignored
@@ -315,7 +315,7 @@ def _prctl(option: int, argument: int | bytes) -> None:
         ctypes.CDLL(None, use_errno=True).prctl(option, argument, 0, 0, 0)
 
 
-def _die_with_parent(parent: int) -> None:
+def die_with_parent(parent: int) -> None:
     """Have the kernel end this process when the one it was forked from ends."""
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
