@@ -11,6 +11,7 @@ import json
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -23,9 +24,12 @@ from rolecall.app.structure import calls
 from rolecall.control.log import LogBuffer
 from rolecall.core import errors
 from rolecall.core.deprecation import load_adapter
+from rolecall.core.disclosure import summarize_for_others, withhold_message
 from rolecall.core.ids import RoleId
+from rolecall.core.site_policy import get_site_policy
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.node.output import LEVELS
+from rolecall.engines.node.private_rules import refuse, require_command
 from rolecall.wire.proto.rolecall import v1 as proto
 from rolecall.wire.serialization.inspection import as_json
 from rolecall.wire.transport.identity import certified_name, new_nonce, printable
@@ -40,6 +44,8 @@ DESCRIBE: Final = "describe"
 CHECK_MOVE: Final = "check_move"
 _PREFIX: Final = "/rolecall.v1.Admin/"
 _HELLO: Final = f"{_PREFIX}Hello"
+_PRIVATE_ROUTES: Final = ("Hello", "Call", "Stream", "Stop", "Status", "Assign", "Pause", "Resume", "Relate")
+"""What a private node serves at its address."""
 _NONCE_BYTES_MAX: Final = 64
 _TEXT_MAX: Final = 4_000
 _PAST_MAX: Final = 10_000
@@ -103,15 +109,45 @@ class Admission:
 
 
 class ControlService(proto.AdminBase):
-    """Serves the nodes of `handle()`, which is another one after a node has restarted, under the name `name`."""
+    """Serves the nodes of `handle()`, which is another one after a node has restarted, under the name `name`.
 
-    def __init__(self, name: str, handle: Callable[[], ControlHandle], log: LogBuffer, admission: Admission) -> None:
+    On a private site, only the service that `is_local`, on the operator's loopback port, answers everything.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        handle: Callable[[], ControlHandle],
+        log: LogBuffer,
+        admission: Admission,
+        *,
+        is_local: bool = False,
+    ) -> None:
+        self._is_restricted = get_site_policy().is_private and not is_local
         self._name, self._handle, self._log, self._admission = name, handle, log, admission
 
     def __mapping__(self) -> dict[str, Handler]:
         """Return today's routes with those of the first release; Hello, Call and Stop serve both."""
         old: dict[str, Handler] = load_adapter("admin:LegacyRoutes")(self).handlers()
-        return super().__mapping__() | old
+        routes = super().__mapping__() | old
+        if self._is_restricted:
+            return {path: each._replace(func=partial(self._restrict, path, each)) for path, each in routes.items()}
+        return routes
+
+    async def _restrict(self, path: str, handler: Handler, stream: Any) -> None:
+        """Serve a remote request to a private node."""
+        try:
+            with _errors_as_statuses():
+                if (route := path.removeprefix(_PREFIX)) not in _PRIVATE_ROUTES:
+                    raise refuse(self._name, f"the remote command {route.lower()!r}")
+                await handler.func(stream)
+        except GRPCError as error:
+            cause = error.__cause__ or error
+            if error.status is Status.PERMISSION_DENIED:
+                host, port = (stream.peer.addr() or ("unknown", 0))[:2]
+                self._handle().audit("deny", who=format_address(host, port), why=error.message)
+                raise GRPCError(error.status, withhold_message(cause)[:_TEXT_MAX]) from None
+            raise GRPCError(error.status, summarize_for_others(cause)[:_TEXT_MAX]) from None
 
     async def hello(self, hello_request: proto.HelloRequest) -> proto.HelloReply:
         """Identify the node or run."""
@@ -137,6 +173,8 @@ class ControlService(proto.AdminBase):
                 yield proto.CallReply(result=json.dumps(_check_move(self._handle(), call_request.arguments)))
                 return
             role, arguments = RoleId(call_request.role), _arguments(call_request.arguments)
+            if self._is_restricted:
+                require_command(self._name, role, call_request.channel)
             handle = self._handle()
             if role.name == "node" and call_request.channel == "open_nodes" and handle.dormant:  # of all hosts
                 yield proto.CallReply(result=json.dumps([name for name in handle.names if name not in handle.dormant]))

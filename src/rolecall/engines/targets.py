@@ -29,12 +29,16 @@ class TargetRule:
         self.offload_targets: Sequence[str] | None = None
         """The `targets` of automatic offloading, if they are restricted."""
         self.offload_pinned: Sequence[str] = ()
+        self.private: set[str] = set()
+        """The nodes that run with `--private`."""
 
     def why_excluded(self, role: RoleId, node: str, *, for_planner: bool = False) -> str:
         """Return why a node must not receive a role, or an empty string.
 
         The `targets` of the recovery settings and those of offloading each stand in for the other.
         """
+        if node != role.home and not self.private.isdisjoint((node, role.home)):
+            return "no role moves from or to a private node"
         own, other = self._app.recovery.target_patterns, self.offload_targets
         if for_planner:
             own, other = other, own

@@ -17,6 +17,7 @@ from rolecall.architectures.base.host import explain_silence, merging, record_wa
 from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
 from rolecall.core.channels import Unbound
 from rolecall.core.deprecation import load_adapter
+from rolecall.core.disclosure import summarize_for_others
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.groups import Late, Within
@@ -273,7 +274,7 @@ class Tolerant(rc.Role):
         """
         for who, error in failures.items():
             kind = type(error).__name__
-            self.log(round=round, left_out=who, why=summary_of(error))
+            self.log(round=round, left_out=who, why=summarize_for_others(error))
             known, new = {told_kind for _, told_kind in self._warned}, (who, kind) not in self._warned
             trace = "" if isinstance(error, rc.errors.RolecallError) or kind in known else _trace(error)
             if isinstance(error, rc.errors.DeadlineExceeded):

@@ -17,11 +17,12 @@ from rolecall.core.records import Metric, Record
 from rolecall.core.scores import SCORED_METRICS, score_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.final_states import CallAll, collect_best, whole_best
-from rolecall.engines.conductor.model_role import find_model_role, started_roles
+from rolecall.engines.conductor.model_role import started_roles
+from rolecall.engines.conductor.private_sites import choose_model_role, collect_snapshots
 from rolecall.engines.conductor.run_state import DRAIN_S, RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
-from rolecall.engines.node.reports import FOREVER, Legend, TypedValue
+from rolecall.engines.node.reports import FOREVER, Legend, SnapshotReference, TypedValue
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, is_after, pack_metrics
 from rolecall.engines.recovery.checkpoints import Checkpoints, continue_time
 from rolecall.engines.recovery.migration import RolePlaces
@@ -109,9 +110,9 @@ class Checkpointer:
         require_same_legends(resumed.legends, self._legends)
         if not checkpoints.frozen and resumed.criterion == self._criterion:
             return
-        states = {role: self._state(role, saved) for role, saved in resumed.roles.items()}
-        holder = find_model_role(self._run, {role: StateSummary.of(state) for role, state in states.items()})
-        if holder is None:
+        states, kept = self._read_states(resumed.roles)
+        holder = self._find_holder(states, kept)
+        if holder is None or holder in kept:
             return
         if checkpoints.frozen and holder in self._places.roles.get(holder.home, ()):
             wholes, _ = await self._call(Agent.whole_model, holder, nodes=[holder.home])
@@ -323,7 +324,7 @@ class Checkpointer:
 
     async def _take(self) -> _Taken:
         """Collect the snapshots of all roles, the metrics so far, and the last and the best model."""
-        answers, failures = await self._call(Agent.snapshots)
+        answers, failures = await collect_snapshots(self._run, self._places, self._call, "checkpoint")
         for node, error in failures.items():
             if not isinstance(error, NodeLost):
                 raise RolecallError(f"{node}: {error}") from error
@@ -334,8 +335,9 @@ class Checkpointer:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")
         if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles):
             raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
-        states = {role: self._state(role, saved) for role, saved in roles.items()}
+        states, kept = self._read_states(roles)
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
+        counters |= {role: reference.round for role, reference in kept.items() if reference.round is not None}
         for role in self.late & self._run.lockstep_mains & counters.keys():
             if getattr(self._run.roles[role].role_class, "skips_rounds", False) and counters[role] != self._round:
                 raise RolecallError(f"{role} is catching up with its peers")
@@ -344,8 +346,8 @@ class Checkpointer:
         metrics = [m for m in self._metrics if m.role not in own or not is_after(m, own[m.role])]
         if self._is_asynchronous:
             self._round = max(own.values(), default=self._round)
-        holder = find_model_role(self._run, {role: StateSummary.of(state) for role, state in states.items()})
-        model, best_model = (None, None) if holder is None else await self._models(holder, states[holder])
+        holder = self._find_holder(states, kept)
+        model, best_model = await self._models(holder, states[holder]) if holder in states else (None, None)
         app = self._run.app
         checkpoint = Checkpoint(
             application=app.name,
@@ -356,7 +358,7 @@ class Checkpointer:
             legends=self._legends,
             criterion=self._criterion,
         )
-        held = None if holder is None else HeldModel.of(states[holder])
+        held = HeldModel.of(states[holder]) if holder in states else None
         return _Taken(checkpoint, metrics, model, best_model, holder, counters, held)
 
     async def _models(self, holder: RoleId, state: Any) -> tuple[Tensors | None, Tensors | None]:
@@ -368,6 +370,17 @@ class Checkpointer:
         if self._run.best is self._checkpoints.saved_best:
             return model, None
         return model, await whole_best(self._run, self._call, holder, node, model)
+
+    def _read_states(
+        self, roles: dict[RoleId, TypedValue]
+    ) -> tuple[dict[RoleId, Any], dict[RoleId, SnapshotReference]]:
+        """Return the states in some snapshots, and the references to those that private nodes have kept."""
+        kept = {role: reference for role, saved in roles.items() if (reference := saved.reference) is not None}
+        return {role: self._state(role, saved) for role, saved in roles.items() if role not in kept}, kept
+
+    def _find_holder(self, states: dict[RoleId, Any], kept: dict[RoleId, SnapshotReference]) -> RoleId | None:
+        summaries = {role: StateSummary.of(state) for role, state in states.items()}
+        return choose_model_role(self._run, summaries | {role: each.model for role, each in kept.items()}, kept)
 
     def _state(self, role: RoleId, saved: TypedValue) -> Any:
         return saved.of_type(snapshot_type(self._run.roles[role].role_class), f"{role}: state").state

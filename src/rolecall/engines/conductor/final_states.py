@@ -14,7 +14,8 @@ from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.connections import Connections
-from rolecall.engines.conductor.model_role import find_model_role, started_roles
+from rolecall.engines.conductor.model_role import started_roles
+from rolecall.engines.conductor.private_sites import choose_model_role
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import StateSummary, params_of
@@ -41,18 +42,23 @@ class FinalStates:
         wanted: dict[str, list[RoleId]] = {}
         models: dict[RoleId, StateSummary] = {}
         nodes: dict[RoleId, str] = {}
+        private: set[RoleId] = set()
         summaries, failures = await self._call(Agent.summarize_states, with_failed)
         for node, states in summaries.items():
             for role, state in states.items():
                 result.digests[role] = state.digests
                 if not state.has_state:
                     continue
-                if state.has_main or role in started or any(matches(pattern, role) for pattern in self._run.states):
+                if state.is_private:
+                    private.add(role)
+                elif state.has_main or role in started or any(matches(pattern, role) for pattern in self._run.states):
                     wanted.setdefault(node, []).append(role)
                 models[role] = state.model
                 nodes[role] = node
         result.states = await self._states(wanted, failures)
-        holder = find_model_role(self._run, models)
+        holder = choose_model_role(self._run, models, private)
+        if holder in private:
+            return failures
         if holder is not None:
             result.final = await self._final_params(holder, nodes[holder], result.states, failures)
             await collect_best(self._run, self._call, holder, is_between_rounds=True)

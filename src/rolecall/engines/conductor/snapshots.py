@@ -17,6 +17,7 @@ from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.final_states import collect_best
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.model_role import started_roles
+from rolecall.engines.conductor.private_sites import collect_snapshots
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
@@ -201,7 +202,8 @@ class SnapshotKeeper:
         """
         places, recovering = self._places.roles, self._run.recovering
         roles = {node: [role for role in places.get(node, ()) if role not in recovering] for node in nodes}
-        answers, failures = await self._members.call(Agent.snapshots, nodes=nodes)
+        held = self._saved.values()
+        answers, failures = await collect_snapshots(self._run, self._places, self._members.call, "restart", nodes, held)
         for node, error in failures.items():
             if not isinstance(error, RoleLost):
                 self._run.warn_once(node, f"no snapshot can be taken, so a restart would lose progress: {error}")

@@ -25,12 +25,14 @@ from rolecall.app.structure import calls, pace_of
 from rolecall.core.channels import service, task
 from rolecall.core.context import caller
 from rolecall.core.data_layout import DataLayout
+from rolecall.core.disclosure import disclose
 from rolecall.core.errors import ConfigError, LifecycleError, NotEncodable, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import seed_for, seed_process
 from rolecall.core.records import Status
 from rolecall.core.role import Role
+from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.activity import NodeActivity, read_activity
 from rolecall.engines.node.best import BestModel, BestRound
@@ -44,6 +46,7 @@ from rolecall.engines.node.reports import (
     DeployRequest,
     HostedRole,
     HostPlacement,
+    KeepRequest,
     Legend,
     Reported,
     ReportQueue,
@@ -185,13 +188,13 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
                 with anyio.CancelScope(shield=True):
                     await self._clear()
                 raise
-        return [HostedRole(instance.id, instance.has_main) for instance in self._roles]
+        return [HostedRole(instance.id, instance.has_main, get_site_policy().is_private) for instance in self._roles]
 
     def _host_roles(self, deployed: Deployment, request: DeployRequest) -> None:
         self._app = deployed.app
         self._node.configure(self._options(deployed, request))
         self._limit_links(deployed.app.limits)
-        start_tracing(self._node, request, self._conductor, self.report)
+        start_tracing(self._node, request, self._conductor, self.report, is_site=self._policy.strict)
         self._states.begin_run(deployed.app, request, self._report_wait)
         self._routines.begin_run(deployed.app, request)
         with self._node.directory.bulk():
@@ -255,6 +258,8 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         except ConfigError as error:
             logger.warning("%s: refused %s of %s: %s", name, what, caller(), error)
             self._audit("deny", what=what, why=str(error))
+            if error.__context__ is None:  # or it may quote what a module raised when it was imported
+                disclose(error)
             raise
 
     def _options(self, deployed: Deployment, request: DeployRequest) -> NodeOptions:
@@ -533,17 +538,30 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
             self._node.gate.hold_at(limit)
 
     @service(allow="manager", concurrent=True)
-    async def snapshots(self, roles: list[RoleId] | None = None) -> dict[RoleId, TypedValue]:
-        """Return the snapshots of some roles or of all, except empty ones, once the conductor has all records."""
-        found = self._states.take_snapshots(roles)
+    async def snapshots(
+        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
+    ) -> dict[RoleId, TypedValue]:
+        """Return the snapshots of some roles or of all, except empty ones, once the conductor has all records.
+
+        A private node keeps them as `keep` says, and returns references.
+        """
+        found = await self._take_snapshots(roles, keep)
         await self._all_reported()
         return found
+
+    async def _take_snapshots(
+        self, roles: list[RoleId] | None, request: KeepRequest | None
+    ) -> dict[RoleId, TypedValue]:
+        return self._states.take_snapshots(roles)
+
+    async def _fetch_snapshot(self, role: RoleId, value: TypedValue) -> TypedValue:
+        return value
 
     @service(allow="manager")
     async def restore_roles(self, saved: dict[RoleId, TypedValue]) -> None:
         """Give roles their snapshots: for their start, or at once if they have been started and are idle."""
-        for role, value in saved.items():
-            instance = self._instance(role)
+        for role, given in saved.items():
+            value, instance = await self._fetch_snapshot(role, given), self._instance(role)
             with restoring_devices():
                 snapshot = value.of_type(snapshot_type(type(instance.role)), f"{role}: state")
             if self._policy.strict and snapshot.elements is not None:

@@ -114,6 +114,15 @@ class BestModels:
         """Return the best round of a role with its model."""
         return self._best[role]
 
+    def list_models(self) -> dict[RoleId, BestModel]:
+        """Return the best round of each role with its model."""
+        return dict(self._best)
+
+    def restore(self, models: Mapping[RoleId, BestModel]) -> None:
+        """Let what `list_models` returned in an earlier run compete with the rounds of this one."""
+        for role, best in models.items():
+            self._offer(role, best.tested, best.model)
+
     def _settle(self, role: RoleId, *, at_safe_point: bool) -> None:
         tested, instance, then, counted = self._pending.pop(role)
         state = instance.state_value()

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import msgspec
 import numpy as np
@@ -14,7 +14,8 @@ import numpy as np
 from rolecall.app.portable import portable_role
 from rolecall.app.spec import RoleSpec
 from rolecall.core.data_layout import DataLayout
-from rolecall.core.errors import NotEncodable
+from rolecall.core.disclosure import disclose
+from rolecall.core.errors import ConfigError, NotEncodable
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, StatusChange, sound_text
 from rolecall.core.tensor_buffers import Array
@@ -75,11 +76,12 @@ def portable_request(request: DeployRequest) -> DeployRequest:
     return msgspec.structs.replace(request, moved={r: portable_role(spec) for r, spec in request.moved.items()})
 
 
-class HostedRole(msgspec.Struct, frozen=True):
-    """A role that was deployed, and whether it has a main routine."""
+class HostedRole(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A role that was deployed, whether it has a main routine, and whether its node is private."""
 
     role: RoleId
     has_main: bool
+    is_private: bool = False
 
 
 class RoleLocations(msgspec.Struct, frozen=True):
@@ -116,6 +118,26 @@ class HostPlacement(msgspec.Struct, frozen=True):
         return found
 
 
+Purpose: TypeAlias = Literal["checkpoint", "restart"]
+
+
+class KeepRequest(msgspec.Struct, frozen=True):
+    """Asks a private node to keep a snapshot for a run; it may delete earlier ones whose keys are not `needed`."""
+
+    run: str
+    purpose: Purpose
+    needed: list[str]
+
+
+class SnapshotReference(msgspec.Struct, frozen=True):
+    """A snapshot that a private node has kept: its random key, and what a checkpoint has to know of the state."""
+
+    node: str
+    key: str
+    model: StateSummary
+    round: int | None
+
+
 class TypedValue(msgspec.Struct, frozen=True):
     """A value for another node or a file: encoded by its declared type, or the object itself (`local`).
 
@@ -127,6 +149,12 @@ class TypedValue(msgspec.Struct, frozen=True):
     arrays: list[Array] = []
     local: Any = None
     is_head_apart: bool = False
+    kept: SnapshotReference | msgspec.UnsetType = msgspec.UNSET  # not encoded, so other checkpoints stay as they were
+
+    @property
+    def reference(self) -> SnapshotReference | None:
+        """Where the value is, if it is a snapshot that a private node has kept."""
+        return None if self.kept is msgspec.UNSET else self.kept
 
     @classmethod
     def encoded(cls, value: Any, hint: Any, where: str) -> TypedValue:
@@ -139,10 +167,19 @@ class TypedValue(msgspec.Struct, frozen=True):
 
     def of_type(self, hint: Any, where: str) -> Any:
         """Return the value as one of its declared type."""
+        if self.reference is not None:
+            problem = f"the private node {self.reference.node!r} has kept it, and the checkpoint has only a reference"
+            hint = "Resume with --engine nodes, and start that node with --private and the same --save-dir"
+            raise disclose(ConfigError(where, problem, hint=hint))
         if not self.head and not self.is_head_apart:
             return self.local
         segments = [array.data for array in self.arrays]
         return decode(segments if self.is_head_apart else [self.head, *segments], hint, limits=ANY_SIZE, where=where)
+
+
+def list_keys(snapshots: Iterable[TypedValue | None]) -> set[str]:
+    """Return the keys of those snapshots that private nodes have kept."""
+    return {each.kept.key for each in snapshots if each is not None and each.kept is not msgspec.UNSET}
 
 
 class RoleEnded(msgspec.Struct, frozen=True, tag="ended", omit_defaults=True):
@@ -304,7 +341,7 @@ class ReportQueue:
 # ----------------------------------------------------------------------------------------------------------- states
 
 
-class RoleState(msgspec.Struct, frozen=True):
+class RoleState(msgspec.Struct, frozen=True, omit_defaults=True):
     """The declared state of a role, without the state itself: digests of its tensors, whether it has parameters."""
 
     has_main: bool
@@ -312,6 +349,8 @@ class RoleState(msgspec.Struct, frozen=True):
     digests: list[str]
     has_state: bool = True
     """False for a role that has weights only in its elements."""
+    is_private: bool = False
+    """Whether the state stays on its node."""
 
 
 class DeclaredState(msgspec.Struct, frozen=True):

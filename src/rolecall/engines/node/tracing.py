@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -20,9 +21,11 @@ REPORT_S: Final = 1.0
 """How often a process reports its records. Those since the last report are lost if it is killed."""
 
 
-def start_tracing(node: Node, request: DeployRequest, conductor: RoleId, report: Callable[[TraceBatch], None]) -> None:
-    """Trace a node that has been configured for an application, if the request asks for it."""
-    if request.trace == "off":
+def start_tracing(
+    node: Node, request: DeployRequest, conductor: RoleId, report: Callable[[TraceBatch], None], *, is_site: bool
+) -> None:
+    """Trace a node that has been configured for an application, if the request asks for it and a site allows it."""
+    if request.trace == "off" or (is_site and os.environ.get("ROLECALL_TRACE") == "0"):
         node.tracer = None
         return
     buffer = node.cache.trace = node.cache.trace or TraceBuffer(request.trace)

@@ -40,7 +40,7 @@ from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
-from rolecall.engines.node.reports import TypedValue
+from rolecall.engines.node.reports import TypedValue, list_keys
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
@@ -93,8 +93,18 @@ class Checkpoints:
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
         self._is_source_best = self._has_released = False
+        keys = set() if resumed is None else list_keys(resumed.roles.values())
+        self._site_keys = {"resumed": keys, "last": set(), "best": set()}
+        if keys and source is not None:
+            with suppress(DataError):  # there is none, or nobody can resume from it
+                best = read_checkpoint(source.with_name(_CHECKPOINT.format("best")))
+                self._site_keys["best"] = list_keys(best.roles.values())
         self.ledger = Ledger()
         self.preprocessing = resumed.preprocessing if resumed is not None else None
+
+    def list_site_keys(self) -> set[str]:
+        """Return the keys of the private nodes' snapshots to which this run's checkpoints refer."""
+        return set[str]().union(*self._site_keys.values())
 
     def open_ledger(self, deployed: Deployment, is_resuming: bool) -> None:
         """Read the privacy ledger that the run continues, or begin one; see `ledger_places.open_ledger`."""
@@ -133,13 +143,15 @@ class Checkpoints:
             if self._is_source_best and self._source is not None:
                 _keep(self._source, self.directory / _CHECKPOINT.format("best"))
                 self._is_source_best = False
-            write_checkpoint(last, self._completed(checkpoint, best))
+            write_checkpoint(last, completed := self._completed(checkpoint, best))
+            self._site_keys["last"] = list_keys(completed.roles.values())
             self._written, self.roles = last, self.roles.union(checkpoint.roles)
             (self.directory / _CHECKPOINT.format("failed")).unlink(missing_ok=True)
             if model is not None:
                 model.save(self.directory / _MODEL["last"])
             if is_best:
                 _keep(last, self.directory / _CHECKPOINT.format("best"))
+                self._site_keys["best"] = self._site_keys["last"]
             if best_model is not None:
                 self.write_best(checkpoint.best_model, best_model)
             elif is_best and (checkpoint.best_model is None or checkpoint.best_model.model is None):
@@ -363,13 +375,13 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
     for role, saved in checkpoint.roles.items():
         if (hosting := deployed.find(role)) is None:
             raise ConfigError("resume", f"{file} has the role {role}, which the application lacks")
-        if hosting.role_class not in asked:
+        if hosting.role_class not in asked and saved.reference is None:  # a private node checks its own
             asked.add(hosting.role_class)
-            _require_same_state(saved, role, hosting.role_class, other_privacy)
+            require_same_state(saved, role, hosting.role_class, other_privacy)
     return checkpoint
 
 
-def _require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
+def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
     """Raise `ConfigError`, or the known `cause`, if a role would use no field of its saved state, and start again."""
     declared = declarations(role_class).state
     found = saved.of_type(_SavedState, f"{role}: state").state
@@ -394,7 +406,7 @@ def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
     asked = set[tuple[type[Role], str]]()
     for hosting in filter(None, map(deployed.find, checkpoint.roles)):
         made = hosting.role_class
-        if "model" not in hosting.elements or (made, "memory") in asked:
+        if "model" not in hosting.elements or (made, "memory") in asked or checkpoint.roles[hosting.id].reference:
             continue
         state = checkpoint.roles[hosting.id].of_type(snapshot_type(made), f"{hosting.id}: state").state
         parts = [state, *(getattr(state, name) for name in getattr(state, "__struct_fields__", ()))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from math import inf
@@ -49,6 +50,8 @@ class RolePlaces:
         self.roles: dict[str, dict[RoleId, None]] = {}
         """The nodes that have the application, with the roles on each."""
         self.targets = TargetRule(deployed, self.roles)
+        self.run_id = os.urandom(8).hex()
+        """Under which private nodes keep the snapshots of this run."""
         self._warn = warn
         self.mains: dict[RoleId, str] = {}
         """The main routines that the run waits for, and their nodes."""
@@ -114,6 +117,8 @@ class RolePlaces:
         """Add the roles of a node; return those with a main routine."""
         self._coming.pop(node, None)
         self.roles[node] = dict.fromkeys(found.role for found in hosted)
+        if any(found.is_private for found in hosted):
+            self.targets.private.add(node)
         return [found.role for found in hosted if found.has_main]
 
     def is_placed(self, role: RoleId) -> bool:

@@ -12,6 +12,7 @@ import os
 from pathlib import Path
 from typing import Any, get_args
 
+from rolecall.core.disclosure import disclose
 from rolecall.core.errors import DataError, NotEncodable, RolecallError
 from rolecall.core.tensors import Tensors
 from rolecall.runtime.hosting.contents import (
@@ -30,6 +31,8 @@ from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.extensions import is_torch, keeping_torch
 from rolecall.wire.serialization.inspection import load_attachment, load_value, save_value
 
+PRIVATE_DIRECTORY = "rolecall-private"
+"""The part of `--save-dir` with a private node's snapshots and models."""
 _NO_VALUE = "rolecall: this file holds only a snapshot"
 
 
@@ -165,4 +168,6 @@ def _place(path: str, directory: str | None) -> Path:
     if root not in place.parents:
         hint = "Use a file in that directory, which the node's `--save-dir` sets"
         raise DataError(path, f"it is outside of {root}, where this node saves and restores elements", hint)
+    if PRIVATE_DIRECTORY in map(str.casefold, place.relative_to(root).parts):
+        raise disclose(DataError(path, f"applications have no access to {PRIVATE_DIRECTORY}", "Use another directory"))
     return place

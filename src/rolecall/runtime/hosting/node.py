@@ -14,6 +14,7 @@ from anyio.abc import TaskGroup
 from rolecall.core.channels import service, stream
 from rolecall.core.context import CURRENT, chain, set_library
 from rolecall.core.declarations import Declarations
+from rolecall.core.disclosure import disclose
 from rolecall.core.errors import (
     ConfigError,
     LifecycleError,
@@ -240,7 +241,7 @@ class ManagementRole(Role):
         found: dict[RoleId, RoleInstance] = {instance.id: instance for instance in self._node.instances}
         if role not in found:
             elsewhere = self._node.directory.remote(role)
-            raise UnknownRole(role, found, "" if elsewhere is None else elsewhere.home)
+            raise disclose(UnknownRole(role, found, "" if elsewhere is None else elsewhere.home))
         return found[role]
 
     def _instance(self, role: RoleId) -> RoleInstance:

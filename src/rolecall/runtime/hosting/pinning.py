@@ -10,6 +10,7 @@ from typing import Any, Final, get_args
 from rolecall.core.declarations import declarations
 from rolecall.core.elements import ElementDeclaration
 from rolecall.core.role import Role
+from rolecall.core.site_policy import get_site_policy
 
 _DATA_WORDS: Final = ("data", "dataset", "datasets", "trainset", "loader", "dataloader", "trainloader")
 _HELD_OUT: Final = ("test_data", "validation_data")
@@ -22,11 +23,11 @@ def is_pinned(role: Role | type[Role]) -> bool:
     """Return whether a role is tied to its node: its class says `movable = False`, or an element may be training data.
 
     That is told by the element's name, its annotation or its value. A lazy or fresh element without a type counts while
-    its value is unknown. `test_data` does not count: every node can read it again.
+    its value is unknown. `test_data` does not count: every node can read it again. A private site's roles are all tied.
     """
     role_class = role if isinstance(role, type) else type(role)
     elements = [each for each in declarations(role_class).elements.values() if each.name != "test_data"]
-    if not role_class.movable or any(map(_is_declared_as_data, elements)):
+    if not role_class.movable or get_site_policy().is_private or any(map(_is_declared_as_data, elements)):
         return True
     return not isinstance(role, type) and any(_may_hold_data(each, vars(role).get(each.name)) for each in elements)
 

@@ -28,6 +28,7 @@ from rolecall.core.randomness import PrivateRandom, generator, is_packaged, seed
 from rolecall.core.records import Metric, MetricValue, Status
 from rolecall.core.role import Role, State
 from rolecall.core.signatures import Signature
+from rolecall.core.site_policy import get_site_policy
 from rolecall.core.topics import Topic
 from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.hosting.context import NodeContext
@@ -53,6 +54,7 @@ from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
 from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
 from rolecall.runtime.hosting.snapshot import save_snapshot as save_snapshot
 from rolecall.runtime.hosting.snapshot import snapshot_type as snapshot_type
+from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
 from rolecall.runtime.messaging.invocation import Invocation
@@ -263,6 +265,8 @@ class RoleInstance(ElementOwner):
             self._restoration = Restoration(self, self.hosting.elements, contents, {})
         elif contents is not None:
             await restore_elements(self, self.hosting.elements, contents, {})
+        if (policy := get_site_policy()).requires_protection and self.id != RoleId.of(self.node.name, NATIVE):
+            policy.check_role(self.role, self.id)
         self._activation = None
 
     async def activate(self) -> None:

@@ -15,6 +15,8 @@ from types import TracebackType
 from typing import Any, Final, TypeGuard, TypeVar
 
 from rolecall.core import errors
+from rolecall.core.disclosure import disclose, is_disclosed, withhold_message
+from rolecall.core.site_policy import get_site_policy
 from rolecall.wire.link.frames import WireError, fitting_error
 
 T = TypeVar("T")
@@ -106,6 +108,11 @@ _NEVER: Final = (StopIteration, StopAsyncIteration, BaseExceptionGroup, asyncio.
 """These have a meaning to asyncio, or hold other errors."""
 _ARGS: Final = "args"
 """The key of an error's `args` among its facts; no attribute has that name."""
+_DECIDING_FACTS: Final = (
+    (errors.RoleLost, ("role", "effect")),
+    (errors.QuorumMissed, ("needed", "answered")),
+    (errors.RemoteError, ("type_name",)),
+)
 
 
 def is_portable(error: BaseException) -> TypeGuard[Exception]:
@@ -132,7 +139,9 @@ def add_note_once(error: BaseException, note: str) -> None:
 
 
 def to_wire(error: BaseException, where: str) -> WireError:
-    """Return what travels of an error that `portable` has passed."""
+    """Return what travels of an error that `portable` has passed. Every error leaves a node through here."""
+    if get_site_policy().is_private:
+        return _withhold(error, where)
     kind, message = type(error), errors.message_of(error)
     trace = "" if isinstance(error, errors.Refused) else errors.traceback_of(error)
     try:
@@ -141,6 +150,23 @@ def to_wire(error: BaseException, where: str) -> WireError:
         errors.pass_interrupt(problem)
         facts = {}
     return fitting_error(f"{kind.__module__}:{kind.__qualname__}", message, facts, trace, where)
+
+
+def _withhold(error: BaseException, where: str) -> WireError:
+    """Return an error of a private site: its type, an id, and the attributes by which callers decide what to do."""
+    kind, message = type(error), withhold_message(error)
+    facts: dict[str, Any] = dict.fromkeys(name for name in vars(error) if not name.startswith("_"))
+    for base, names in _DECIDING_FACTS:
+        if isinstance(error, base):
+            facts |= {name: vars(error).get(name) for name in names}
+    if isinstance(error, errors.RoleLost):
+        facts["why"] = message
+    if isinstance(error, errors.RemoteError):
+        facts |= {"where": where, "traceback": ""}
+        message = f"{facts['type_name']} in {where}: {message}"
+    elif not is_disclosed(error):
+        message = f"{where}: {message}"
+    return fitting_error(f"{kind.__module__}:{kind.__qualname__}", message, facts, "", where)
 
 
 def _facts(error: BaseException, message: str) -> Mapping[str, Any]:
@@ -165,7 +191,7 @@ def from_wire(error: WireError) -> Exception:
     rebuilt = _rebuilt(error)
     if error.traceback and not isinstance(rebuilt, errors.RemoteError):
         add_note_once(rebuilt, f"raised by {error.where}; traceback there:\n{error.traceback}")
-    return rebuilt
+    return disclose(rebuilt) if get_site_policy().is_private else rebuilt  # its text comes from outside
 
 
 def _rebuilt(error: WireError) -> Exception:

@@ -36,6 +36,7 @@ from rolecall.architectures.base.host import find_last_transfer, merging
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.tolerance import without_waiting
+from rolecall.core.disclosure import summarize_for_others
 from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors
@@ -280,7 +281,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
     async def _announce_failure(self, roster: Roster, error: Exception) -> None:
         self._suspects.update(dict.fromkeys(self._list_lost(roster), anyio.current_time()))
         others = present_among(self.survivors.others, roster.weights)
-        why = None if isinstance(error, TimeoutError) else summary_of(error)
+        why = None if isinstance(error, TimeoutError) else summarize_for_others(error)
         await without_waiting(others).call(ElasticAllReduce.abandon_group, roster.name, why)
 
     @cached_property

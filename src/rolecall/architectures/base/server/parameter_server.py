@@ -20,7 +20,8 @@ from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.worker import Job, Push, Pushed, PushWorker
 from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_change
-from rolecall.core.errors import CallerError, ConfigError, Parked, QuorumMissed, RolecallError, RoleLost, summary_of
+from rolecall.core.disclosure import summarize_for_others
+from rolecall.core.errors import CallerError, ConfigError, Parked, QuorumMissed, RolecallError, RoleLost
 from rolecall.core.groups import Within
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
@@ -347,7 +348,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def _exclude(self, worker: rc.RoleId, error: Exception) -> None:
         round, before = self.state.round + 1, self.progress.excluded.get(worker)
         failures = 1 if before is None else before.failures + 1
-        self.progress.excluded[worker] = Exclusion(summary_of(error), failures, round + 2 ** (failures - 1))
+        self.progress.excluded[worker] = Exclusion(summarize_for_others(error), failures, round + 2 ** (failures - 1))
         self.clocks.remove(worker)
         self._failures += 1
         self.leave_out({worker: error}, round)
