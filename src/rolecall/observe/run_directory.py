@@ -35,6 +35,7 @@ from rolecall import __version__
 from rolecall.app.files import save
 from rolecall.app.population import compact
 from rolecall.app.spec import App
+from rolecall.core.data_layout import PREPROCESSING_FILE
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import into_place, new_directory
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, Record, StatusChange
@@ -67,6 +68,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     check: bool = False
     offload: str | None = None
     monitor: bool = False
+    min_nodes: int | None = None
+    wait_for_nodes_s: float | None = None
 
 
 class _Manifest(msgspec.Struct):
@@ -163,6 +166,10 @@ class RunDirectory:
         """Write the last parameters, and return their file."""
         self._keep("model.safetensors", params.save)
         return self.path / "model.safetensors"
+
+    def save_preprocessing(self, preprocessing: Saveable) -> None:
+        """Write how the rows of a `SiteTable` become the inputs of the model."""
+        self._keep(PREPROCESSING_FILE, preprocessing.save)
 
     def save_curve(self, draw: Callable[[Path], object]) -> None:
         """Call `draw` with the file for the curve; it may write nothing."""
