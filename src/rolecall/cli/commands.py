@@ -12,7 +12,22 @@ import typer
 from typer.core import TyperGroup
 
 from rolecall import __version__
-from rolecall.cli import certs, compare, dashboard, data, doctor, manage, moving, new, node, run, shell, top, trace
+from rolecall.cli import (
+    certs,
+    code,
+    compare,
+    dashboard,
+    data,
+    doctor,
+    manage,
+    moving,
+    new,
+    node,
+    run,
+    shell,
+    top,
+    trace,
+)
 from rolecall.cli.options import report_failure
 from rolecall.core.files import open_standard_streams
 from rolecall.observe.events import EventStream, Failure
@@ -59,6 +74,7 @@ app.command("top")(top.top)
 app.command("shell")(shell.shell)
 app.add_typer(data.app, name="data")
 app.add_typer(certs.app, name="certs")
+app.add_typer(code.app, name="code")
 app.command("doctor")(doctor.doctor)
 app.command("clean")(doctor.clean)
 

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import sys
-from contextlib import nullcontext, redirect_stdout
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, redirect_stdout
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from rolecall.cli.code import CodeDir, find_state_home, prepare_code_dir
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import Certs, DataDir, Debug, FormatOption, HeartbeatTimeout, SecretFile, command, notify
 from rolecall.cli.site_options import MinNoise, MinSecureSum, NamedData, Private, make_site_policy
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId, expand_range
-from rolecall.core.site_policy import set_site_policy
+from rolecall.core.import_guard import set_import_guard
+from rolecall.core.site_policy import SitePolicy, get_site_policy, set_site_policy
 from rolecall.observe.events import Format, Printer
 
 if TYPE_CHECKING:
@@ -96,11 +99,20 @@ def node(
     data: NamedData = None,
     min_secure_sum: MinSecureSum = None,
     min_noise: MinNoise = None,
+    accept_code: Annotated[
+        bool,
+        typer.Option(
+            "--accept-code",
+            help="Receive the modules of applications, and run them once you approve them with rolecall code.",
+        ),
+    ] = False,
+    code_dir: CodeDir = None,
 ) -> None:
     """Start a node that waits for applications and runs the roles assigned to it.
 
     A conductor, which is rolecall run APP --engine nodes, deploys to it. It
-    imports only rolecall's own roles and models, and the packages of --allow.
+    imports only rolecall's own roles and models, torch's standard layers, the
+    packages of --allow, and with --accept-code the modules that you approve.
     Several names start several nodes in this process, which share the modules
     they import.
 
@@ -118,26 +130,56 @@ def node(
         from rolecall.engines.node.server import NodeServerConfig
 
         use_data_dir(data_dir)
-        set_site_policy(make_site_policy(private, data, min_secure_sum, min_noise))
+        policy = make_site_policy(private, data, min_secure_sum, min_noise)
         nodes = _nodes(names)
         addresses = _addresses(len(nodes), listen, join, advertise)
-        _serve(
-            printer,
-            [
-                NodeServerConfig(
-                    name=name,
-                    listen=own_address,
-                    advertise=advertised,
-                    join=join,
-                    access=Credentials(certs=certs, secret_file=secret_file),
-                    packages=tuple(allow or ()),
-                    limits=LIMITS.with_heartbeat_timeout(heartbeat_timeout_s).with_max_links(max_links),
-                    audit=audit or _audit_file(name),
-                    files=save_dir,
-                )
-                for name, (own_address, advertised) in zip(nodes, addresses, strict=True)
-            ],
-        )
+        code = prepare_code_dir(accept_code, code_dir, save_dir)
+        configs = [
+            NodeServerConfig(
+                name=name,
+                listen=own_address,
+                advertise=advertised,
+                join=join,
+                access=Credentials(certs=certs, secret_file=secret_file),
+                packages=tuple(allow or ()),
+                limits=LIMITS.with_heartbeat_timeout(heartbeat_timeout_s).with_max_links(max_links),
+                audit=audit or find_state_home() / f"{name}.audit.jsonl",
+                files=save_dir,
+                code=code,
+            )
+            for name, (own_address, advertised) in zip(nodes, addresses, strict=True)
+        ]
+        with _enforce(policy, configs[0]):
+            _serve(partial(_serve_all, printer, configs), notify)
+
+
+def serve_child() -> None:
+    """Serve one application, as the child process of a node with `--accept-code`."""
+    from rolecall.engines.node.children import Parent
+    from rolecall.engines.node.output import captured
+
+    parent = Parent()
+    controls: list[NodeControlServer] = []
+
+    async def serve(stop: anyio.Event) -> None:
+        with parent.serving(stop), captured(partial(_record, controls)):
+            await _serve_one(parent.config, parent.report_listening, stop, controls)
+
+    with _enforce(parent.policy, parent.config):
+        _serve(serve, lambda notice: None)
+
+
+@contextmanager
+def _enforce(policy: SitePolicy, config: NodeServerConfig) -> Iterator[None]:
+    """Apply the operator's rules to this process while the body runs."""
+    before = get_site_policy()
+    set_site_policy(policy)
+    config.make_policy().guard_process()
+    try:
+        yield
+    finally:
+        set_site_policy(before)
+        set_import_guard(None)
 
 
 def _nodes(names: list[str]) -> list[str]:
@@ -175,17 +217,7 @@ def _addresses(
     return [(at(listen, number), advertise and at(advertise, number)) for number in range(count)]
 
 
-def _audit_file(name: str) -> Path:
-    """Return the default audit log of a node, which is kept when the machine restarts."""
-    from rolecall.control.registry import STATE, private_directory
-
-    if given := os.environ.get(STATE):
-        return private_directory(Path(given)) / f"{name}.audit.jsonl"
-    home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    return Path(home) / "rolecall" / f"{name}.audit.jsonl"
-
-
-def _serve(printer: Printer, configs: list[NodeServerConfig]) -> None:
+def _serve(serve: Callable[[anyio.Event], Awaitable[None]], on_signal: Callable[[str], None]) -> None:
     """Serve until all nodes are stopped; log to stderr."""
     import logging
 
@@ -194,15 +226,12 @@ def _serve(printer: Printer, configs: list[NodeServerConfig]) -> None:
     from rolecall.runtime.hosting.event_loop import Interrupts, run_on_loop
     from rolecall.wire.transport.sockets import raise_limit
 
-    async def serve(stop: anyio.Event) -> None:
-        await _serve_all(printer, configs, stop)
-
     stderr, formatter = sys.stderr, logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     offer_stacks()
     raise_limit()
     with (
         logged(lambda record, text: stderr.write(f"{formatter.format(record)}\n")),
-        Interrupts(notify, last_words=lambda code: None) as interrupts,
+        Interrupts(on_signal, last_words=lambda code: None) as interrupts,
     ):
         run_on_loop(interrupts.run, serve)
 
@@ -211,55 +240,65 @@ async def _serve_all(printer: Printer, configs: list[NodeServerConfig], stop: an
     """Serve until all nodes are stopped; the first error of a node stops the others."""
     import anyio
 
+    from rolecall.engines.node.children import serve_in_children
     from rolecall.engines.node.output import captured
 
     errors: list[Exception] = []
     controls: list[NodeControlServer] = []
+    stops = [anyio.Event() for _ in configs]
+    output = 2 if sys.stdout is sys.stderr else 1
 
-    def record(line: LogLine) -> None:
-        for control in controls:
-            control.record(line)
-
-    async def serve(config: NodeServerConfig) -> None:
+    async def serve(config: NodeServerConfig, own_stop: anyio.Event) -> None:
+        announce = partial(_announce, printer, config)
         try:
-            await _serve_one(printer, config, stop, controls)
+            if config.code is None:
+                await _serve_one(config, announce, own_stop, controls)
+            else:
+                await serve_in_children(serve_child, config, announce, own_stop, output)
         except Exception as error:
             errors.append(error)
+        stops.remove(own_stop)
+        if errors or not stops:
             stop.set()
 
-    with captured(record):
+    with captured(partial(_record, controls)):
         async with anyio.create_task_group() as tasks:
-            for config in configs:
-                tasks.start_soon(serve, config)
+            for config, own_stop in zip(configs, stops, strict=True):
+                tasks.start_soon(serve, config, own_stop)
+            await stop.wait()
+            for own_stop in stops:
+                own_stop.set()
     if errors:
         raise errors[0]
 
 
+def _record(controls: list[NodeControlServer], line: LogLine) -> None:
+    for control in controls:
+        control.record(line)
+
+
+def _announce(printer: Printer, config: NodeServerConfig, address: str | None) -> None:
+    tls = config.access.certs is not None
+    where = f"listens at {address}" if address else f"joins a conductor at {config.join}"
+    text = f"Node {config.name} {where}, {'with TLS' if tls else 'this machine only'}."
+    printer.event("listening", {"node": config.name, "address": address, "join": config.join, "tls": tls}, text)
+
+
 async def _serve_one(
-    printer: Printer, config: NodeServerConfig, stop_all: anyio.Event, controls: list[NodeControlServer]
+    config: NodeServerConfig,
+    on_listening: Callable[[str | None], None],
+    stop: anyio.Event,
+    controls: list[NodeControlServer],
 ) -> None:
-    import anyio
     import anyio.to_thread
 
     from rolecall.control.server import node_control_server
     from rolecall.engines.node.server import NodeServer
 
-    stop = anyio.Event()
-
-    async def stop_with_all() -> None:
-        await stop_all.wait()
-        stop.set()
-
     def listening(address: str | None) -> None:
         control.start(address)
-        tls = config.access.certs is not None
-        where = f"listens at {address}" if address else f"joins a conductor at {config.join}"
-        text = f"Node {config.name} {where}, {'with TLS' if tls else 'this machine only'}."
-        printer.event("listening", {"node": config.name, "address": address, "join": config.join, "tls": tls}, text)
+        on_listening(address)
 
     async with node_control_server(config.name, await anyio.to_thread.run_sync(config.access.secret)) as control:
         controls.append(control)
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(stop_with_all)
-            await NodeServer(config, listening, control.services).serve(stop)
-            tasks.cancel_scope.cancel()
+        await NodeServer(config, listening, control.services).serve(stop)

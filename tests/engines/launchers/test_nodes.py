@@ -18,7 +18,6 @@ import psutil
 import pytest
 
 import rolecall as rc
-from rolecall.app import importing
 from rolecall.core.errors import ApplicationFailed, ConfigError
 from rolecall.core.records import Metric
 from rolecall.engines.run import History, run
@@ -341,11 +340,9 @@ async def test_a_node_with_another_version_of_a_module_says_so(
     (edited / "standing_roles.py").write_text((HERE / "standing_roles.py").read_text() + "\n# edited\n")
     monkeypatch.syspath_prepend(edited)
     monkeypatch.delitem(sys.modules, "standing_roles", raising=False)
-    importing._source.cache_clear()  # as in a process that has just begun
     monkeypatch.setenv("ROLECALL_SECRET_FILE", str(secret_file))
     lines: list[str] = []
     await run(averaging(plain), engine="nodes", observers=[lambda found: lines.append(getattr(found, "text", ""))])
-    importing._source.cache_clear()
     assert len([line for line in lines if "its module 'standing_roles' is not the conductor's version" in line]) == 2
 
 

@@ -2,7 +2,8 @@
 
 Each line has `time` (UTC), `node` and `event`, and who, what and why under names of their own. Events are `begin` and
 `end` (of a life of the node), `join` and `leave` (of another node), `deny`, `deploy`, `finish`, `assign`, `start`,
-`pause`, `resume`, `stop`, `relate`, `add_contacts`, `call` and `move`. Arguments, secrets and keys are in no line.
+`pause`, `resume`, `stop`, `relate`, `add_contacts`, `call`, `move`, `receive_code`, `load_code` and `withdraw_code`.
+A `command` says who has sent one to the address of a node. Arguments, secrets and keys are in no line.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import json
 import logging
 import os
 import queue
+import stat
 import threading
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,13 @@ from rolecall.runtime.hosting.context import audit_line, facts_of
 logger = logging.getLogger(__name__)
 
 WAITING_LINES = 100_000
+
+
+def log_event(node: str, event: str, what: dict[str, Any]) -> None:
+    """Show an event in the log of the process, except for calls: `rolecall top` makes some every second."""
+    if event not in ("begin", "end", "call", "command"):
+        facts = ", ".join(f"{name}: {value}" for name, value in facts_of(what).items())
+        logger.log(logging.WARNING if event == "deny" else logging.INFO, "%s: %s (%s)", node, event, facts)
 
 
 class Audit:
@@ -37,6 +46,9 @@ class Audit:
             self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         except OSError as error:
             raise ConfigError(str(path), f"the audit log cannot be written ({error.strerror})") from None
+        mode = os.fstat(self._file).st_mode
+        if os.name == "posix" and stat.S_ISREG(mode) and mode & 0o077:  # it was there already
+            logger.warning("%s: other users can access this audit log. Run chmod 600 on it", path)
         self._lines: queue.Queue[str | None] = queue.Queue(WAITING_LINES)
         self._lost = 0
         self._thread = threading.Thread(target=self._keep, name=f"audit of {node}", daemon=True)

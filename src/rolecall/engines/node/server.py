@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
@@ -14,10 +15,12 @@ import msgspec
 
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.node_role import NodeRole
-from rolecall.core.errors import RolecallError
+from rolecall.core.errors import RolecallError, summary_of
+from rolecall.engines.code.store import CodeStore
 from rolecall.engines.handle import CONDUCTOR, LIMITS, ControlHandle, Credentials
 from rolecall.engines.node.agent import Agent, managed_by
-from rolecall.engines.node.audit import Audit
+from rolecall.engines.node.audit import Audit, log_event
+from rolecall.engines.node.site_agent import SiteAgent
 from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.event_loop import Watchdog
 from rolecall.runtime.hosting.node import Node
@@ -25,7 +28,8 @@ from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
 from rolecall.runtime.remote.network import NodeNetwork
 from rolecall.wire.link.limits import LinkLimits
-from rolecall.wire.transport.sockets import parse_address
+from rolecall.wire.transport.identity import LinkRefused, certified_name, printable
+from rolecall.wire.transport.sockets import format_address, parse_address
 
 if TYPE_CHECKING:
     from grpclib.events import RecvRequest
@@ -38,6 +42,13 @@ PACKAGES = ("rolecall.architectures", "rolecall.learn")
 """What any application may have imported."""
 JOIN_PAUSE_S = 1.0
 """How long a node waits before it tries again to reach a conductor that is not there (yet)."""
+MAX_PAUSE_S = 10.0
+"""The longest pause after refusals; well below the time for which the next run waits for its nodes."""
+
+
+def lengthen_pause(pause_s: float) -> float:
+    """Return the pause after one more failure."""
+    return min(max(2 * pause_s, JOIN_PAUSE_S), MAX_PAUSE_S)
 
 
 class NodeServerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,7 +56,8 @@ class NodeServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     `listen` is where it listens, `join` where a conductor does (`host:port`); one of them at least. `advertise` is
     where others reach it, if not there. `packages` are those an application may have imported besides `PACKAGES`.
-    `audit` is the file of the audit log, `files` the directory where elements may be saved and restored.
+    `audit` is the file of the audit log, `files` the directory where elements may be saved and restored. With
+    `code`, the directory of a `CodeStore`, it accepts code and serves one application: modules cannot be unloaded.
     """
 
     name: str
@@ -57,6 +69,22 @@ class NodeServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     limits: LinkLimits = LIMITS
     audit: Path | None = None
     files: Path | None = None
+    code: Path | None = None
+
+    def make_policy(self) -> ImportPolicy:
+        """Return what applications may import, and where they may save."""
+        files = str(self.files.resolve()) if self.files is not None else None
+        return ImportPolicy((*PACKAGES, *self.packages), strict=True, files=files)
+
+
+class _SiteNode(Node):
+    __slots__ = ()
+
+    def count_error(self, label: str, error: Exception) -> None:
+        """Tell the operator of the first error of each handler, which otherwise only its caller sees."""
+        if label not in self.errors:
+            logger.warning("%s raised %s", label, printable(summary_of(error)))
+        super().count_error(label, error)
 
 
 Admin: TypeAlias = (
@@ -83,10 +111,12 @@ class NodeServer:
         if config.join is not None:
             parse_address(config.join)
         self._tls, self._secret = config.access.tls(config.name), config.access.secret()
-        files = str(config.files.resolve()) if config.files is not None else None
-        self._policy = ImportPolicy((*PACKAGES, *config.packages), strict=True, files=files)
+        self._policy = config.make_policy()
+        self._store = CodeStore(config.code) if config.code is not None else None
         self._announced = False
-        self._write: Callable[..., None] = lambda event, **what: None
+        self._audit: Audit | None = None
+        self._pause_s = 0.0
+        """The pause before the next attempt to join, which grows while conductors turn this node away."""
 
     async def serve(self, stop: anyio.Event) -> None:
         """Serve until `stop` is set; what runs here then is stopped.
@@ -94,31 +124,33 @@ class NodeServer:
         Raises:
             ConfigError: it cannot listen there, or may not, or the audit log cannot be written.
         """
-        audit = await self._open_audit()
+        if self._config.audit is not None:
+            self._audit = await anyio.to_thread.run_sync(Audit, self._config.audit, self._config.name)
         path = list(sys.path)
         try:
             while not stop.is_set():
-                await self._live(stop)
+                agent = await self._live(stop)
                 sys.path[:] = path
+                if agent.is_used and self._store is not None:
+                    return
+                self._pause_s = 0.0 if agent.is_wanted else lengthen_pause(self._pause_s)
+                del agent
         finally:
-            if audit is not None:
+            if self._audit is not None:
                 with anyio.CancelScope(shield=True):
-                    await anyio.to_thread.run_sync(audit.close)
+                    await anyio.to_thread.run_sync(self._audit.close)
 
-    async def _open_audit(self) -> Audit | None:
-        if self._config.audit is None:
-            return None
-        audit = await anyio.to_thread.run_sync(Audit, self._config.audit, self._config.name)
-        self._write = audit.write
-        return audit
+    def _write(self, event: str, **what: Any) -> None:
+        log_event(self._config.name, event, what)
+        if self._audit is not None:
+            self._audit.write(event, **what)
 
-    async def _live(self, stop: anyio.Event) -> None:
-        """Serve one conductor, from before it comes until it is gone."""
+    async def _live(self, stop: anyio.Event) -> SiteAgent:
+        """Serve one conductor, from before it comes until it is gone; return the agent of that life."""
         config, over = self._config, anyio.Event()
 
         def lost(peer: str, why: str) -> None:
             if peer == CONDUCTOR.home:
-                logger.info("%s: the conductor is gone: %s", config.name, why)
                 over.set()
             self._write("leave", who=peer, why=why)
 
@@ -126,9 +158,9 @@ class NodeServer:
             self._write("join", who=peer)
 
         options = NodeOptions(role_relationships={NATIVE: {"manager": managed_by(CONDUCTOR, {})}})
-        native = (Agent, {"conductor": CONDUCTOR, "policy": self._policy})
-        async with Node(config.name, options=options, native=native) as node:
-            agent = cast(Agent, node.native.role)
+        native = (SiteAgent, {"conductor": CONDUCTOR, "policy": self._policy, "store": self._store, "leave": over.set})
+        async with _SiteNode(config.name, options=options, native=native) as node:
+            agent = cast(SiteAgent, node.native.role)
             node.auditor = self._write
             services, check_request = self._admin(self._management(node, agent, stop))
             async with NodeNetwork(
@@ -141,7 +173,7 @@ class NodeServer:
                 on_refused=lambda remote, why: self._write("deny", who=remote, why=why),
                 on_unknown=agent.reach,
                 services=services,
-                check_request=check_request,
+                check_request=None if check_request is None else partial(self._check_command, check_request),
             ) as links:
                 agent.links = links
                 links.network.bind(CONDUCTOR, CONDUCTOR.home, listed=False)
@@ -150,7 +182,20 @@ class NodeServer:
                 self._write("begin", incarnation=node.incarnation, address=address, join=config.join)
                 with Watchdog(lambda blockage: node.log("warning", blockage.task, str(blockage))):
                     await self._wait(links, stop, over)
-        self._write("end", incarnation=node.incarnation)
+                if agent.is_withdrawn:
+                    await links.manager.close("its operator has withdrawn the approval of the code")
+        self._write("end", incarnation=node.incarnation, why="the node is stopped" if stop.is_set() else None)
+        return agent
+
+    async def _check_command(self, check: Callable[[RecvRequest], Awaitable[None]], request: RecvRequest) -> None:
+        """Record who sends a command to the node's address, since the node carries it out in its own name."""
+        await check(request)
+        service, _, command = request.method_name.rpartition("/")
+        if service == "/rolecall.v1.Admin" and command != "Hello":
+            address = format_address(*(request.peer.addr() or ("unknown", 0))[:2])
+            certificate = request.peer.cert()
+            who = certified_name(certificate) if certificate is not None else address
+            self._write("command", who=who, address=address, what=command.lower())
 
     def _management(self, node: Node, agent: Agent, stop: anyio.Event) -> ControlHandle:
         """Return what manages this node alone, in its own name."""
@@ -190,12 +235,18 @@ class NodeServer:
     async def _join(self, links: NodeNetwork, address: str) -> None:
         """Dial the conductor whenever there is none: this life outlasts one that finds the node occupied."""
         said = ""
+        await anyio.sleep(self._pause_s)
         while True:
             if CONDUCTOR.home not in links.manager.links:
                 try:
                     await links.manager.dial(address, CONDUCTOR.home)
                 except RolecallError as error:
+                    is_refused = isinstance(error, LinkRefused)
+                    self._pause_s = lengthen_pause(self._pause_s) if is_refused else 0.0
                     if str(error) != said:  # the same again and again is said once
                         said = str(error)
-                        logger.info("%s: no conductor yet: %s", self._config.name, said)
-            await anyio.sleep(JOIN_PAUSE_S)
+                        if is_refused:
+                            self._write("deny", who=address, why=said)
+                        else:
+                            logger.info("%s: no conductor yet: %s", self._config.name, said)
+            await anyio.sleep(max(self._pause_s, JOIN_PAUSE_S))

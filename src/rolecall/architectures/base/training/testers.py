@@ -19,8 +19,8 @@ from rolecall.architectures.base.training.trainers import GradientTrainer, Local
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
 from rolecall.core.options import check_values
-from rolecall.core.tensor_buffers import Array
 from rolecall.core.site_policy import get_site_policy
+from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Gradient, Parametric, Scorable, Score, label_histogram, test_set
 from rolecall.learn.data.dataset import class_labels
