@@ -16,10 +16,12 @@ import msgspec
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.node_role import NodeRole
 from rolecall.core.errors import RolecallError, summary_of
+from rolecall.core.site_policy import get_site_policy
 from rolecall.engines.code.store import CodeStore
 from rolecall.engines.handle import CONDUCTOR, LIMITS, ControlHandle, Credentials
 from rolecall.engines.node.agent import Agent, managed_by
 from rolecall.engines.node.audit import Audit, log_event
+from rolecall.engines.node.private_agent import PrivateAgent
 from rolecall.engines.node.site_agent import SiteAgent
 from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.event_loop import Watchdog
@@ -158,7 +160,8 @@ class NodeServer:
             self._write("join", who=peer)
 
         options = NodeOptions(role_relationships={NATIVE: {"manager": managed_by(CONDUCTOR, {})}})
-        native = (SiteAgent, {"conductor": CONDUCTOR, "policy": self._policy, "store": self._store, "leave": over.set})
+        kind = PrivateAgent if get_site_policy().is_private else SiteAgent
+        native = (kind, {"conductor": CONDUCTOR, "policy": self._policy, "store": self._store, "leave": over.set})
         async with _SiteNode(config.name, options=options, native=native) as node:
             agent = cast(SiteAgent, node.native.role)
             node.auditor = self._write
