@@ -277,7 +277,7 @@ def test_a_pattern_in_start_becomes_a_call_for_each_role() -> None:
     ("parts", "says"),
     [
         ({"nodes": {"c[3-1]": rc.NodeSpec()}}, r"app 'x': nodes.c\[3-1\]: .*runs backwards"),
-        ({"nodes": {"c*": rc.NodeSpec()}}, "nodes are named one by one or by a range"),
+        ({"nodes": {"c?": rc.NodeSpec()}}, "nodes are named one by one or by a range"),
         ({"nodes": {"a b": rc.NodeSpec()}}, "'a b' cannot name a node"),
         ({"nodes": {"a/b": rc.NodeSpec()}}, "'a/b' cannot name a node"),
         (

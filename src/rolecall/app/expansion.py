@@ -20,6 +20,7 @@ from msgspec import UNSET
 from rolecall.app import importing, structure
 from rolecall.app.conversion import app_of, is_form, is_numbers, is_packed, shown, tree_of
 from rolecall.app.files import merged
+from rolecall.app.name_patterns import name_template, require_unnumbered
 from rolecall.app.population import LARGE, Population, RolesByName
 from rolecall.app.spec import (
     App,
@@ -39,7 +40,7 @@ from rolecall.app.spec import (
 from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
-from rolecall.core.ids import RoleId, expand_range, is_pattern
+from rolecall.core.ids import RoleId, expand_range, is_pattern, matches, order_as_listed
 from rolecall.runtime.messaging.directory import NATIVE
 
 SEED_LIMIT = 2**63
@@ -222,14 +223,36 @@ class _Expansion:
                 self.origins["nodes", name] = ("nodes", key)
             if is_uniform:
                 found |= dict.fromkeys(own, found[names[0]])
+        for key in self.ranges:
+            if "*" in key:
+                found[name_template(key)] = self.make_template(key, found)
         return found
+
+    def make_template(self, pattern: str, nodes: dict[str, NodeSpec]) -> NodeSpec:
+        """Return the node that stands for all that a pattern will admit."""
+        name, path = name_template(pattern), ("nodes", pattern)
+        if nodes[name].address is not None:
+            raise self.source.error((*path, "address"), "the nodes of a pattern join by themselves", "Remove it")
+        if len(nodes) > LARGE:
+            problem = f"an application with a pattern names at most {LARGE:,} nodes"
+            raise self.source.error(path, problem, "Write a range instead, such as client[1-10]")
+        for key in self.written.roles:
+            if name in self.matched(key, nodes):
+                require_unnumbered(self.written, key, pattern)
+        for key, targets in self.written.relationships.items():
+            for word, target in targets.items():
+                if isinstance(target, Topology) and "[" not in target.of and matches(target.of.split("/")[0], name):
+                    problem = f"a graph needs all its members, and those of {pattern!r} are known only when they join"
+                    raise self.source.error(("relationships", key, word), problem, "List their names")
+        return msgspec.structs.replace(nodes[name], pattern=pattern)
 
     def names(self, key: str) -> list[str]:
         """Return the nodes that a key makes."""
-        if "*" in key or "?" in key:
-            raise self.source.error(("nodes", key), "nodes are named one by one or by a range", "Write client[1-10]")
+        if "?" in key:
+            problem = "nodes are named one by one or by a range, a list or a pattern with *"
+            raise self.source.error(("nodes", key), problem, "Write client[1-10], {north,south} or site-*")
         try:
-            names = expand_range(key)
+            names = [name_template(key)] if "*" in key else expand_range(key)
             RoleId.of(max(names, key=len), NATIVE)  # the others differ from it only in digits
         except ValueError as error:
             raise self.source.error(("nodes", key), str(error)) from None
@@ -297,14 +320,14 @@ class _Expansion:
         return found
 
     def matched(self, key: str, nodes: dict[str, NodeSpec]) -> list[str]:
-        """Return the nodes that a key of `roles` stands for, in natural order; a range must have all of its nodes."""
+        """Return the nodes that a key of `roles` stands for, in order; a range or list must have all of its nodes."""
         found = structure.matching(key, nodes, "node", self.source, ("roles", key))
         is_complete = "*" in key or "?" in key or key in self.ranges
         missing = [] if is_complete else [name for name in expand_range(key) if name not in nodes]
         if missing:
             hint = structure.few("nodes", list(nodes))
             raise self.source.error(("roles", key), f"there is no node {missing[0]!r}", hint)
-        return found
+        return order_as_listed(key, found)
 
     def place(self, node: str, name: str, places: list[str]) -> tuple[str, str]:
         """Return the key that a role is written under, and the one whose nodes `$ordinal` counts; check its name.
@@ -395,7 +418,7 @@ class _Expansion:
         structure.check_call(call, self.source, path)
         matched = [call.role]
         if is_pattern(call.role):
-            matched = structure.matching(call.role, ids, "role", self.source, path)
+            matched = order_as_listed(call.role, structure.matching(call.role, ids, "role", self.source, path))
         found: list[str | Call] = []
         for ordinal, role in enumerate(matched):
             scope = ValueScope(ordinal, len(matched), role.partition("/")[0], role, self.seed)

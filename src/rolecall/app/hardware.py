@@ -14,7 +14,7 @@ from msgspec import structs
 
 from rolecall.app.spec import App, NodeSpec, with_fields
 from rolecall.core.errors import ConfigError
-from rolecall.core.ids import expand_range, select
+from rolecall.core.ids import expand_range, order_as_listed, select
 
 Devices: TypeAlias = str | float | Sequence[str | float]
 Networks: TypeAlias = str | Sequence[str]
@@ -84,7 +84,7 @@ def with_hardware(
 def client_nodes(app: App, names: Sequence[str], pattern: str | None = None) -> list[str]:
     """Return the nodes of the clients, in the order of their data; raise `ConfigError` if there are none."""
     if pattern is not None and (found := select(pattern, names)):
-        return found
+        return order_as_listed(pattern, found)
     keys = [key for key, roles in app.roles.items() if any("data" in role.elements for role in roles.values())]
     keys = keys or [key for key, roles in app.roles.items() if "trainer" in roles]  # they get their data from a role
     known = set(names)
@@ -92,7 +92,7 @@ def client_nodes(app: App, names: Sequence[str], pattern: str | None = None) -> 
     if not holders:
         hint = "Give the role that trains an element `data`, or set `device` and `network` of each node"
         raise ConfigError(app.name, "no node holds data, so there are no clients to give devices to", hint=hint)
-    return select("*", holders)
+    return order_as_listed(keys[0] if len(keys) == 1 else "*", select("*", holders))
 
 
 def _read_profiles(kind: str, given: Any) -> list[str]:

@@ -41,6 +41,7 @@ class NodeSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     - `engine`: the engine of this node, if not that of the run: `processes`, `containers`, `swarm`, `nodes` or
       `local`. The engine `sim` simulates it regardless.
     - `join`: with "later" the application starts without the node, which gets its roles when it joins.
+    - `pattern`: set by `expand` on the one node that stands for all those of a key such as `site-*`.
     """
 
     device: NodeText | None = None
@@ -49,6 +50,7 @@ class NodeSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     join: Literal["start", "later"] = "start"
     engine: NodeText | None = None
     host: NodeText | None = None  # deprecated
+    pattern: str | None = None
 
     def __post_init__(self) -> None:
         if self.host is not None:
@@ -288,7 +290,8 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     """An application.
 
     - `parameters`: a tree of values that strings refer to as `${a.b}`, and that `overrides` replace.
-    - `nodes`: by name or range, `client[1-10]`.
+    - `nodes`: by name, range (`client[1-10]`) or list (`{north,south}`). On the engine `nodes`, a pattern (`site-*`)
+      admits every node whose name matches.
     - `roles`: by node name, range or pattern, then by the name of the role.
     - `relationships`: by node or role, or a pattern of them, then by the name of the relationship.
     - `presets`: by class, defaults of its roles.

@@ -27,9 +27,9 @@ from rolecall.app.spec import (
     StopAfter,
     Topology,
 )
-from rolecall.app.topologies import neighbours
+from rolecall.app.topologies import draw_graph
 from rolecall.core.errors import ConfigError, nearest
-from rolecall.core.ids import is_pattern, matches, select
+from rolecall.core.ids import is_pattern, matches, order_as_listed, select
 from rolecall.runtime.hosting import context as runtime
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.wire.transport.connection import Pace
@@ -47,7 +47,7 @@ def role_ids(app: App) -> list[str]:
 
 def first_nodes(app: App) -> list[str]:
     """Return the nodes that the application starts with: those that do not join later."""
-    return [name for name, node in app.nodes.items() if node.join == "start"]
+    return [name for name, node in app.nodes.items() if node.join == "start" and node.pattern is None]
 
 
 def calls(app: App) -> list[Call]:
@@ -58,7 +58,8 @@ def calls(app: App) -> list[Call]:
 
 def graph_of(app: App, target: Topology) -> dict[str, list[str]]:
     """Return the neighbours of each role that a topology is drawn over: those there are at the start."""
-    return neighbours(target.topology, select(target.of, role_ids(app)), app.seed or 0)
+    members = order_as_listed(target.of, select(target.of, role_ids(app)))
+    return draw_graph(target.topology, members, app.seed or 0)
 
 
 class Relationships:
@@ -345,6 +346,9 @@ class _Checks:
         check_call(call, self.source, path)
         self.members(call.role, path)
         home = call.role.partition("/")[0]
+        if (pattern := self.app.nodes[home].pattern) is not None:
+            problem = f"the nodes of {pattern!r} are known only when they join"
+            raise self.source.error(path, problem, "List their names, or give the role a main routine")
         if self.app.nodes[home].join == "later":
             problem = f"the node {home!r} joins later, so its roles do not exist when the application starts"
             raise self.source.error(path, problem, "Remove its `join: later`, or give the role a main routine")
@@ -410,7 +414,7 @@ class _Checks:
         """Raise where a graph cannot be made, or does not contain the roles that have the relationship."""
         members = self.members(target.of, (*path, "of"))
         try:
-            neighbours(target.topology, members, self.app.seed or 0)
+            draw_graph(target.topology, order_as_listed(target.of, members), self.app.seed or 0)
         except ConfigError as error:
             raise self.source.error((*path, "topology"), str(error)) from None
         known = set(members)

@@ -84,7 +84,12 @@ def neighbours(topology: str, members: Sequence[str], seed: int = 0) -> dict[str
     Raises:
         ConfigError: the topology is unknown, or cannot be made of that many members.
     """
-    ordered = tuple(sorted(set(members), key=natural_key))
+    return draw_graph(topology, sorted(set(members), key=natural_key), seed)
+
+
+def draw_graph(topology: str, members: Sequence[str], seed: int) -> dict[str, list[str]]:
+    """Like `neighbours`, with the members numbered in the given order."""
+    ordered = tuple(members)
     parsed = _parsed(topology)
     if parsed.kind == "file(PATH)" and len(ordered) > 1:
         parsed = parsed._replace(content=_read(parsed))

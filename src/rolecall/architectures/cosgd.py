@@ -118,10 +118,13 @@ def _assemble(build: Build) -> rc.App:
     count = workload.clients
     ids = [*map(str, name_members("worker", count)), *(f"auxiliary{number + 1}/worker" for number in range(auxiliary))]
     matrix = _read_matrix(weights, count, auxiliary)
-    rows = [{ids[j]: row[j] for j in range(len(ids)) if j != i and row[j]} for i, row in enumerate(matrix)]
+    linked = [[j for j in range(len(ids)) if j != i and row[j]] for i, row in enumerate(matrix)]
+    # `finish_peers` gives the sites' names to relationships, but not to options.
+    named = [*map(str, name_members("worker", count, build.sites.names if build.sites else ())), *ids[count:]]
+    rows = [{named[j]: row[j] for j in others} for row, others in zip(matrix, linked, strict=True)]
     nodes = f"auxiliary[1-{auxiliary}]"
     variables = {nodes: rc.RoleSpec(AuxiliaryVariable, {"weights": {"$cycle": rows[count:]}})} if auxiliary else {}
-    neighbours = {who: list(row) for who, row in zip(ids, rows, strict=True)}
+    neighbours = {who: [ids[j] for j in others] for who, others in zip(ids, linked, strict=True)}
     return assemble_weighted(build, workload, {"$cycle": rows[:count]}, variables, neighbours)
 
 

@@ -41,10 +41,10 @@ class PeerSampler(ChangingGraph):
     for.
     """
 
-    def __init__(self, mode: Literal["oracle", "local"], fanout: int, count: int) -> None:
+    def __init__(self, mode: Literal["oracle", "local"], fanout: int, count: int, names: Sequence[str] = ()) -> None:
         self.fanout = fanout
         self.is_directed = mode == "local"
-        super().__init__(partial(_draw_graph, self.is_directed, fanout), name_members("worker", count))
+        super().__init__(partial(_draw_graph, self.is_directed, fanout), name_members("worker", count, names))
 
     def check(self) -> None:
         """Raise `ConfigError` if no such graph can be generated."""

@@ -184,7 +184,7 @@ class Layers(Configurable):
     )
     relocate: bool = rc.option(False, "with `organize_every`, move each cluster to a device of its new group")
     organize_every: int | None = with_default(_ORGANIZE_EVERY, None)
-    nodes: int | None = options.NODES
+    nodes: int | Sequence[str] | None = options.NODES
 
 
 def _assemble(build: Build) -> rc.App:

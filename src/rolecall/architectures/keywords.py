@@ -31,7 +31,7 @@ class Common(TypedDict, total=False):
     test_every: int
     deadline_s: float | None
     objective: Objective | Sequence[Objective | str] | str | None
-    clients: int | None
+    clients: int | Sequence[str] | None
     partition: Partition
     test: AnyTest | None
     early_stopping: EarlyStopping | int | None
@@ -45,7 +45,7 @@ class Common(TypedDict, total=False):
 class Peers(Common, total=False):
     batch_size: int
     transforms: Sequence[Transform | str] | str
-    nodes: int | None
+    nodes: int | Sequence[str] | None
 
 
 class Rounds(Common, total=False):
@@ -380,7 +380,7 @@ class ETree(Servers, total=False):
     optimizer: ServerOptimizer | None
     clusters: Sequence[int]
     relocate: bool
-    nodes: int | None
+    nodes: int | Sequence[str] | None
 
 
 class FedAsync(Servers, total=False):

@@ -10,6 +10,7 @@ and matchmaking determines which members of a group are alive and ready.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Unpack
 
 import numpy as np
@@ -93,9 +94,9 @@ class MoshpitWorker(CatchUpPeer):
         return [who for cell in line if (who := cells[cell]) is not None]
 
 
-def list_planned_peers(count: int) -> list[rc.RoleId]:
+def list_planned_peers(count: int, names: Sequence[str] = ()) -> list[rc.RoleId]:
     """Return the element `planned_peers` for the nodes that the builder creates."""
-    return name_members("worker", count)
+    return name_members("worker", count, names)
 
 
 def _count_dimensions(side: int, peers: int) -> int:

@@ -51,6 +51,7 @@ NAMES_LIMIT = 2_000_000
 """The most names that one range may stand for: a slip such as `[1-99999999]` must not eat the memory."""
 
 _BRACKETS = re.compile(r"\[([^\[\]]*)\]")
+_LIST = re.compile(r"\{([^{}/]*)\}(/.*|)")
 _SPAN = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
 _LAST_NUMBER = re.compile(r"(.*[^0-9]|)[0-9]+([^0-9]*)")
 _FORM = "a range is written [1-10], [01-10] (padded) or [1,4-6]"
@@ -113,8 +114,30 @@ def _number_key(digits: str) -> tuple[int, str]:
 
 
 def is_pattern(text: str) -> bool:
-    """Say whether `text` may stand for more than one name (it has a `*`, a `?` or a range)."""
-    return "*" in text or "?" in text or "[" in text
+    """Say whether `text` may stand for more than one name (it has a `*`, a `?`, a range or a list of nodes)."""
+    return "*" in text or "?" in text or "[" in text or text[:1] == "{"
+
+
+def join_names(nodes: Iterable[str]) -> str:
+    """Return the pattern that lists some nodes: `{north,south}`."""
+    return "{" + ",".join(nodes) + "}"
+
+
+def _split_list(text: str) -> tuple[list[str], str]:
+    """Return the nodes that a pattern begins by listing, if any, and the rest of it."""
+    if text[:1] != "{":
+        return [], text
+    found = _LIST.fullmatch(text)
+    names = [name.strip() for name in found[1].split(",")] if found else []
+    if not found or not all(map(_NAME.match, names)):
+        raise InvalidName(f"{text!r} is not a list of nodes; write {{north,south}} or {{north,south}}/trainer")
+    return names, found[2]
+
+
+def order_as_listed(pattern: str, names: list[_Name]) -> list[_Name]:
+    """Return the nodes or roles that a pattern has selected in the order of its list of nodes, if it has one."""
+    places = {node: place for place, node in enumerate(_split_list(pattern)[0])}
+    return sorted(names, key=lambda name: places[name.partition("/")[0]]) if places else names
 
 
 def has_range(text: str) -> bool:
@@ -127,8 +150,11 @@ def expand_range(text: str) -> list[str]:
 
     `client[1-3]` gives client1, client2, client3; `rack[1-2]-n[1-2]` gives four names, the last range
     changing fastest; a text without a range gives itself. Raises `InvalidName` for a malformed, descending or
-    overlong range.
+    overlong range. A list, `{north,south}`, gives its names.
     """
+    listed, rest = _split_list(text)
+    if listed:
+        return [name + rest for name in listed]
     literals, ranges = _parse(text)
     total = 1
     for spans in ranges:
@@ -172,8 +198,9 @@ def _span(text: str, item: str) -> _Span:
 
 @lru_cache(maxsize=4096)
 def _compiled(pattern: str) -> re.Pattern[str]:
-    first, *others = _segments(pattern)
-    regex = first
+    listed, rest = _split_list(pattern)
+    first, *others = _segments(rest)
+    regex = f"(?:{'|'.join(map(re.escape, listed))}){first}" if listed else first
     for segment in others[:-1]:
         # The first place where a fixed text fits is as good as any later one, so there is nothing to go back for;
         # without saying so, a name could take time that grows with a power of its length. Ranges vary in length.

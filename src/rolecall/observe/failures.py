@@ -5,14 +5,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from enum import IntEnum
 
 from rolecall.core import errors
+from rolecall.core.error_kinds import causes as causes
+from rolecall.core.error_kinds import find_kinds
 from rolecall.core.tracebacks import first_user_traceback, format_short_traceback
 from rolecall.observe.events import Failure
-
-_CAUSES_FOLLOWED = 50
 
 
 class ExitCode(IntEnum):
@@ -40,54 +39,23 @@ SHORT: dict[ExitCode, str] = {
     ExitCode.ABORTED: "aborted",
 }
 
-_TELLING: tuple[tuple[type[BaseException], ExitCode], ...] = (
-    (errors.MissingDependency, ExitCode.MISSING),
-    (errors.DataError, ExitCode.DATA),
-)
-"""Errors that determine the code even as a remote cause: a missing data file fails an element, which fails the
-application, but the user has to see to the file."""
-
-_CONFIGURATION = (
-    errors.ConfigError,
-    errors.DeclarationError,
-    errors.ElementError,
-    errors.InvalidName,
-    errors.RelationshipError,
-)
-
 
 def exit_code_of(error: BaseException) -> ExitCode:
-    """Return the exit code for an error and its causes."""
-    chain = list(causes(error))
-    for kind, code in _TELLING:
-        if any(isinstance(cause, kind) for cause in chain):
-            return code
-    file_is_missing = any(
-        isinstance(cause, FileNotFoundError) or (isinstance(cause, OSError) and cause.filename is not None)
-        for cause in chain
-    )
-    if file_is_missing and any(isinstance(cause, errors.ElementError) for cause in chain):
+    """Return the exit code for an error and its causes.
+
+    A missing data file fails an element, which fails the application, but the user has to see to the file.
+    """
+    kinds = find_kinds(error)
+    if "dependency" in kinds:
+        return ExitCode.MISSING
+    if "data" in kinds or {"file", "element"} <= kinds:
         return ExitCode.DATA
-    if any(isinstance(cause, _CONFIGURATION) for cause in chain):
-        return ExitCode.USAGE
-    if isinstance(error, OSError) and error.filename is not None:
+    if kinds & {"configuration", "element"} or (isinstance(error, OSError) and error.filename is not None):
         return ExitCode.USAGE
     if isinstance(error, ImportError):
         return ExitCode.MISSING
-    return ExitCode.FAILED if any(isinstance(cause, errors.RolecallError) for cause in chain) else ExitCode.INTERNAL
-
-
-def causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield the error, its causes, and the members of error groups, outermost first."""
-    waiting, seen = [error], 0
-    while waiting and seen < _CAUSES_FOLLOWED:
-        current = waiting.pop(0)
-        seen += 1
-        yield current
-        if isinstance(current, BaseExceptionGroup):
-            waiting.extend(current.exceptions)
-        if current.__cause__ is not None:
-            waiting.append(current.__cause__)
+    is_expected = any(isinstance(cause, errors.RolecallError) for cause in causes(error))
+    return ExitCode.FAILED if is_expected else ExitCode.INTERNAL
 
 
 def failure_of(error: BaseException) -> Failure:

@@ -86,7 +86,8 @@ def _assemble(build: Build) -> rc.App:
         warn_of_no_effect("hermes", "prefetch=False", "there is no data server", "Remove it, or give data_server=True")
     server = structs.replace(server, elements={**server.elements, **allocator, "validation_data": validating})
     app = connect_workers(build, server, structs.replace(worker, elements=elements), workload, **beside)
-    sources = {f"client[1-{workload.clients}]": {"data_servers": ["server/data"] if beside else []}}
+    clients = build.sites.pattern if build.sites else f"client[1-{workload.clients}]"
+    sources = {clients: {"data_servers": ["server/data"] if beside else []}}
     return with_fields(app, relationships={**app.relationships, **sources})
 
 

@@ -113,6 +113,8 @@ class RunState:
         self.policies, self.repeats = FailurePolicies(deployed), RepeatedMetrics()
         self.lost_nodes: dict[str, str] = {}
         """Each node that has been lost, also if it has come back, and why."""
+        self.may_lag: set[RoleId] = set()
+        """The roles in lockstep that a checkpoint may hold at an earlier round, since they catch up after a resume."""
         self.failures: list[RoleFailure] = []
         self.recovering: dict[RoleId, bool] = {}
         """The roles that are being restarted, and whether the run has to wait for each."""
@@ -251,6 +253,11 @@ class RunState:
     def lockstep_mains(self) -> set[RoleId]:
         """The roles whose main routines depend on each other's rounds."""
         return self.deployed.roles_where(lambda found: found.lockstep and found.main is not Role.main)
+
+    @cached_property
+    def asynchronous_roles(self) -> set[RoleId]:
+        """The roles that are not in lockstep; those of nodes that a pattern admits are added."""
+        return self.deployed.roles_where(lambda found: not found.lockstep)
 
     @cached_property
     def deadline_s(self) -> float:

@@ -15,6 +15,7 @@ from msgspec import UNSET
 import rolecall as rc
 from rolecall.app import importing
 from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.sites import Sites
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import (
     REQUIRED,
@@ -137,6 +138,8 @@ class Architecture:
         build = Build(self, model, data, given)
         app = self.assemble(build)
         build.require_all_used()
+        if build.sites is not None and build.sites.pattern not in app.nodes:
+            raise ConfigError("clients", f"{self.name} names its nodes itself", hint="Give their number")
         return app
 
     def builder(self, function: F) -> F:
@@ -160,6 +163,7 @@ class Build:
         defaults: the values of the keywords that were not given; a family may adapt them to the data.
         parameters: the options that have become parameters of the application, which `--set` overrides.
         own_options: for each kind of role that the user has replaced, the options that only the user's class has.
+        sites: the names that `clients` gives, if any; `build["clients"]` is then their number.
     """
 
     def __init__(self, architecture: Architecture, model: Any, data: Any, given: Mapping[str, Any]) -> None:
@@ -171,6 +175,7 @@ class Build:
         self.parameters = BuilderParameters(self.name)
         self.given = {name: value for name, value in given.items() if name in self.defaults}
         self._used: set[str] = set()
+        self.sites = self._read_sites()
         for class_ in (self.role_class(kind) for kind in ROLE_KINDS if self.given.get(kind)):
             self.defaults |= {name: value for name, value in list_own_defaults(class_).items() if name in self.defaults}
         for name, value in self.given.items():
@@ -229,6 +234,17 @@ class Build:
             if name not in self._used and self.is_changed(name):
                 raise ConfigError(self.name, f"{name}= has no effect with these options", hint=f"Remove {name}=")
 
+    def _read_sites(self) -> Sites | None:
+        found = {word: sites for word in ("clients", "nodes") if (sites := Sites.read(word, self.given.get(word)))}
+        if len(set(found.values())) > 1:
+            raise ConfigError("clients", "clients= and nodes= give different names", hint="Give only `clients`")
+        for word, sites in found.items():
+            self.given[word] = sites.count
+            if not sites.names and isinstance(self.data, Sequence):
+                problem = f"the sites of {sites.pattern!r} are known only when they join, so no data can be assigned"
+                raise ConfigError(word, problem, hint="List their names, or let each site read its own data by name")
+        return next(iter(found.values()), None)
+
     def _route_to_own_role(self, kind: str, others: Mapping[str, Any]) -> dict[str, Any]:
         packaged = {name for role in self.architecture.roles.values() for name in constructor_options(role)}
         configured = getattr(self.given[kind], "options", {})
@@ -261,7 +277,7 @@ def role_class(role: Any) -> Any:
 
 
 def _check_keyword(builder: str, name: str, declared: Option, value: object) -> None:
-    is_count = type_of(name, declared) in (int, int | None)
+    is_count = type_of(name, declared) in (int, int | None, int | Sequence[str] | None)
     if is_count and (isinstance(value, bool) or (isinstance(value, Real) and not isinstance(value, Integral))):
         raise ConfigError(
             builder, f"{name} is {value!r}", hint=f"Give an integer, {declared.describe_range()}".strip(", ")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 from msgspec import UNSET, structs
 
 import rolecall as rc
 from rolecall.app.hardware import Devices, Networks, with_hardware
+from rolecall.app.name_patterns import require_unnumbered
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Build, role_class
@@ -32,7 +33,12 @@ _REPLACES = "a class or a `RoleSpec` that replaces the architecture's {}; it get
 class CommonSettings(Seams):
     """The keywords of every builder that are not options of a role."""
 
-    clients: int | None = option(None, "the number of nodes that hold data; 10 for a single dataset", minimum=1)
+    clients: int | Sequence[str] | None = option(
+        None,
+        "the nodes that hold data: their number (10 for a single dataset), their names in the order of the data, or a "
+        'pattern such as `"site-*"`',
+        minimum=1,
+    )
     partition: Partition = option("iid", "how a single dataset is divided; see `rolecall.learn.partition`")
     test: AnyTest | None = option(
         None,
@@ -58,8 +64,18 @@ class CommonSettings(Seams):
 def finish(build: Build, app: rc.App, **places: str) -> rc.App:
     """Return an application with its parameters and seed, the user's roles and parts, `test_every` and the hardware.
 
-    `places` has the pattern of each kind of role, such as `trainer="client*/trainer"`.
+    `places` has the pattern of each kind of role, such as `trainer="client*/trainer"`. If `clients` gives names,
+    they replace the numbered names of the trainers' nodes.
     """
+    if (sites := build.sites) is not None:
+        prefix = places["trainer"].partition("*")[0]
+        if not sites.names and prefix != "client":
+            problem = f"{build.name} arranges its nodes before the run, so it cannot take the pattern {sites.pattern!r}"
+            raise ConfigError("clients", problem, hint="List the names of all sites that may join")
+        app = sites.rename(app, prefix)
+        places = {kind: sites.rename_target(place, prefix) or place for kind, place in places.items()}
+        if not sites.names:
+            require_unnumbered(app, sites.pattern, sites.pattern)
     app = with_fields(app, parameters={**app.parameters, **build.parameters.values}, seed=build["seed"])
     for kind in ROLE_KINDS:
         if build.get(kind) is not None:

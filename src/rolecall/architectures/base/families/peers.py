@@ -45,7 +45,7 @@ def neighbours(topology: str, of: str, parameters: BuilderParameters | None = No
 class PeerSettings(Configurable):
     """The keywords of every builder without a server that are not options of a role."""
 
-    nodes: int | None = options.NODES
+    nodes: int | Sequence[str] | None = options.NODES
     test_every: int = with_default(options.TEST_EVERY, 10)
 
 

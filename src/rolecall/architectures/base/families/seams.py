@@ -15,7 +15,7 @@ from rolecall.architectures.base.families.elements import instance, show
 from rolecall.architectures.base.training.local import Minimizing
 from rolecall.architectures.base.transforming import Transforming
 from rolecall.core.errors import ConfigError
-from rolecall.core.ids import expand_range
+from rolecall.core.ids import expand_range, matches
 from rolecall.core.options import Configurable
 from rolecall.learn import Trainable
 from rolecall.learn.codecs.text import build as build_from_text
@@ -115,7 +115,7 @@ def _with_transforms(app: rc.App, given: object) -> rc.App:
         problem = f"no role of {app.name} has the stage `{stage}` of {type(wanted[stage]).__name__}"
         raise ConfigError("transforms", problem, hint="Use an architecture with a server, or transform `on_client`")
     for chosen in list_chosen_clients(transforms):
-        if not any(is_same_client(chosen, node) for node in clients):
+        if not any(is_same_client(chosen, node) or matches(node, str(chosen)) for node in clients):
             hint = f"Give names from {clients[0]} to {clients[-1]}, or their numbers"
             raise ConfigError("transforms", f"there is no client {chosen!r}", hint=hint)
     return with_fields(app, roles=roles)

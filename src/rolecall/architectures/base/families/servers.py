@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec import UNSET, structs
@@ -82,7 +82,9 @@ def connect_workers(
         if not issubclass(found := role_class(app.roles["server"]["coordinator"]), GradientServer):
             raise ConfigError("shards", f"{found.__name__} is not a GradientServer", hint="Remove shards=")
         require_shardable(build.model)
-        app = with_shards(app, shards)
+        if build.sites is not None:
+            build.sites.require_distinct(app, f"shard[1-{shards}]")
+        app = with_shards(app, shards, build.sites.pattern if build.sites else "client*")
     roles = {"coordinator": None, "trainer": None, "shard": None}
     return with_codecs(app, build["upload"], build["download"], extensions=roles)
 
@@ -126,7 +128,7 @@ def parameter_server_app(
     worker_options: Mapping[str, Any] | None = None,
     pushes: Pushed | None = None,
     batch_size: int = DEFAULT_BATCH_SIZE,
-    clients: int | None = None,
+    clients: int | Sequence[str] | None = None,
     shards: int = 1,
     defaults: Mapping[str, Any] | None = None,
 ) -> rc.App:

@@ -12,7 +12,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.app.edge_lists import MemberNames
 from rolecall.app.structure import graph_of
-from rolecall.app.topologies import list_pairs, neighbours, parse_changing
+from rolecall.app.topologies import draw_graph, list_pairs, parse_changing
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.peers.overlays import LabelOverlay
 from rolecall.core.errors import ConfigError
@@ -72,7 +72,7 @@ class ChangingGraph:
     def _draw(self, round: int, rng: np.random.Generator) -> _Drawn:
         graph = self.function(round, self.members, rng)
         if isinstance(graph, str):
-            graph = neighbours(graph, self.members, int(rng.integers(2**63)))
+            graph = draw_graph(graph, self.members, int(rng.integers(2**63)))
         names, where = MemberNames(self.members), f"the topology of round {round}"
         receivers = {member: set[rc.RoleId]() for member in self.members}
         senders = {member: set[rc.RoleId]() for member in self.members} if self.is_directed else receivers
@@ -89,22 +89,24 @@ def present_among(group: rc.Group[R], roles: Iterable[rc.RoleId]) -> rc.Group[R]
     return group.only(role for role in roles if role in group)
 
 
-def name_members(role: str, count: int) -> list[rc.RoleId]:
-    """Return the ids of a role on all the nodes that `peers_app` makes."""
-    return [rc.RoleId(f"node{number}/{role}") for number in range(1, count + 1)]
+def name_members(role: str, count: int, names: Sequence[str] = ()) -> list[rc.RoleId]:
+    """Return the ids of a role on all the nodes that `peers_app` makes, which are numbered or have `names`."""
+    return [rc.RoleId(f"{node}/{role}") for node in names or (f"node{number + 1}" for number in range(count))]
 
 
-def make_graph(topology: Any, role: str, count: int, has_labels: bool = True) -> ChangingGraph | LabelOverlay | None:
+def make_graph(
+    topology: Any, role: str, count: int, has_labels: bool = True, names: Sequence[str] = ()
+) -> ChangingGraph | LabelOverlay | None:
     """Return the element `changing_graph` for a topology over `count` nodes; None for a fixed graph."""
     if callable(topology):
-        return ChangingGraph(topology, name_members(role, count))
+        return ChangingGraph(topology, name_members(role, count, names))
     match parse_changing(topology) if isinstance(topology, str) else None:
         case ("dynamic", None):
             raise ConfigError("topology", "dynamic needs a random graph to sample", hint="Write dynamic(regular(4))")
         case ("dynamic", text):
-            return ChangingGraph(lambda round, ids, rng: text, name_members(role, count))
+            return ChangingGraph(lambda round, ids, rng: text, name_members(role, count, names))
         case ("knn", k) if has_labels:
-            return LabelOverlay(k, name_members(role, count))
+            return LabelOverlay(k, name_members(role, count, names))
         case ("knn", _):
             raise ConfigError("topology", f"this architecture cannot build {topology}", hint="Use it with dpsgd")
         case _:
@@ -156,6 +158,6 @@ def refer_to_graph(
 def find_isolated(app: rc.App, needed: int) -> str | None:
     """Return a worker that has fewer than `needed` neighbours in the fixed graph of an application, if there is one."""
     whole = rc.expand(app, seed=app.seed or 0)
-    target = whole.relationships["node*/worker"]["neighbours"]
+    target = next(of["neighbours"] for key, of in whole.relationships.items() if key.endswith("/worker"))
     graph = graph_of(whole, target) if isinstance(target, rc.Topology) else {}
     return next((role for role, others in graph.items() if len(others) < needed), None)

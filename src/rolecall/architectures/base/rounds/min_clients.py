@@ -95,6 +95,9 @@ def with_min_clients(build: Build, role: rc.RoleSpec, clients: int, guard: type[
         if build["min_clients_wait_s"]:
             raise ConfigError("min_clients_wait_s", "it has no effect without min_clients", hint="Give both")
         return role
+    if isinstance(build["min_clients"], float) and build.sites is not None and not build.sites.names:
+        problem = f"a fraction needs the number of clients, which {build.sites.pattern!r} leaves open"
+        raise ConfigError("min_clients", problem, hint="Give an integer")
     make_client_minimum(build["min_clients"], clients)  # fail before the run
     given = build.refer("min_clients", "min_clients_wait_s")
     options = {"min_clients": given["min_clients"], "of": clients, "wait_s": given["min_clients_wait_s"]}

@@ -310,7 +310,7 @@ def require_shardable(model: object) -> None:
         raise ConfigError("shards", problem, hint="Remove shards= or clip_norm=")
 
 
-def with_shards(app: rc.App, shards: int) -> rc.App:
+def with_shards(app: rc.App, shards: int, clients: str = "client*") -> rc.App:
     """Return the application of `parameter_server_app` with the nodes `shard1`, `shard2`... as its servers."""
     nodes, model = f"shard[1-{shards}]", app.roles["server"]["coordinator"].elements["model"]
     roles: dict[str, dict[str, rc.RoleSpec]] = {}
@@ -319,5 +319,5 @@ def with_shards(app: rc.App, shards: int) -> rc.App:
         roles[key] = {name: structs.replace(spec, extensions=[*spec.extensions, added]) for name, spec in specs.items()}
     roles[nodes] = {"shard": rc.RoleSpec(ParameterShard, elements={"model": model})}
     to_shards = {"shards": "shard*/shard"}
-    relationships = {**app.relationships, "server": {**app.relationships["server"], **to_shards}, "client*": to_shards}
+    relationships = {**app.relationships, "server": {**app.relationships["server"], **to_shards}, clients: to_shards}
     return with_fields(app, nodes={**app.nodes, nodes: app.nodes["server"]}, roles=roles, relationships=relationships)
