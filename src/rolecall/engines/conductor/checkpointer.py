@@ -74,7 +74,7 @@ class Checkpointer:
         """Those whose main routines have begun since the last checkpoint, so that nobody waits for them at the next."""
         self.returned: set[RoleId] = set()
         """Those whose main routines have returned."""
-        self._asynchronous = run.deployed.roles_where(lambda found: not found.lockstep)
+        self._asynchronous = run.asynchronous_roles
         self._is_asynchronous = run.is_asynchronous
         """Whether no routine counts rounds for all, or none is left that does."""
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
@@ -333,7 +333,7 @@ class Checkpointer:
             raise RolecallError(f"{absent[0]} is being restarted")
         if (assigned := next((role for role in roles if role not in self._run.roles), None)) is not None:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")
-        if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles):
+        if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles, self._run.may_lag):
             raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
         states, kept = self._read_states(roles)
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}

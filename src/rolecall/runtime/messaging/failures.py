@@ -16,6 +16,7 @@ from typing import Any, Final, TypeGuard, TypeVar
 
 from rolecall.core import errors
 from rolecall.core.disclosure import disclose, is_disclosed, withhold_message
+from rolecall.core.error_kinds import describe_causes
 from rolecall.core.site_policy import get_site_policy
 from rolecall.wire.link.frames import WireError, fitting_error
 
@@ -145,7 +146,7 @@ def to_wire(error: BaseException, where: str) -> WireError:
     kind, message = type(error), errors.message_of(error)
     trace = "" if isinstance(error, errors.Refused) else errors.traceback_of(error)
     try:
-        facts = _facts(error, message)
+        facts = {**_facts(error, message), **describe_causes(error)}
     except BaseException as problem:  # of a class that has made something else of its attributes
         errors.pass_interrupt(problem)
         facts = {}
@@ -156,6 +157,7 @@ def _withhold(error: BaseException, where: str) -> WireError:
     """Return an error of a private site: its type, an id, and the attributes by which callers decide what to do."""
     kind, message = type(error), withhold_message(error)
     facts: dict[str, Any] = dict.fromkeys(name for name in vars(error) if not name.startswith("_"))
+    facts |= describe_causes(error)
     for base, names in _DECIDING_FACTS:
         if isinstance(error, base):
             facts |= {name: vars(error).get(name) for name in names}
