@@ -169,7 +169,7 @@ def _parse_table_options(texts: list[str]) -> dict[str, Any]:
         key, equals, value = text.partition("=")
         if not equals or key not in known:
             raise ConfigError(f"--set {text}", "expected KEY=VALUE", hint=f"The keys are {', '.join(known)}")
-        is_yaml = key in ("missing", "header") or (key in ("features", "ignore", "classes") and value.startswith("["))
+        is_yaml = key in ("missing", "header") or (key in _LISTS and value.startswith("["))
         options[key] = read(value, f"--set {text}").tree if is_yaml else value
     return options
 
@@ -218,6 +218,7 @@ def draw_shares(counts: list[list[int]], title: str, path: Path, classes: list[s
         raise ConfigError(f"--plot {path}", str(error)) from None
 
 
+_LISTS = ("features", "ignore", "classes", "columns")
 _WIDEST = 20
 """How many labels have a column each."""
 _MOST_CLASSES = 1000

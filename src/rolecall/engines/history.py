@@ -5,11 +5,14 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from rolecall.app.spec import App
+from rolecall.app import importing
+from rolecall.app.seeding import replace_elements
+from rolecall.app.spec import App, ElementSpec
+from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, RoleFailure
@@ -17,6 +20,11 @@ from rolecall.core.scores import group_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
+
+if TYPE_CHECKING:
+    from rolecall.learn import Preprocessing
+else:  # runs without data need no numpy
+    Preprocessing = Any
 
 _COSTS = ("time_s", "samples", "bytes")
 
@@ -41,6 +49,7 @@ class History(msgspec.Struct, kw_only=True):
             counts them, and only in a run that was not resumed.
         lost_nodes: each node that was lost during the run, and why; also if it came back.
         failures: the failures of roles that the run survived, with what was done about each.
+        preprocessing: for a run on a `SiteTable`, what turns new rows into the inputs of the model.
     """
 
     app: App
@@ -57,6 +66,7 @@ class History(msgspec.Struct, kw_only=True):
     sent_bytes: list[int] | None = None
     lost_nodes: dict[str, str] = {}
     failures: list[RoleFailure] = []
+    preprocessing: Preprocessing | None = None
 
     @property
     def models(self) -> dict[str, Tensors]:
@@ -207,6 +217,11 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
     for role in sorted(result.digests):
         for digest in result.digests[role]:
             hashed.update(f"{role}={digest};".encode())
+    preprocessing = None
+    if (fitted := getattr(result, "preprocessing", None)) is not None:
+        from rolecall.learn.data.site_tables import parse_fitted
+
+        app, preprocessing = _with_fitted(app, fitted), parse_fitted(fitted)
     return History(
         app=app,
         status=result.status,
@@ -220,4 +235,16 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
         wall_s=wall_s,
         lost_nodes=dict(result.lost_nodes),
         failures=list(result.failures),
+        preprocessing=preprocessing,
     )
+
+
+def _with_fitted(app: App, fitted: str) -> App:
+    """Return an application whose elements have the preprocessing, so that they can be built after the run."""
+
+    def add(_name: str, spec: ElementSpec) -> ElementSpec:
+        if not hasattr(importing.find(spec.factory, app.import_from), NEEDS_FITTED):
+            return spec
+        return msgspec.structs.replace(spec, options={**spec.options, "fitted": fitted})
+
+    return replace_elements(app, add)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from rolecall.core.randomness import seed_for
 from rolecall.core.running_mean import RunningMean
 from rolecall.learn.benchmark_models import CelebaCNN, FemnistCNN, MatrixFactorization, RedditLSTM, ShakespeareLSTM
+from rolecall.learn.data.access import data_path
 from rolecall.learn.data.classes import renumber_classes
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, as_float
 from rolecall.learn.data.items import ItemDataset, dataset_of
@@ -12,6 +13,8 @@ from rolecall.learn.data.leaf import read_leaf
 from rolecall.learn.data.loading import DatasetInfo, datasets, load, register, shard, test_set
 from rolecall.learn.data.movielens import read_movielens
 from rolecall.learn.data.partitioning import Partition, partition
+from rolecall.learn.data.preprocessing import Preprocessing
+from rolecall.learn.data.site_tables import SiteTable, read_site_table
 from rolecall.learn.data.tables import Tables, read_tables, table_shard, table_test_set
 from rolecall.learn.data.views import batches, hold_out, label_histogram, mapped, sample
 from rolecall.learn.merging import (
@@ -111,6 +114,7 @@ __all__ = (
     "Partition",
     "PlanStep",
     "Predictable",
+    "Preprocessing",
     "Proximal",
     "ProximalModel",
     "ProximalTerm",
@@ -126,6 +130,7 @@ __all__ = (
     "ServerOptimizer",
     "ShakespeareLSTM",
     "SignFlip",
+    "SiteTable",
     "StepResult",
     "Tables",
     "TorchModel",
@@ -141,6 +146,7 @@ __all__ = (
     "apply_gradient",
     "as_float",
     "batches",
+    "data_path",
     "dataset_of",
     "datasets",
     "discount",
@@ -157,6 +163,7 @@ __all__ = (
     "personal",
     "read_leaf",
     "read_movielens",
+    "read_site_table",
     "read_tables",
     "register",
     "renumber_classes",

@@ -14,7 +14,7 @@ from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, not_deployed
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.targets import _is_enabled
+from rolecall.engines.targets import _is_enabled, has_secure_sum
 
 if TYPE_CHECKING:
     from rolecall.learn.data.preprocessing import Preprocessing
@@ -68,10 +68,11 @@ class DataAgreement:
         if table.is_fixed:
             return combine_statistics(table, [], self._warn)
         specs = [spec for of_node in sample_roles(self._run.app).values() for spec in of_node.values()]
-        for option in "privacy", "secure":
-            if any(_is_enabled(spec.elements.get(option)) for spec in specs):
-                problem = f"fitting it needs exact statistics of each site, which {option}= would not protect"
-                raise ConfigError(table.where, problem, hint=GIVE_FIXED)
+        if any(_is_enabled(spec.elements.get("privacy")) for spec in specs):
+            problem = "fitting it needs exact statistics of each site, which privacy= would not protect"
+            raise ConfigError(table.where, problem, hint=GIVE_FIXED)
+        if has_secure_sum(self._run.app):
+            self._warn(f"{table.where}: each site's statistics are sent without the masks of secure=. {GIVE_FIXED}.")
         answers, failures = await self._members.call(Agent.summarize_tables, nodes=list(roles))
         for node, error in failures.items():
             may_fail = all(map(self._run.policies.tolerates_failed_setup, roles.get(node, ())))

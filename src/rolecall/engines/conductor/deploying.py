@@ -83,8 +83,11 @@ class Deployer:
         await self._connections.bind(nodes, self._roles)
         if self._run.checkpoints is not None and (resumed := self._run.checkpoints.resumed) is not None:
             saved = {n: {r: resumed.roles[r] for r in self._roles.get(n, ()) if r in resumed.roles} for n in nodes}
-            async for _ in self._connections.call(Agent.restore_roles, {n: (of,) for n, of in saved.items() if of}):
-                pass
+            try:
+                async for _ in self._connections.call(Agent.restore_roles, {n: (of,) for n, of in saved.items() if of}):
+                    pass
+            except AgentFailed as failed:
+                raise not_deployed(failed.node, failed.error) from failed.error
 
     def _log(self, text: str) -> None:
         self._run.log("info", DEPLOYMENT, text)

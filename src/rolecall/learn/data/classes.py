@@ -17,10 +17,12 @@ import numpy as np
 
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import PrivateRandom
+from rolecall.learn.data.access import reveal
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.items import LABELS, AnyDataset, ItemDataset, dataset_of, is_of_torch
 from rolecall.learn.data.streams import SampleStream
+from rolecall.learn.data.table_alignment import TableLegend, align_table, choose_legend
 
 __all__ = ("renumber_classes",)
 
@@ -75,7 +77,8 @@ def align_data(data: Any, test: Any, *, is_personal: bool = False) -> tuple[Any,
     elif callable(data):
         _, tested = _align([], tested, is_personal)
         numbering = next((found for each in tested.values() for found in numberings_of(each)), None)
-        data = SiteReader(data, numbering, is_personal) if numbering or is_personal else data
+        legend = choose_legend(tested.values(), is_personal)
+        data = SiteReader(data, numbering, is_personal, legend) if numbering or is_personal or legend else data
     else:
         [data], tested = _align([dataset_of(data)], tested, is_personal)
     aligned = {**given, **tested}
@@ -115,14 +118,23 @@ class SiteReader:
     The data get `shared_classes`, which the run compares with those of the other clients before it starts.
     """
 
-    def __init__(self, read: Callable[..., Any], tested: Numbering | None = None, is_personal: bool = False) -> None:
+    _legend: TableLegend | None = None
+
+    def __init__(
+        self,
+        read: Callable[..., Any],
+        tested: Numbering | None = None,
+        is_personal: bool = False,
+        legend: TableLegend | None = None,
+    ) -> None:
+        self._legend = legend
         self._read = read
         self._tested = tested
         self._is_personal = is_personal
 
     def __call__(self, index: int) -> Dataset:
         """Return the data of client `index`; raise `ConfigError` for classes that do not fit the test data."""
-        site = dataset_of(self._read(index=index))
+        site: Dataset = align_table(dataset_of(self._read(index=index)), self._legend or {})
         if self._tested is None:
             [site], _ = _align([site], {}, is_personal=False)
         else:
@@ -139,6 +151,9 @@ class SiteReader:
 def _align(
     sites: list[Dataset], tests: dict[str, Dataset], is_personal: bool
 ) -> tuple[list[Dataset], dict[str, Dataset]]:
+    if legend := choose_legend([*sites, *tests.values()], is_personal):
+        sites = [align_table(site, legend) for site in sites]
+        tests = {name: align_table(test, legend) for name, test in tests.items()}
     trained = _distinct(numbering for site in sites for numbering in numberings_of(site))
     every = _distinct([*trained, *(found for test in tests.values() for found in numberings_of(test))])
     numbers = _choose_numbers(trained, every, is_personal) if have_conflict(every) else None
@@ -470,7 +485,8 @@ class Relabeled:
     def _replace(self, label: Any) -> Any:
         old = label.item() if getattr(label, "shape", None) in ((), (1,)) else label
         if not isinstance(old, int | float) or old not in self._table:
-            problem = f"its classes must be renumbered, but the label {label!r} is not one of its class numbers"
+            found = reveal(f"the label {label!r}", "a label")
+            problem = f"its classes must be renumbered, but {found} is not one of its class numbers"
             hint = f"Number them as in {self.classes}"
             raise ConfigError(f"dataset {type(self.source).__name__!r}", problem, hint=hint)
         return label * 0 + self._table[int(old)]  # keeps the type, such as a tensor

@@ -61,7 +61,10 @@ class ArrayDataset:
     ) -> None:
         self.x, self.y, self.name, self.held_out = _read_only(x), _read_only(y), name, held_out
         self.legend: dict[str, dict[str, int]] = {}
-        """For tables, the numbers of the names under "feature" and "class"; a resumed run must keep them."""
+        """For tables, the numbers of the names under "feature" and "class"; a resumed run must keep them.
+
+        "mapped" lists those of the two that a function has changed since, and "unusual" is as in `DataLayout`.
+        """
         self.users = None if users is None else _read_only(users)
         if self.x.ndim == 0 or self.y.ndim == 0 or len(self.x) != len(self.y):
             shapes = f"x {list(self.x.shape)} and y {list(self.y.shape)}"

@@ -436,6 +436,9 @@ def _convert(given: object) -> Dataset:
     if is_hugging(given, "DatasetDict"):
         names = ", ".join(cast("Mapping[str, object]", given))
         raise ConfigError("dataset", f"a DatasetDict has several: {names}", hint="Give one, such as data['train']")
+    if hasattr(given, "with_source"):
+        hint = "Give it to a builder as its whole data, or read files with Preprocessing.read"
+        raise ConfigError(repr(given), "only its sites can read it, and this needs the rows here", hint=hint)
     hint = "Give the name of one, a Dataset or DataLoader of torch, or rolecall.learn.ArrayDataset(x, y)"
     raise ConfigError("data set", f"a {type(given).__name__} is not a dataset", hint=hint)
 

@@ -16,6 +16,7 @@ from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import ConfigError, DataError, nearest, summary_of
 from rolecall.core.imports import require_package
 from rolecall.core.tensor_buffers import Array
+from rolecall.learn.data.access import data_path, hiding_causes, require_allowed, reveal
 from rolecall.learn.data.dataset import ArrayDataset, as_float
 from rolecall.learn.data.sources import read_content
 
@@ -106,7 +107,7 @@ def read_leaf(
     elif name == "shakespeare":
         convert, classes = _convert_shakespeare, CHARACTERS
     elif images is not None:
-        convert, classes = partial(_convert_celeba, Path(images).expanduser()), 2
+        convert, classes = partial(_convert_celeba, data_path(images)), 2
     else:
         classes = words or WORDS
         convert = partial(_convert_reddit, _count_vocabulary(train, classes))
@@ -114,6 +115,7 @@ def read_leaf(
     return _read_part(name, train, convert, classes, numbers), _read_part(name, test, convert, classes, numbers)
 
 
+@hiding_causes("read_leaf")
 def _read_part(name: str, place: _Place, convert: _Convert, classes: int, numbers: dict[str, int]) -> ArrayDataset:
     """Return the samples of all users; `numbers` gives a user the same number in both parts."""
     xs, ys, users = list[Array](), list[Array](), list[Array]()
@@ -121,9 +123,11 @@ def _read_part(name: str, place: _Place, convert: _Convert, classes: int, number
         if not len(y):
             continue
         if y.min() < 0 or y.max() >= classes:
-            raise DataError(path, f"user {user!r} has a label outside 0 to {classes - 1}", f"Give the files of {name}")
+            raise DataError(
+                path, f"{_show_user(user)} has a label outside 0 to {classes - 1}", f"Give the files of {name}"
+            )
         if xs and x.shape[1:] != xs[0].shape[1:]:
-            problem = f"the samples of user {user!r} have the shape {x.shape[1:]}, earlier ones {xs[0].shape[1:]}"
+            problem = f"the samples of {_show_user(user)} have the shape {x.shape[1:]}, earlier ones {xs[0].shape[1:]}"
             raise DataError(path, problem, "Preprocess all files with the same settings")
         xs.append(x)
         ys.append(y.astype(np.int64))
@@ -138,11 +142,11 @@ def _read_part(name: str, place: _Place, convert: _Convert, classes: int, number
 def _convert_users(place: _Place, convert: Callable[[bytes], Any]) -> Iterator[tuple[Path, str, Any]]:
     """Yield the file, the name and the converted samples of each user, in the order of the files' names."""
     seen: dict[str, Path] = {}
-    for path in _list_files(Path(place).expanduser()):
+    for path in _list_files(data_path(place)):
         file = _read_file(path)
         for user in file.users:
             if user in seen:
-                raise DataError(path, f"user {user!r} is also in {seen[user].name}", "Remove the duplicate")
+                raise DataError(path, f"{_show_user(user)} is also in {seen[user].name}", "Remove the duplicate")
             seen[user] = path
             try:
                 raw = bytes(file.user_data[user])
@@ -152,8 +156,12 @@ def _convert_users(place: _Place, convert: Callable[[bytes], Any]) -> Iterator[t
                 converted = convert(raw)
             except (msgspec.DecodeError, ValueError, OverflowError, RecursionError) as error:
                 hint = "Check that the file is of this dataset, or run LEAF's preprocessing again"
-                raise DataError(path, f"user {user!r}: {error}", hint) from None
+                raise DataError(path, f"{_show_user(user)}: {reveal(error, 'its samples are invalid')}", hint) from None
             yield path, user, converted
+
+
+def _show_user(user: str) -> str:
+    return reveal(f"user {user!r}", "a user")
 
 
 def _list_files(place: Path) -> list[Path]:
@@ -171,9 +179,10 @@ def _read_file(path: Path) -> _File:
     try:
         file = msgspec.json.decode(content if content[:2] == b'{"' else decode_unicode(content), type=_File)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise DataError(path, f"it is not a LEAF file: {error}", "Expected JSON with `users` and `user_data`") from None
+        problem = "it is not a LEAF file" + reveal(f": {error}")
+        raise DataError(path, problem, "Expected JSON with `users` and `user_data`") from None
     if odd := set(file.users) ^ file.user_data.keys():
-        problem = f"user {min(odd)!r} is in only one of `users` and `user_data`"
+        problem = f"{_show_user(min(odd))} is in only one of `users` and `user_data`"
         raise DataError(path, problem, "Run LEAF's preprocessing again")
     return file
 
@@ -208,11 +217,13 @@ def _read_picture(directory: Path, name: str) -> Array:
     path = directory / name
     if not path.exists() and path.with_suffix(".png").exists():  # the files always name JPEGs
         path = path.with_suffix(".png")
+    require_allowed(path)
     try:
         with Image.open(path, formats=("JPEG", "PNG")) as picture:
             return np.asarray(picture.convert("RGB").resize((84, 84))).transpose(2, 0, 1)
     except (OSError, SyntaxError, Image.DecompressionBombError) as error:
-        raise DataError(path, summary_of(error), "Set images= to the directory of CelebA's pictures") from None
+        where, problem = reveal(path, str(directory)), reveal(summary_of(error), "a picture is missing or damaged")
+        raise DataError(where, problem, "Set images= to the directory of CelebA's pictures") from None
 
 
 def _convert_shakespeare(raw: bytes) -> tuple[Array, Array]:
@@ -227,6 +238,7 @@ def _number_characters(lines: Sequence[str], length: int) -> Array:
     return numbers.astype(np.int16)  # uint8 would be taken for pixels
 
 
+@hiding_causes("read_leaf")
 def _count_vocabulary(train: _Place, size: int) -> dict[str, int]:
     counts = Counter[str]()
     for _, _, user in _convert_users(train, partial(msgspec.json.decode, type=_Comments)):

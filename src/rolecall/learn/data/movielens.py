@@ -10,6 +10,7 @@ import numpy as np
 
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.tensor_buffers import Array
+from rolecall.learn.data.access import data_path, quote
 from rolecall.learn.data.dataset import ArrayDataset
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def read_movielens(
 
     if not 0 < test_fraction < 1:
         raise ConfigError("read_movielens", f"test_fraction is {test_fraction}", hint="It must be in (0, 1)")
-    table = read_file(_find_file(Path(path).expanduser()), "rating", None, _COLUMNS)
+    table = read_file(_find_file(data_path(path)), "rating", None, _COLUMNS)
     users, movies = (np.unique(_read_ids(table, name), return_inverse=True)[1] for name in ("userId", "movieId"))
     ratings = _read_ratings(table)
     order = np.lexsort((movies, users))  # so that the order of the rows does not decide the split
@@ -88,5 +89,5 @@ def _read_numbers(table: TableFile, name: str) -> Array:
 def _require(table: TableFile, name: str, is_valid: Array, expected: str) -> None:
     if not is_valid.all():
         row, column = int(is_valid.argmin()), table.require(name)
-        found = table.columns[column][row].as_py()
-        raise table.error(row, column, f"found {found!r}, expected {expected}", "Correct the value, or remove the row")
+        found = quote(table.columns[column][row].as_py(), "another value")
+        raise table.error(row, column, f"found {found}, expected {expected}", "Correct the value, or remove the row")

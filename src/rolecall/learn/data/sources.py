@@ -19,6 +19,8 @@ import numpy.typing as npt
 
 from rolecall.core.errors import DataError, MissingDependency
 from rolecall.core.file_formats import read_at_most
+from rolecall.core.site_policy import get_site_policy
+from rolecall.learn.data.access import data_path, require_allowed, reveal
 from rolecall.learn.data.dataset import ArrayDataset
 
 ENVIRONMENT = "ROLECALL_DATA"
@@ -33,7 +35,7 @@ def find_files(
     Looks in `data_dir` alone where that is given; else in $ROLECALL_DATA and in Debian's directory. In each,
     first in the `folders` and then in the directory itself. Raises `DataError` naming what was missing where.
     """
-    places = [root / folder for root in _roots(data_dir) for folder in (*folders, "")]
+    places = [root / folder for root in _roots(name, data_dir) for folder in (*folders, "")]
     missing: dict[Path, list[str]] = {}
     for place in places:
         found = {file: path for file in files if (path := _existing(place / file))}
@@ -46,13 +48,14 @@ def find_files(
 @contextmanager
 def opened(path: Path) -> Iterator[gzip.GzipFile | io.BufferedReader]:
     """Open a file for reading, unzipped where its name ends in `.gz`; what fails raises `DataError`."""
+    require_allowed(path)
     try:
         with gzip.open(path, "rb") if path.suffix.lower() == ".gz" else path.open("rb") as file:
             yield file
     except EOFError as error:
         raise DataError(path, "is truncated: the gzip stream ends too early") from error
     except (gzip.BadGzipFile, zlib.error) as error:
-        raise DataError(path, f"is not a valid gzip file: {error}") from error
+        raise DataError(path, "is not a valid gzip file" + reveal(f": {error}")) from None
     except OSError as error:
         raise DataError(path, f"cannot be read: {error.strerror or error}") from error
 
@@ -65,11 +68,17 @@ def read_content(path: Path, limit_bytes: int, hint: str) -> bytes:
     raise DataError(path, f"it is larger than {limit_bytes:,} bytes", hint)
 
 
-def _roots(data_dir: str | os.PathLike[str] | None) -> list[Path]:
+def _roots(name: str, data_dir: str | os.PathLike[str] | None) -> list[Path]:
+    if get_site_policy().data:
+        return [data_path(name if data_dir is None else data_dir)]
     if data_dir is not None:
         return [Path(data_dir)]
     from_environment = os.environ.get(ENVIRONMENT)
     return [Path(from_environment), SYSTEM] if from_environment else [SYSTEM]
+
+
+def _describe_wrong_label(labels: npt.NDArray[Any]) -> str:
+    return reveal(f"holds the label {labels.max()}, expected 0 to 9", "holds a label above 9")
 
 
 def _existing(path: Path) -> Path | None:
@@ -146,7 +155,7 @@ def _read_python_batch(path: Path) -> tuple[npt.NDArray[np.uint8], npt.NDArray[n
             raise ValueError("it has no labels from 0 to 9")
         rows = np.frombuffer(pixels, np.uint8).reshape(len(labels), _RECORD - 1, order="F" if is_by_column else "C")
     except ValueError as error:
-        raise DataError(path, f"is not a batch of CIFAR-10: {error}", "Download it again") from error
+        raise DataError(path, "is not a batch of CIFAR-10" + reveal(f": {error}"), "Download it again") from None
     return rows.reshape(-1, 3, 32, 32), np.array(labels, np.int64)
 
 
@@ -164,7 +173,7 @@ def read_cifar_batch(path: str | os.PathLike[str]) -> tuple[npt.NDArray[np.uint8
     records = np.frombuffer(content, np.uint8).reshape(-1, _RECORD)
     labels = records[:, 0].astype(np.int64)
     if labels.max() > 9:
-        raise DataError(path, f"holds the label {labels.max()}, expected 0 to 9", "Is it CIFAR-10's binary version?")
+        raise DataError(path, _describe_wrong_label(labels), "Is it CIFAR-10's binary version?")
     return records[:, 1:].reshape(-1, 3, 32, 32), labels
 
 
@@ -243,7 +252,7 @@ def fashion_mnist(part: str, data_dir: str | os.PathLike[str] | None = None) -> 
     if labels.dtype != np.uint8 or labels.shape != images.shape[:1]:
         raise DataError(labels_path, f"holds {labels.dtype} {list(labels.shape)}, expected uint8 [{len(images)}]")
     if labels.size and labels.max() > 9:
-        raise DataError(labels_path, f"holds the label {labels.max()}, expected 0 to 9")
+        raise DataError(labels_path, _describe_wrong_label(labels))
     return ArrayDataset(images[:, np.newaxis], labels.astype(np.int64), 10, name="fashion-mnist")
 
 
@@ -275,7 +284,8 @@ def _read_array(path: Path, file: io.BufferedIOBase) -> npt.NDArray[Any]:
     dtype = _DTYPES.get(magic[2])
     if magic[:2] != b"\0\0" or dtype is None or magic[3] == 0:
         expected = "0000 08 03 for images, 0000 08 01 for labels"
-        raise DataError(path, f"is not an IDX file: it begins with {magic.hex()}, expected {expected}")
+        found = reveal(magic.hex(), "other bytes")
+        raise DataError(path, f"is not an IDX file: it begins with {found}, expected {expected}")
     dimensions = np.frombuffer(_exactly(path, file, 4 * magic[3], "the dimensions"), ">u4")
     shape = tuple(int(dimension) for dimension in dimensions)
     size = math.prod(shape) * np.dtype(dtype).itemsize

@@ -12,6 +12,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from rolecall.learn.data.access import quote, reveal
 from rolecall.learn.data.table_files import TableFile
 from rolecall.learn.data.table_names import list_names
 from rolecall.learn.data.table_values import parse_numbers
@@ -44,7 +45,8 @@ def remove_totals(table: TableFile, numeric: Sequence[str], decimal: str, classe
     values = np.column_stack([parse_numbers(table, each, decimal)[0] for each in numeric])
     last = next((name for row, _, name in found if row == len(values) - 1 and _SUM.fullmatch(name)), None)
     if last is not None and _ends_with_sums(values):
-        logger.warning("%s: skipped the last row, %r, which holds the sums of the others.", table.path, last)
+        text = "%s: skipped the last row, %s, which holds the sums of the others."
+        logger.warning(text, table.path, quote(last, "a total"))
         for columns in table.columns, table.row_names:
             columns.update({key: each[:-1] for key, each in columns.items()})
         found, values = list(_find_summaries(table, classes)), values[:-1]
@@ -54,9 +56,9 @@ def remove_totals(table: TableFile, numeric: Sequence[str], decimal: str, classe
         may_be_class = is_text and name.casefold() == "average"
         if (column in (*numeric, client) and not may_be_class) or _is_summary(values, row, name):
             hint = "Remove the row, or change this value if the row is a sample"
-            raise table.error(row, column, f"{name!r} looks like a row of totals", hint)
+            raise table.error(row, column, f"{quote(name)} looks like a row of totals", hint)
     for row, column, name in found:
-        problem = f"{name!r} may name a row of totals, but the row holds no sums or means and is used as a sample"
+        problem = f"{quote(name)} may name a row of totals, but the row holds no sums or means and is used as a sample"
         logger.warning("%s", table.error(row, column, problem, "Remove it if it is not one"))
 
 
@@ -143,5 +145,6 @@ def warn_of_untrained(
         return
     if len(unknown := tested[~np.isin(tested, known)]):
         names = [[classes[at] if classes else at for at in np.unique(each).tolist()] for each in (unknown, known)]
-        text = "%s: %d of %d rows have a label that no client has: %s. The clients have %s. Check the spelling."
-        logger.warning(text, test.path, len(unknown), len(tested), *map(list_names, names))
+        listed = reveal(": {}. The clients have {}".format(*map(list_names, names)))
+        text = "%s: %d of %d rows have a label that no client has%s. Check the spelling."
+        logger.warning(text, test.path, len(unknown), len(tested), listed)

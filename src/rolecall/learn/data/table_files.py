@@ -6,7 +6,7 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -15,8 +15,9 @@ from typing import Any, Final
 from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import DataError, nearest
 from rolecall.core.imports import require_package
+from rolecall.learn.data.access import hiding_causes, quote, reveal
 from rolecall.learn.data.sources import read_content
-from rolecall.learn.data.table_names import find_name, list_names
+from rolecall.learn.data.table_names import find_name, fold_name, list_names
 from rolecall.learn.data.table_options import TableOptions
 
 with require_package("pyarrow", needed_for="reading CSV and Parquet files", extra="data"):
@@ -68,6 +69,14 @@ class TableFile:
             name = str(len(self.columns) + int(name))
         return find_name(name, self.columns)
 
+    def show(self, column: str) -> str:
+        """Return a column for a message. On a node, a name that only the file has may be a cell of a first row."""
+        options = self.options
+        asked = () if options is None else (options.label, options.client or "", *(options.features or ()))
+        if options is None or self.is_numbered or column not in self.columns or find_name(column, asked):
+            return repr(column)
+        return reveal(repr(column), str(list(self.columns).index(column) + 1 + len(self.row_names)))
+
     def advise(self, hint: str, option: str) -> str:
         """Return a hint, with the option that helps too if the caller has options."""
         return hint if self.options is None else f"{hint}, or set {option}"
@@ -77,15 +86,15 @@ class TableFile:
         if (found := self.find(name)) is None:
             suggestion = _suggest_column(name, list(self.columns), has_header=not self.is_numbered)
             hint = f"{suggestion} Its columns are {list_names(self.columns)}"
-            raise DataError(self.path, f"it has no column {name!r}", hint.strip())
+            raise DataError(self.path, f"it has no column {name!r}", reveal(hint.strip(), "Check its header"))
         return found
 
     def error(self, row: int, column: str, problem: str, hint: str) -> DataError:
         """Return the error for a value, by the number of its row from 0."""
         if not self.separator:
-            return DataError(self.path, f"row {row + 1}, column {column!r}: {problem}", hint)
+            return DataError(self.path, f"row {row + 1}, column {self.show(column)}: {problem}", hint)
         line, _ = next(islice(self.scan(), row, None))
-        return DataError(self.path, f"line {line}, column {column!r}: {problem}", hint)
+        return DataError(self.path, f"line {line}, column {self.show(column)}: {problem}", hint)
 
     def scan(self) -> Iterator[tuple[int, list[str]]]:
         """Yield the first line and the cells of each row that is not empty."""
@@ -102,6 +111,7 @@ class TableFile:
             raise DataError(self.path, f"line {line}: it cannot be split into values: {error}", hint) from None
 
 
+@hiding_causes("a table")
 def read_file(path: Path, label: str, options: TableOptions | None, default_names: Sequence[str] = ()) -> TableFile:
     """Return the table in a file, gzipped or not; the header of a CSV file is the first line that names `label`.
 
@@ -123,6 +133,8 @@ def read_file(path: Path, label: str, options: TableOptions | None, default_name
                 problem = f"it has {len(names)} columns and no header, expected {list_names(default_names)}"
                 raise DataError(path, problem, "Add a header")
             names = list(default_names)
+        elif options is not None and options.columns and (options.header is False or not _has_header(text, options)):
+            names = _apply_names(table, text, options.columns)
         elif options is not None and options.header is False:
             names = _number_columns(table, text)
         else:
@@ -131,6 +143,19 @@ def read_file(path: Path, label: str, options: TableOptions | None, default_name
     if not columns or not len(columns[0]):
         raise DataError(path, "it has no rows of data", "Export it again, or leave it out")
     _name_columns(table, names, columns)
+    return table
+
+
+def make_table(rows: Any, options: TableOptions) -> TableFile:
+    """Return a `DataFrame` or a list of dicts as a table of text, so that it is read as its CSV file would be."""
+    if hasattr(rows, "notna") and hasattr(rows, "columns"):
+        rows = rows.astype(object).where(rows.notna(), None).to_dict("records")
+    if not isinstance(rows, Sequence) or not rows or not all(isinstance(row, Mapping) for row in rows):
+        raise DataError("rows", "there is no row to read", "Give a file, a DataFrame, or a list of dicts")
+    table = TableFile(Path("rows"), options)
+    for name in dict.fromkeys(name for row in rows for name in row):
+        cells = ["" if row.get(name) is None else str(row[name]).strip(_PADDING) for row in rows]
+        table.columns[str(name)] = pa.array(cells, pa.string())
     return table
 
 
@@ -179,9 +204,27 @@ def _find_header(table: TableFile, text: str, label: str) -> list[str]:
     if not any(widest):
         raise DataError(table.path, "it is empty", "Export it again, or leave it out")
     has_header = bool(table.options and table.options.header)
-    hint = f"{_suggest_column(label, widest, has_header)} Found {list_names(widest)}. "
-    hint += table.advise("Add a header", f"label=, separator= or {_NO_HEADER}")
+    hint = reveal(f"{_suggest_column(label, widest, has_header)} Found {list_names(widest)}. ")
+    others = f"separator= or {_NO_HEADER}" if table.options and table.options.caller == "read_tables" else "separator="
+    hint += table.advise("Add a header", f"columns= to name the columns, label=, {others}")
     raise DataError(table.path, f"no line is a header with the column {label!r} and a feature", hint.strip())
+
+
+def _has_header(text: str, options: TableOptions) -> bool:
+    """Return whether one of the first lines holds most of the names `columns`; a few may be values, too."""
+    names, separators = set(map(fold_name, options.columns or ())), options.separator or f"{_SEPARATORS} "
+    rows = (_split_line([line], separator)[0] for line in _list_first_lines(text) for separator in separators)
+    return any(2 * len(names & set(map(fold_name, row))) > len(names) for row in rows)
+
+
+def _apply_names(table: TableFile, text: str, names: Sequence[str]) -> list[str]:
+    """Return the names for a file without a header, and set the separator and the body."""
+    width = len(_number_columns(table, text))
+    if width > len(names) or (width < len(names) and not table.ends_empty):
+        problem = f"it has no header and {width} columns, but columns= has {len(names)} names"
+        raise DataError(table.path, problem, "Name every column, in the order of the file")
+    table.is_numbered = False
+    return list(names)
 
 
 def _list_first_lines(text: str) -> list[str]:
@@ -287,9 +330,12 @@ def _fit_row(table: TableFile, line: int, cells: list[str], width: int) -> list[
 def _parse_parquet(table: TableFile, content: bytes) -> tuple[list[str], list[Any]]:
     try:
         found = pyarrow.parquet.ParquetFile(pa.BufferReader(content)).read(use_threads=False)
+        found.validate(full=True)
         index = (found.schema.pandas_metadata or {}).get("index_columns", ())
     except (pa.ArrowException, OSError, ValueError) as error:
-        raise DataError(table.path, f"it is not a valid Parquet file: {error}", "Export it again") from None
+        raise DataError(
+            table.path, "it is not a valid Parquet file" + reveal(f": {error}"), "Export it again"
+        ) from None
     table.index = [" ".join(name.split()) for name in index if isinstance(name, str)]
     columns = []
     for column in found.columns:
@@ -310,4 +356,4 @@ def _name_columns(table: TableFile, names: list[str], columns: list[Any]) -> Non
         elif table.separator and (row := pc.index(pc.not_equal(column, ""), True).as_py()) >= 0:
             raise table.error(row, str(at + 1), "the column has a value but no name", "Name it in the header")
     if twice := [name for name, count in Counter(names).items() if count > 1 and name]:
-        raise DataError(table.path, f"it has two columns {twice[0]!r}", "Rename or remove one")
+        raise DataError(table.path, f"it has two columns {quote(twice[0], 'of one name')}", "Rename or remove one")

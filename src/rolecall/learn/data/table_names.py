@@ -2,9 +2,36 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import islice
+from typing import Final
+
+MIN_COUNT: Final = 10
+"""The fewest rows behind a value or a statistic that leaves a private site, and the default elsewhere."""
+MAX_CATEGORIES: Final = 50
+_MAX_RARE: Final = 10
+_MAX_CHARACTERS: Final = 100
+_IDENTIFYING: Final = re.compile(
+    r"(.* )?((patient|subject|user|record|case|u|uu)?id|(sur|first|last|full|user|patient)?name"
+    r"|identifier|mrn|ssn|e?mail|phone|address)|id .*|(patient|subject|person)( (no|nr|nbr|num|number|key|code))?"
+)
+
+
+def list_frequent(column: str, counts: Mapping[str, int], min_count: int) -> list[str]:
+    """Return the sorted values of a column that a site may list; none if they may identify people.
+
+    A count alone does not show that, since one person may have many rows.
+    """
+    rare = [value for value, count in counts.items() if count < min_count]
+    if len(counts) > MAX_CATEGORIES or len(rare) > _MAX_RARE or any(len(value) > _MAX_CHARACTERS for value in counts):
+        return []
+    for name in column, *rare:  # with `columns=`, the true header may have been read as a value
+        words = re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
+        if _IDENTIFYING.fullmatch(" ".join(words)):
+            return []
+    return sorted(counts.keys() - rare)
 
 
 def find_name(name: str, names: Iterable[str]) -> str | None:

@@ -6,6 +6,7 @@ import logging
 import os
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,17 +15,21 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from rolecall.core.disclosure import disclose
 from rolecall.core.errors import DataError, nearest
 from rolecall.core.ids import natural_key
+from rolecall.core.site_policy import get_site_policy
+from rolecall.learn.data.access import hides_values, hiding_causes, quote, reveal
 from rolecall.learn.data.dataset import ArrayDataset
 from rolecall.learn.data.table_checks import remove_totals, warn_of_identifiers, warn_of_sums, warn_of_untrained
 from rolecall.learn.data.table_files import MISSING, TableFile, read_file
-from rolecall.learn.data.table_names import find_name, fold_name, list_names
+from rolecall.learn.data.table_names import MIN_COUNT, find_name, fold_name, list_frequent, list_names
 from rolecall.learn.data.table_options import TableOptions
 from rolecall.learn.data.table_values import find_decimal, parse_names, parse_numbers, require_numbers
 
 logger = logging.getLogger(__name__)
 
+_NUMERIC: Final = re.compile(r"(?i)[\W\d]*\d(e[-+]?\d+)?\.?|true|false")
 _WHOLE_NUMBER: Final = re.compile(r"(-?\d+)[.,]0{1,2}")  # 1,000 may be a thousand
 
 
@@ -49,7 +54,7 @@ class _Names:
 
     def error(self, name: str, problem: str, hint: str) -> DataError:
         row = int((self.codes == self.names.index(name)).argmax())
-        return self.table.error(row, self.column, f"{name[:60]!r} {problem}", hint)
+        return self.table.error(row, self.column, f"{quote(name)} {problem}", hint)
 
 
 class _Rows:
@@ -66,7 +71,8 @@ class _Rows:
         self._incomplete: list[str] = []
         self.x = np.empty((len(self.kept), len(self.features)), np.float32)
         for at, name in enumerate(self.features):
-            omit = "remove it from features=" if options.features else f"omit it with ignore={[*options.ignore, name]}"
+            ignore = reveal([*options.ignore, name])
+            omit = "remove it from features=" if options.features else f"omit it with ignore={ignore}"
             hint = f"Correct it, encode the column as numbers, or {omit}"
             self.x[:, at] = self._fill(name, require_numbers(table, name, decimal, hint))
         self.clients = self._read_clients(options.client) if options.client and not is_test else None
@@ -79,7 +85,8 @@ class _Rows:
             warn_of_sums(table, self.x, self.numbers)
         if not self.kept.all():
             text = "%s: dropped %d of %d rows for missing values in %s."
-            logger.warning(text, path, (~self.kept).sum(), len(self.kept), list_names(self._incomplete))
+            columns = reveal(list_names(self._incomplete), ", ".join(map(table.show, self._incomplete[:12])))
+            logger.warning(text, path, (~self.kept).sum(), len(self.kept), columns)
 
     def _find_features(self, first: _Rows | None) -> list[str]:
         table, options = self.table, self._options
@@ -92,12 +99,19 @@ class _Rows:
         own = [name for name in table.columns if name not in others and name not in table.index]
         if not own:
             raise DataError(table.path, "it has no column of features", "Check separator= and ignore=")
+        is_named_by_file = table.separator and not table.is_numbered
+        if get_site_policy().is_private and is_named_by_file and any(map(_NUMERIC.fullmatch, own)):
+            problem = "its header holds numbers and may be a record, so its names may not leave a private site"
+            raise DataError(table.path, problem, "List the columns in features=")
         if first is None:
             return own
+        if hides_values() and (lacking := [name for name in first.features if not table.find(name)]):
+            problem = f"it lacks the column {first.table.show(lacking[0])} of {first.table.path}"
+            raise DataError(table.path, problem, "Check both headers")
         ordered = [table.require(name) for name in first.features]
         if extra := [name for name in own if name not in ordered]:
-            problem = f"its column {extra[0]!r} is not in {first.table.path}"
-            raise DataError(table.path, problem, f"Leave it out with ignore={[*options.ignore, *extra]}")
+            problem = f"its column {table.show(extra[0])} is not in {first.table.path}"
+            raise DataError(table.path, problem, f"Leave it out with ignore={reveal([*options.ignore, *extra])}")
         return ordered
 
     def _fill(self, name: str, numbers: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
@@ -122,8 +136,8 @@ class _Rows:
         found = _Names(self.table, column, distinct.tolist(), positions[codes])
         for name in found.names:
             if name and MISSING.match(name):
-                text = "%s: %r is taken as the name of a client. If it stands for a missing value, empty these cells."
-                logger.warning(text, self.table.path, name)
+                text = "%s: %s is taken as the name of a client. If it stands for a missing value, empty these cells."
+                logger.warning(text, self.table.path, quote(name, "a value such as N/A"))
         is_missing = np.array([not name for name in found.names])
         self._drop(column, is_missing[found.codes], "Fill it in, or set missing='drop' to skip such rows")
         return self._check_names(found)
@@ -151,6 +165,7 @@ class _Rows:
         return [column.names[code] for code in np.unique(column.codes[self.kept])]
 
 
+@hiding_causes("read_tables")
 def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) -> Sites:
     """Read the files of all sites and the test file; raise `DataError` where they do not fit together."""
     files: list[_Rows] = []
@@ -191,6 +206,11 @@ def _find_classes(files: Sequence[_Rows]) -> tuple[str, ...] | None:
         labels, row = texts[0].labels, int((texts[0].is_text & texts[0].kept).argmax())
         hint = "Correct it, or list all classes in classes="
         raise labels.error(labels.names[labels.codes[row]], "is not a number, but other labels are", hint)
+    if get_site_policy().is_private:  # the names are compared with other sites', and kept in checkpoints
+        counts = Counter(rows.labels.names[code] for rows in files for code in rows.labels.codes[rows.kept])
+        if len(list_frequent(files[0].labels.column, counts, MIN_COUNT)) < len(counts):
+            problem = f"a private site does not list classes with fewer than {MIN_COUNT} rows, or possible identifiers"
+            raise disclose(DataError("read_tables", problem, "List all classes in classes="))
     return tuple(sorted(_collect_names((rows, rows.labels) for rows in files)))
 
 
@@ -207,7 +227,8 @@ def _collect_names(columns: Iterable[tuple[_Rows, _Names]]) -> list[str]:
                 raise column.error(name, "was read as Windows-1252, since the file is not UTF-8", hint)
             if known not in (None, name):
                 hint = "Use one spelling" + (", or list each class once in classes=" if column is rows.labels else "")
-                raise column.error(name, f"differs from {known!r} only in case, spacing, punctuation or zeros", hint)
+                other = quote(known, "another")
+                raise column.error(name, f"differs from {other} only in case, spacing, punctuation or zeros", hint)
             found[key] = name
     return list(found.values())
 
@@ -228,8 +249,8 @@ def _number_labels(rows: _Rows, classes: tuple[Any, ...] | None) -> npt.NDArray[
         name = labels.names[code]
         spelled = find_name(name, texts) or find_name(name.removesuffix("."), texts)  # as in the census test data
         if spelled is None and number not in positions:
-            hint = f"{nearest(name, texts)} Correct it, or if it is another class, list all classes in classes="
-            raise labels.error(name, f"is not among the classes {list_names(classes)}", hint.strip())
+            hint = f"{reveal(nearest(name, texts))} Correct it, or if it is another class, list all classes in classes="
+            raise labels.error(name, "is not among the classes" + reveal(f" {list_names(classes)}"), hint.strip())
         numbered[code] = positions[number] if spelled is None else texts[spelled]
     return numbered[labels.codes[rows.kept]]
 
@@ -256,4 +277,7 @@ def _split_by_client(files: Sequence[_Rows], data: Sequence[ArrayDataset]) -> di
     x = np.concatenate([each.x for each in data])
     y = np.concatenate([each.y for each in data])
     parts = np.split(np.argsort(owners, kind="stable"), np.cumsum(np.bincount(owners))[:-1])
-    return {name: ArrayDataset(x[at], y[at], data[0].classes, name=name) for name, at in zip(names, parts, strict=True)}
+    return {
+        name: ArrayDataset(x[at], y[at], data[0].classes, name=reveal(name, "table"))
+        for name, at in zip(names, parts, strict=True)
+    }

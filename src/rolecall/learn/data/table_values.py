@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rolecall.core.errors import DataError
+from rolecall.learn.data.access import quote
 from rolecall.learn.data.table_files import MISSING, TableFile
 
 _GROUP_MARKS: Final = {".": "[, '\xa0\u202f\u2019]", ",": "[. '\xa0\u202f\u2019]"}
@@ -39,7 +40,8 @@ def find_decimal(table: TableFile, names: Sequence[str]) -> str:
                     found.setdefault(mark, (int(rows.argmax()), name))
     if len(certain) == 2:
         row, name = certain["."]
-        problem = f"has a decimal comma, but {texts[name][row].as_py()!r} in column {name!r} has a point"
+        value = quote(texts[name][row].as_py(), "a value")
+        problem = f"has a decimal comma, but {value} in column {table.show(name)} has a point"
         raise _value_error(table, *certain[","], problem, "Use one decimal mark in a file")
     decimal = next(iter(certain), None)
     for mark, place in unclear.items():
@@ -80,7 +82,7 @@ def parse_names(table: TableFile, name: str) -> tuple[list[str], npt.NDArray[np.
     try:
         encoded = table.columns[name].cast(pa.string()).fill_null("").dictionary_encode()
     except pa.ArrowException:
-        problem = f"column {name!r} holds {table.columns[name].type}"
+        problem = f"column {table.show(name)} holds {table.columns[name].type}"
         raise DataError(table.path, problem, "Give a column of numbers or text") from None
     names = [unicodedata.normalize("NFC", text) for text in encoded.dictionary.to_pylist()]
     return names, np.asarray(encoded.indices, np.int64)
@@ -97,7 +99,7 @@ def require_numbers(table: TableFile, name: str, decimal: str, hint: str) -> npt
 
 
 def _value_error(table: TableFile, row: int, name: str, problem: str, hint: str) -> DataError:
-    return table.error(row, name, f"{str(table.columns[name][row].as_py())[:60]!r} {problem}", hint)
+    return table.error(row, name, f"{quote(str(table.columns[name][row].as_py()))} {problem}", hint)
 
 
 def _number_pattern(decimal: str) -> str:

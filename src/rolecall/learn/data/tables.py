@@ -16,6 +16,7 @@ import numpy as np
 
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.ids import natural_key
+from rolecall.learn.data.access import data_path, require_allowed, reveal
 from rolecall.learn.data.dataset import ArrayDataset
 from rolecall.learn.data.loading import shard
 from rolecall.learn.data.partitioning import Partition
@@ -99,6 +100,7 @@ def read_tables(
     decimal: str | None = None,
     encoding: str | None = None,
     header: bool | None = None,
+    columns: Sequence[str] | None = None,
 ) -> Tables:
     """Read CSV or Parquet files into a dataset for each client, with float32 features.
 
@@ -119,6 +121,7 @@ def read_tables(
         encoding: that of the files that are not UTF-8 or UTF-16; Windows-1252 by default.
         header: False for CSV files without one; columns are then given by position, from 0, or from -1 for the last.
             True if the header consists of numbers and would be taken for data.
+        columns: the names of all columns of the CSV files that have no header, in order.
 
     Raises:
         DataError: a file is missing or malformed, or a value is missing or not a number. It names the file and line.
@@ -128,19 +131,20 @@ def read_tables(
     options = TableOptions(
         label=str(label),
         client=None if client is None else str(client),
-        features=None if features is None else tuple(map(str, _as_tuple(features))),
-        ignore=tuple(map(str, _as_tuple(ignore))),
-        classes=None if classes is None else _as_tuple(classes),
+        features=None if features is None else tuple(map(str, as_tuple(features))),
+        ignore=tuple(map(str, as_tuple(ignore))),
+        classes=None if classes is None else as_tuple(classes),
         missing=missing,
         separator=separator,
         decimal=decimal,
         encoding=encoding,
         header=header,
+        columns=None if columns is None else tuple(map(str, as_tuple(columns))),
     )
     from rolecall.learn.data.table_sites import read_sites  # which imports pyarrow
 
-    test_path = None if test is None else Path(test).expanduser()
-    paths = _find_files(files, test_path)
+    test_path = None if test is None else data_path(test)
+    paths = find_tables(files, test_path)
     _warn_of_test_files(paths)
     sites = read_sites(paths, test_path, options)
     return Tables(sites.data, sites.features, sites.classes, sites.test)
@@ -171,7 +175,11 @@ def table_shard(
     if of == 1 and (options.get("features") is None or (tables.classes and options.get("classes") is None)):
         problem = "with one file alone, columns and classes may be numbered differently from those of other sites"
         found = f"features: {list(tables.features)}" + (f", classes: {list(tables.classes)}" if tables.classes else "")
-        raise ConfigError("table_shard", problem, hint=f"Give all sites the same lists; this file has {found}")
+        raise ConfigError(
+            "table_shard",
+            problem,
+            hint="Give all sites the same lists" + reveal(f"; this file has {found}", " in features and classes"),
+        )
     return tables[index]
 
 
@@ -183,7 +191,7 @@ def table_test_set(files: Files, label: str | int, test: File, **options: Any) -
     """
     if isinstance(files, str | os.PathLike) and Path(files) == Path(test):
         return table_shard(test, label, **{**options, "client": None})
-    if Path(test).expanduser().resolve() in (path.resolve() for path in _find_files(files, None)):
+    if data_path(test).resolve() in (path.resolve() for path in find_tables(files, None)):
         problem = f"{test} is among the files of the clients, so table_shard would train on it"
         raise ConfigError("table_test_set", problem, hint="Move it elsewhere, or give files a pattern without it")
     held_out = _read_once(files, label, {**options, "test": test}).held_out
@@ -191,16 +199,16 @@ def table_test_set(files: Files, label: str | int, test: File, **options: Any) -
     return held_out
 
 
-def _as_tuple(values: Any) -> tuple[Any, ...]:
+def as_tuple(values: Any) -> tuple[Any, ...]:
     return tuple(values) if isinstance(values, Iterable) and not isinstance(values, str) else (values,)
 
 
-def _find_files(files: Files, test: Path | None) -> list[Path]:
+def find_tables(files: Files, test: Path | None) -> list[Path]:
     """Return the files of the clients: those of a list in its order, those of a folder or pattern in natural order."""
     paths: dict[Path, Path] = {}
     tested = None if test is None else test.resolve()
-    for given in _as_tuple(files):
-        path = Path(given).expanduser()
+    for given in as_tuple(files):
+        path = data_path(given)
         if path.is_dir():
             found = [each for each in path.iterdir() if each.name.lower().endswith(SUFFIXES)]
             _warn_of_skipped(path)
@@ -211,6 +219,7 @@ def _find_files(files: Files, test: Path | None) -> list[Path]:
             problem = "it holds no CSV or Parquet file" if path.is_dir() else "there is no such file"
             raise DataError(given, problem, f"Relative paths start from {Path.cwd()}")
         for each in sorted(found, key=lambda each: natural_key(each.as_posix())):
+            require_allowed(each)
             if each.resolve() in paths:
                 raise DataError(each, "it is given twice", "Give each file once")
             if each.resolve() != tested:
@@ -246,8 +255,8 @@ def _log_skipped(folder: Path, names: str) -> None:
 
 def _read_once(files: Files, label: str | int, options: Mapping[str, Any]) -> Tables:
     """Return `read_tables`, which all roles of a process share for as long as the files are unchanged."""
-    test = None if options.get("test") is None else Path(options["test"]).expanduser()
-    paths = tuple(_find_files(files, test))
+    test = None if options.get("test") is None else data_path(options["test"])
+    paths = tuple(find_tables(files, test))
     stats = [(path.resolve(), path.stat()) for path in (*paths, test) if path is not None and path.exists()]
     versions = tuple((path, stat.st_mtime_ns, stat.st_size) for path, stat in stats)
     given = {name: tuple(value) if isinstance(value, list) else value for name, value in sorted(options.items())}

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensor_buffers import Array
+from rolecall.learn.data.access import reveal
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, batches_of_epoch, class_labels, to_numpy
 from rolecall.learn.data.items import dataset_of
 
@@ -48,6 +49,9 @@ def mapped(
     )
     if isinstance(data, ArrayDataset):
         found.legend = data.legend
+        if data.legend:  # the functions may have reordered columns or renumbered classes
+            changed = {kind: 0 for kind, function in (("feature", x), ("class", y)) if function is not None}
+            found.legend = {**data.legend, "mapped": data.legend.get("mapped", {}) | changed}
     return found
 
 
@@ -125,7 +129,8 @@ def label_histogram(data: AnyDataset, classes: int | None = None) -> npt.NDArray
     wanted = classes if classes is not None else int(getattr(data, "classes", 0))
     counts = np.bincount(y.astype(np.int64), minlength=wanted)
     if classes is not None and len(counts) > classes:
-        raise CallerError(f"label_histogram: there is a label {len(counts) - 1} among {classes} classes.")
+        label = reveal(len(counts) - 1, "that is not")
+        raise CallerError(f"label_histogram: there is a label {label} among {classes} classes.")
     return counts
 
 

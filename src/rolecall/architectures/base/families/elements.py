@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from inspect import isfunction
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar, cast
 
 import numpy as np
@@ -12,7 +14,10 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.families.table_elements import table_element, table_test_element
 from rolecall.architectures.base.training.testers import make_test_sets
+from rolecall.core.annotations import signature_of
+from rolecall.core.data_layout import needs_fitted
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn import (
@@ -22,13 +27,16 @@ from rolecall.learn import (
     Model,
     Partition,
     ServerOptimizer,
+    SiteTable,
     TorchModel,
     hold_out,
+    read_site_table,
     shard,
     test_set,
 )
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.items import dataset_of, loader_batch_size
+from rolecall.learn.data.site_tables import parse_fitted
 from rolecall.learn.data.views import part_of
 
 if TYPE_CHECKING:
@@ -36,10 +44,11 @@ if TYPE_CHECKING:
 
     from rolecall.learn.data.items import AnyDataset as AnyDataset
 
-    AnyModel: TypeAlias = "rc.ElementSpec | Model | nn.Module | Callable[[], Model | nn.Module]"
+    AnyModel: TypeAlias = "rc.ElementSpec | Model | nn.Module | Callable[..., Model | nn.Module]"
     _SiteData: TypeAlias = "AnyDataset | tuple[AnyDataset, AnyDataset]"
-    AnyData: TypeAlias = "str | AnyDataset | Sequence[_SiteData] | Callable[..., _SiteData]"
-    AnyTest: TypeAlias = "str | AnyDataset | Sequence[str | AnyDataset] | Mapping[str, str | AnyDataset]"
+    AnyData: TypeAlias = "str | AnyDataset | SiteTable | Sequence[_SiteData] | Callable[..., _SiteData]"
+    _Test: TypeAlias = "str | AnyDataset | SiteTable"
+    AnyTest: TypeAlias = "_Test | Sequence[_Test] | Mapping[str, _Test]"
     AnyRole: TypeAlias = "type[rc.Role] | str | rc.RoleSpec"
 else:
     AnyModel = AnyData = AnyDataset = AnyRole = AnyTest = Any
@@ -50,12 +59,15 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-def model_element(model: AnyModel) -> rc.ElementSpec:
+def model_element(model: AnyModel, data: object = None) -> rc.ElementSpec:
     """Return the element for a model: an `nn.Module` or its class, a `Model` or its class, or an element as it is.
 
     What is built from a class or factory starts from weights common to all roles; a module or `Model` that exists
     already is copied for each role, so that its weights are the first ones everywhere, in the next run too.
+    If `data` is a `SiteTable`, a class or factory with a parameter `inputs` gets its size from the preprocessing.
     """
+    if isinstance(data, SiteTable):
+        return _with_fitted_size(model_element(model))
     if isinstance(model, rc.ElementSpec):
         return model
     if _is_model(model) and isinstance(model, type):
@@ -76,6 +88,26 @@ def made_model(make: Any, seed: int = 0) -> Model:
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
 
 
+def _with_fitted_size(element: rc.ElementSpec) -> rc.ElementSpec:
+    make, options = element.class_ or element.factory, element.options
+    if make is made_model:
+        make, options = options["make"], {}
+    if isinstance(make, partial) and not make.args:
+        make, options = make.func, {**make.keywords, **options}
+    if not (isinstance(make, type | partial) or isfunction(make)) or "inputs" not in signature_of(make).parameters:
+        return element
+    return structs.replace(element, class_=None, factory=make_sized_model, options={"make": make, "options": options})
+
+
+@needs_fitted
+def make_sized_model(make: Any, options: dict[str, Any], fitted: str | None = None, seed: int = 0) -> Model:
+    """Return `make(**options)` as a `Model`, with those of `inputs`, `classes` and `seed` that it takes and lacks."""
+    preprocessing = parse_fitted(fitted)
+    offered = {"inputs": preprocessing.inputs, "classes": len(preprocessing.classes) or 1, "seed": seed}
+    taken = signature_of(make).parameters.keys() - getattr(make, "keywords", {})
+    return made_model(partial(make, **{key: offered[key] for key in taken & offered.keys()} | options), seed)
+
+
 def client_data(data: AnyData, partition: Partition, clients: int | None) -> tuple[rc.ElementSpec, int]:
     """Return the element for the data of a client, for the pattern that names all of them, and how many there are.
 
@@ -93,6 +125,8 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
             raise ConfigError("data", "there is no dataset", hint="Give one for each client")
         return rc.ElementSpec(factory=dataset_of, options={"given": {"$cycle": parts}}), len(parts)
     count = 10 if clients is None else clients
+    if isinstance(data, SiteTable):
+        return table_element(data), count
     if callable(data):
         return rc.ElementSpec(factory=own_data, options={"read": data, "index": "$ordinal"}), count
     shared = {"dataset": data if isinstance(data, str) else dataset_of(data), "partition": partition}
@@ -125,7 +159,7 @@ def known_data(share: rc.ElementSpec) -> list[Any] | None:
 
 def may_hold_out(share: rc.ElementSpec) -> bool:
     """Return whether a client may bring held-out data of its own."""
-    known = known_data(share)
+    known = [] if share.factory is read_site_table else known_data(share)
     is_held_out = known is None or any(getattr(part, "held_out", None) is not None for part in known)
     return share.initialize is hold_out or (is_held_out and share.factory is not shard)
 
@@ -136,6 +170,8 @@ def test_element(data: AnyData, test: AnyTest | None) -> rc.ElementSpec | None:
         test = data if isinstance(data, str) else getattr(data, "held_out", None)
     if test is None:
         return None
+    if isinstance(data, SiteTable):
+        return table_test_element(data, test)
     named = {name: each if isinstance(each, str) else dataset_of(each) for name, each in name_test_sets(test).items()}
     if "" in named:
         return rc.ElementSpec(factory=test_set, options={"dataset": named[""]})
@@ -178,7 +214,9 @@ def prepare_workload(build: Build, *, has_server: bool = True) -> WorkloadElemen
     clients, nodes, is_personal = build["clients"], build.get("nodes"), has_personal_layers(build.model)
     if None not in (clients, nodes) and clients != nodes:
         raise ConfigError("clients", f"clients={clients} contradicts nodes={nodes}", hint="Give only `clients`")
-    data, given = align_data(build.data, build["test"], is_personal=is_personal)
+    data, given = build.data, build["test"]
+    if not isinstance(data, SiteTable):
+        data, given = align_data(data, given, is_personal=is_personal)
     share, count = client_data(data, build["partition"], clients or nodes)
     if has_server and is_personal and given is not None and not tests_own:
         hint = "Remove test=; each client then holds out part of its own data"
@@ -189,7 +227,7 @@ def prepare_workload(build: Build, *, has_server: bool = True) -> WorkloadElemen
         share = structs.replace(share, initialize=hold_out)
     _adapt_batch_size(build, share)
     return WorkloadElements(
-        model_element(build.model), share, None if tests_own else test, count, test if tests_own else None
+        model_element(build.model, data), share, None if tests_own else test, count, test if tests_own else None
     )
 
 
@@ -218,7 +256,7 @@ def _adapt_batch_size(build: Build, share: rc.ElementSpec) -> None:
     if size is not DEFAULT_BATCH_SIZE and size is not FULL_BATCH_SIZE:
         return
     build.given.pop("batch_size", None)
-    sizes = {loader_batch_size(part) for part in known_data(share) or ()}
+    sizes = {None} if share.factory is read_site_table else set(map(loader_batch_size, known_data(share) or ()))
     if len(sizes) == 1:
         build.defaults["batch_size"] = sizes.pop() or (None if size is FULL_BATCH_SIZE else int(size))
     else:

@@ -1,0 +1,100 @@
+"""The statistics that a site sends about its table, and how those of all sites become one preprocessing."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+
+import msgspec
+
+from rolecall.core.errors import ConfigError, DataError
+from rolecall.core.ids import natural_key
+from rolecall.learn.data.preprocessing import Preprocessing
+from rolecall.learn.data.table_names import MAX_CATEGORIES, fold_name, list_names
+
+if TYPE_CHECKING:
+    from rolecall.learn.data.site_tables import SiteTable
+
+GIVE_FIXED: Final = (
+    "Give all values, as in numeric={'age': (50, 15)}, categorical={'sex': ['f', 'm']} and classes=['ill', 'well']"
+)
+
+
+class ColumnMoments(msgspec.Struct, frozen=True):
+    """The values of a numeric column that are not missing; the bounds are those of float32."""
+
+    count: Annotated[int, msgspec.Meta(gt=0, lt=2**53)]
+    mean: Annotated[float, msgspec.Meta(gt=-1e39, lt=1e39)]
+    variance: Annotated[float, msgspec.Meta(ge=0, lt=1e78)]
+
+
+class TableStatistics(msgspec.Struct, frozen=True):
+    """All that leaves a site, by column; a column that it withholds is absent."""
+
+    moments: dict[str, ColumnMoments] = {}
+    values: dict[str, Annotated[list[str], msgspec.Meta(max_length=MAX_CATEGORIES)]] = {}
+
+
+_Sites: TypeAlias = Sequence[tuple[str, TableStatistics]]
+_Warn: TypeAlias = Callable[[str], None]
+
+
+def decode_statistics(node: str, encoded: bytes) -> TableStatistics:
+    """Return the statistics that a node has sent; raise `DataError` if they cannot be right."""
+    try:
+        return msgspec.json.decode(encoded, type=TableStatistics)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise DataError(f"node {node}", f"its statistics are invalid: {error}", "Check its release") from None
+
+
+def combine_statistics(table: SiteTable, sites: _Sites, warn: _Warn) -> Preprocessing:
+    """Return the preprocessing of the pooled rows, whatever the order of the sites; values of `table` are kept."""
+    if not sites and not table.is_fixed:
+        raise ConfigError(table.where, "no site with this table is present at the start", hint=GIVE_FIXED)
+    if len(sites) > 1 and sites[0][1].moments and all(each == sites[0][1] for _, each in sites):
+        warn(f"{table.where}: all sites have the same statistics. If they read one file, put $node into path=.")
+    numeric = {name: given or _pool(table, name, sites, warn) for name, given in table.numeric.items()}
+    categorical = {name: given or _unite(table, name, sites, warn) for name, given in table.categorical.items()}
+    classes = _unite(table, table.label, sites, warn) if table.classes is None else table.classes
+    return Preprocessing(
+        label=table.label, numeric=numeric, categorical=categorical, classes=classes, missing=table.missing
+    )
+
+
+def _pool(table: SiteTable, name: str, sites: _Sites, warn: _Warn) -> tuple[float, float]:
+    """Return the mean and the standard deviation of a column; the latter is 1 if the column is constant."""
+    parts = [(each.moments[name], site) for site, each in sites if name in each.moments]
+    if not parts:
+        problem = f"no site has {table.min_count} values in the column {name!r}"
+        raise ConfigError(table.where, problem, hint=f"Remove it, or give numeric={{{name!r}: (MEAN, DEVIATION), ...}}")
+    if silent := [site for site, each in sites if name not in each.moments]:
+        warn(f"the column {name!r} is standardized without {list_names(silent)}: too few values.")
+    (low, one), (high, other) = (choose(parts, key=lambda part: part[0].mean) for choose in (min, max))
+    if 0 < 3 * (math.sqrt(low.variance) + math.sqrt(high.variance)) < high.mean - low.mean:
+        warn(f"the values of the column {name!r} at {one} and at {other} hardly overlap. Check their units.")
+    count = sum(part.count for part, _ in parts)
+    mean = math.fsum(part.count * part.mean for part, _ in parts) / count
+    deviation = math.sqrt(
+        math.fsum(part.count * (part.variance + (part.mean - mean) ** 2) for part, _ in parts) / count
+    )
+    return mean, deviation if deviation > 1e-14 * abs(mean) else 1.0
+
+
+def _unite(table: SiteTable, name: str, sites: _Sites, warn: _Warn) -> list[str]:
+    """Return the sorted categories or classes that any site lists."""
+    option = "classes=[...]" if name == table.label else f"categorical={{{name!r}: [...], ...}}"
+    values = sorted(sorted({value for _, each in sites for value in each.values.get(name, ())}), key=natural_key)
+    why = f"they have fewer than {table.min_count} rows each, are too many, or may be identifiers"
+    if not values:
+        hint = f"List them in {option}" + (", or set regression=True" if name == table.label else "")
+        raise ConfigError(table.where, f"no site lists the values of the column {name!r}: {why}", hint=hint)
+    if len(set(map(fold_name, values))) < len(values):
+        hint = f"List them in {option}: one spelling to merge them, or each to keep them apart"
+        raise ConfigError(table.where, f"values of the column {name!r} differ only in case or spacing", hint=hint)
+    if silent := [site for site, each in sites if name not in each.values]:
+        warn(f"the values of the column {name!r} at {list_names(silent)} are withheld: {why}.")
+    lists = [(site, set(each.values[name])) for site, each in sites if len(each.values.get(name, ())) > 1]
+    if apart := [site for site, own in lists if own.isdisjoint(lists[0][1])]:
+        warn(f"{lists[0][0]} and {apart[0]} have no value of the column {name!r} in common. Check their spelling.")
+    return values
