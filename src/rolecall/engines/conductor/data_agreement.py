@@ -104,8 +104,6 @@ class DataAgreement:
                     text = f"most values in the columns {list(layout.unusual)} do not fit the preprocessing"
                     self._warn(f"{role} ({layout.element}): {text}. Check their units and spelling.")
                 if layout.fingerprint is not None:
-                    if self._tested.get(role, layout).fingerprint != layout.fingerprint:
-                        self._warn(f"{role} has other test_data than before, so its scores are not comparable.")
                     self._tested[role] = layout
                 self._add(role, replace(layout, unusual=(), fingerprint=None))
 

@@ -91,8 +91,11 @@ def _require_fitting(known: list[tuple[RoleId, DataLayout]], instance: RoleInsta
         for role, other in known:
             if conflict := find_conflict(role, other, instance.id, layout):
                 raise disclose(ConfigError("data", conflict.problem, hint=conflict.hint))
-            is_away = role == instance.id and role.home != instance.node.name
-            if is_away and other.element == layout.element and other.fingerprint not in (None, layout.fingerprint):
+            is_same = (role, other.element) == (instance.id, layout.element)
+            if not is_same or other.fingerprint in (None, layout.fingerprint):
+                continue
+            if role.home != instance.node.name:
                 problem = f"node {instance.node.name} has other data for it than the role had before"
                 hint = "Copy the data there, or exclude the node with recovery.targets"
                 raise disclose(ElementError(role, layout.element, problem, hint=hint))
+            instance.node.log("warning", role, "it has other test_data than before, so its scores are not comparable")

@@ -16,6 +16,7 @@ import numpy as np
 
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.ids import natural_key
+from rolecall.core.site_policy import get_site_policy
 from rolecall.learn.data.access import data_path, require_allowed, reveal
 from rolecall.learn.data.dataset import ArrayDataset
 from rolecall.learn.data.loading import shard
@@ -213,7 +214,7 @@ def find_tables(files: Files, test: Path | None) -> list[Path]:
             found = [each for each in path.iterdir() if each.name.lower().endswith(SUFFIXES)]
             _warn_of_skipped(path)
         else:
-            found = [path] if path.exists() else [*map(Path, glob.glob(str(path), recursive=True))]
+            found = [path] if path.exists() else [*map(Path, glob.glob(_as_pattern(path), recursive=True))]
         found = [each for each in found if each == path or not (each.is_dir() or each.name.startswith((".", "~$")))]
         if not found:
             problem = "it holds no CSV or Parquet file" if path.is_dir() else "there is no such file"
@@ -227,6 +228,12 @@ def find_tables(files: Files, test: Path | None) -> list[Path]:
     if not paths:
         raise ConfigError("read_tables", "there is no file of a client", hint="Give one or more beside the test file")
     return list(paths.values())
+
+
+def _as_pattern(path: Path) -> str:
+    """Return a pattern in which the directory of `--data` is literal, whatever characters it has."""
+    root = next((root for root in get_site_policy().data.values() if path.is_relative_to(root)), None)
+    return str(path if root is None else glob.escape(root) / path.relative_to(root))
 
 
 def _warn_of_test_files(paths: Sequence[Path]) -> None:
