@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from rolecall.app.conversion import is_numbers, is_packed, leaves, tree_of
+from rolecall.app.population import Population
 from rolecall.app.spec import App, ElementSpec, KeyPath, RoleSpec
 from rolecall.core.errors import InvalidName
 from rolecall.core.ids import RoleId
@@ -32,6 +33,8 @@ def name_template(pattern: str) -> str:
 
 def list_templates(app: App) -> dict[str, str]:
     """Return the pattern of each template of an expanded application."""
+    if isinstance(app.roles, Population):  # it has none, and too many nodes to look at
+        return {}
     return {name: node.pattern for name, node in app.nodes.items() if node.pattern is not None}
 
 

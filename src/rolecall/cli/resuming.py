@@ -42,6 +42,8 @@ def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> 
     kept.pop("overrides", None)
     if "engine" in given and now.engine in ("local", "sim", "nodes"):  # these would refuse it
         kept.pop("workers", None)
+    if "engine" in given and now.engine not in ("nodes", earlier.engine):
+        kept = {name: value for name, value in kept.items() if name not in ("min_nodes", "wait_for_nodes_s")}
     words = [word for override in overrides for word in ("--set", override)]
     for name, value in kept.items():
         if name not in ("application", "runs_dir") and value != getattr(now, name):

@@ -20,6 +20,7 @@ from rolecall.observe.events import EventStream, Format
 
 if TYPE_CHECKING:
     from rolecall.app.spec import App
+    from rolecall.cli.last_run import LastRun
     from rolecall.observe.run_directory import RunOptions
 
 Application: TypeAlias = Annotated[
@@ -91,7 +92,26 @@ Resume: TypeAlias = Annotated[
         "--resume",
         metavar="RUN",
         help="Resume from the last checkpoint of a run: its directory, or runs for the newest. APP and the options of "
-        "that run are kept unless given again.",
+        "that run are kept unless given again. last: resume the newest run of APP, or else start one.",
+    ),
+]
+MinNodes: TypeAlias = Annotated[
+    int | None,
+    typer.Option(
+        "--min-nodes",
+        metavar="K",
+        min=1,
+        help="With the engine nodes: start or resume once K nodes have joined, servers included. Others join later.",
+    ),
+]
+WaitForNodes: TypeAlias = Annotated[
+    float | None,
+    typer.Option(
+        "--wait-for-nodes",
+        "--wait-for-nodes-s",
+        metavar="SECONDS",
+        min=0,
+        help="How long to wait for more nodes once there are enough; 30 by default.",
     ),
 ]
 TensorBoard: TypeAlias = Annotated[
@@ -134,6 +154,8 @@ def run(
     certs: shared.Certs = None,
     secret_file: shared.SecretFile = None,
     listen: shared.Listen = None,
+    min_nodes: MinNodes = None,
+    wait_for_nodes_s: WaitForNodes = None,
     heartbeat_timeout_s: shared.HeartbeatTimeout = None,
     on_failure: OnFailure = None,
     workers: Workers = None,
@@ -166,7 +188,8 @@ def run(
     from rolecall.cli.session import RunSettings, run_application
     from rolecall.observe.run_directory import RunOptions
 
-    if application is None and resume is None:
+    is_last = str(resume) == "last"
+    if application is None and (resume is None or is_last):
         context.fail("Missing argument 'APP'.")
     if detached:
         from rolecall.cli.detached import detach
@@ -192,11 +215,17 @@ def run(
         check=check,
         offload=offload,
         monitor=monitor,
+        min_nodes=min_nodes,
+        wait_for_nodes_s=wait_for_nodes_s,
     )
-    file = application or Path()
+    file, last = application or Path(), None
     if resume is not None:
         with shared.report_errors(debug, *([EventStream(sys.stdout).failed] if format is Format.JSONL else [])):
-            file, options = _resumed(resume, options, _given(context))
+            if is_last:
+                last, options = _resume_last(file, options, _given(context))
+                resume = None if last is None else last.checkpoint
+            else:
+                file, options = _resumed(resume, options, _given(context))
 
     def loaded() -> App:
         from rolecall.app.files import load
@@ -218,6 +247,10 @@ def run(
         workers=int(options.workers) if options.workers and options.workers.isdecimal() else options.workers,
         checkpoint_every=options.checkpoint_every,
         resume=resume,
+        resumes_last=is_last,
+        last_run=last,
+        min_nodes=options.min_nodes,
+        wait_for_nodes_s=options.wait_for_nodes_s,
         recorded=resuming.for_storage(options),
         tensorboard=options.tensorboard or None,
         mlflow=options.mlflow or None,
@@ -252,6 +285,18 @@ def _given(context: typer.Context) -> set[str]:
     """Return the names of the parameters that the command line or the environment has set."""
     sources = {name: context.get_parameter_source(name) for name in context.params}
     return {name for name, source in sources.items() if source is not None and source.name != "DEFAULT"}
+
+
+def _resume_last(file: Path, options: RunOptions, given: set[str]) -> tuple[LastRun | None, RunOptions]:
+    """Return the newest run of an application file, if it has one, and the options that continue it."""
+    from rolecall.cli.last_run import find_last_run
+    from rolecall.cli.resuming import carry_over
+
+    if (last := find_last_run(file, Path(options.runs_dir))) is None:
+        shared.notify(f"resume last: {options.runs_dir} has no run of {file}, so a new one starts")
+        return None, options
+    shared.notify(f"resume last: the newest run of {file} is {last.directory}")
+    return last, carry_over(last.options, options, {*given, "runs_dir"})
 
 
 def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, RunOptions]:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from rolecall.app.resolution import Deployment
     from rolecall.app.spec import App, OnFailure
+    from rolecall.cli.last_run import LastRun
     from rolecall.control.server import OnEntry
     from rolecall.core.records import LogLine, Observer, Record
     from rolecall.engines.handle import ControlHandle, OnControl
@@ -60,6 +61,10 @@ class RunSettings:
     workers: int | str | None = None
     checkpoint_every: int | None = None
     resume: Path | None = None
+    resumes_last: bool = False
+    last_run: LastRun | None = None  # what `--resume last` has found
+    min_nodes: int | None = None
+    wait_for_nodes_s: float | None = None
     recorded: RunOptions | None = None  # for `run.json`
     tensorboard: str | None = None
     mlflow: str | None = None
@@ -109,7 +114,7 @@ class _Session:
     def run(self, load: Callable[[], App]) -> ExitCode:
         """Validate and run the application; write and show its summary."""
         from rolecall.cli.resuming import still_applicable
-        from rolecall.engines.run import prepare, require_engine
+        from rolecall.engines.run import check_membership, prepare, require_engine
         from rolecall.observe.run_directory import RunDirectory, RunOptions
 
         use_data_dir(self._settings.data_dir)
@@ -117,7 +122,9 @@ class _Session:
         require_engine(settings.engine)  # before there is a run directory
         resumed = None if settings.resume is None else _checkpoint(settings.resume)
         seed = resumed.seed if resumed is not None and settings.seed is None else settings.seed
-        loaded = load()
+        loaded, last = load(), settings.last_run
+        if last is not None and seed is None:
+            seed = last.read_seed()
         earlier, new = (
             settings.overrides[: settings.earlier_overrides],
             settings.overrides[settings.earlier_overrides :],
@@ -126,15 +133,21 @@ class _Session:
         policy = cast("OnFailure | None", settings.on_failure)  # checked by `prepare`
         deployed = prepare(loaded, overrides, seed, settings.heartbeat_timeout_s, policy)
         app = deployed.app
+        check_membership(app, settings.engine, settings.min_nodes, settings.wait_for_nodes_s)
+        if last is not None and resumed is not None and (final := last.read_final_summary(app, resumed)) is not None:
+            return self._show_finished(app, last.directory, final)
         if settings.offload is not None:  # before there is a run directory
             from rolecall.engines.placement.settings import read_offloading
 
             read_offloading(settings.offload, app)
         directory = self._directory = RunDirectory.create(self._settings.runs_dir, app.name, now=datetime.now())
-        directory.save_options(settings.recorded or RunOptions(engine=settings.engine))
         directory.save_app(app)
         if resumed is not None:
             self._keep_earlier(directory, resumed)
+        elif last is not None:
+            last.hand_over_account(directory.path)
+        # After the others: `--resume last` ignores a directory without this file, so a kill until here loses nothing.
+        directory.save_options(settings.recorded or RunOptions(engine=settings.engine))
         del resumed  # the run reads it again, and it may be large
         directory.checkpoint_every = settings.checkpoint_every
         self._settings.on_directory(directory.path)
@@ -160,6 +173,15 @@ class _Session:
         directory.finish(summary, history.final)
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
+
+    def _show_finished(self, app: App, directory: Path, summary: Summary) -> ExitCode:
+        """Show the result of an earlier run, without waiting for nodes that may have left since."""
+        notify("resume last: that run has finished. To continue it, raise its rounds; to start anew, omit --resume")
+        self._settings.on_directory(directory)
+        self._settings.on_entry(None)
+        self._show(lambda: self._reporter.started(_run_info(app, summary.engine, directory)))
+        self._show(lambda: self._reporter.finished(summary))
+        return ExitCode.OK
 
     def _keep_earlier(self, directory: RunDirectory, resumed: Checkpoint) -> None:
         from rolecall.engines.recovery.checkpoint_file import write_checkpoint
@@ -221,7 +243,7 @@ class _Session:
         from rolecall.runtime.hosting.event_loop import run_on_loop
 
         settings = self._settings
-        asked = settings.checkpoint_every is not None or settings.resume is not None
+        asked = settings.checkpoint_every is not None or settings.resume is not None or settings.resumes_last
         usual = settings.engine != "sim" and stateless(deployed) is None
         is_monitored = settings.monitor or settings.offload not in (None, "off")
         sinks: list[Observer] = [directory.record, self._collect, self._reporter.record]
@@ -242,7 +264,9 @@ class _Session:
                             workers=settings.workers,
                             checkpoints=directory.path if asked or usual else None,
                             checkpoint_every=settings.checkpoint_every,
-                            resume=settings.resume,
+                            resume=settings.resume or ("last" if settings.last_run else None),
+                            min_nodes=settings.min_nodes,
+                            wait_for_nodes_s=settings.wait_for_nodes_s,
                             tensorboard=settings.tensorboard,
                             mlflow=settings.mlflow,
                             wandb=settings.wandb,
@@ -260,7 +284,9 @@ class _Session:
 
     def _sink_failed(self, error: Exception) -> None:
         """Stop the run, in the writer's thread, since its records cannot be written."""
-        if isinstance(error, BrokenPipeError):
+        from rolecall.runtime.hosting.event_loop import is_output_closed
+
+        if is_output_closed(error):
             self.output_closed = True
         else:
             self._write_error = error
@@ -268,10 +294,14 @@ class _Session:
 
     def _show(self, show: Callable[[], None]) -> None:
         """Call the reporter, unless the output has lost its reader."""
+        from rolecall.runtime.hosting.event_loop import is_output_closed
+
         try:
             if not self.output_closed:
                 show()
-        except BrokenPipeError:
+        except OSError as error:
+            if not is_output_closed(error):
+                raise
             self.output_closed = True
 
     def _draw(self, directory: RunDirectory, info: RunInfo) -> None:
@@ -342,16 +372,18 @@ class _RunLog:
 
 
 def _run_info(app: App, engine: str, run_dir: Path) -> RunInfo:
+    from rolecall.app.name_patterns import list_templates
     from rolecall.app.structure import role_ids
 
+    templates = list_templates(app)
     rounds = app.parameters.get("rounds")
     return RunInfo(
         name=app.name,
         architecture=_architecture(app),
         engine=engine,
         seed=app.seed,
-        nodes=len(app.nodes),
-        roles=len(role_ids(app)),
+        nodes=len(app.nodes) - len(templates),
+        roles=len(role_ids(app)) - sum(len(app.roles.get(node, ())) for node in templates),
         rounds=rounds if isinstance(rounds, int) and not isinstance(rounds, bool) else None,
         run_dir=str(run_dir),
     )

@@ -21,6 +21,7 @@ from rolecall.app.changing import with_policy
 from rolecall.app.expansion import expand
 from rolecall.app.files import load, written
 from rolecall.app.importing import modules, require_guarded, require_no_import, script, script_line
+from rolecall.app.name_patterns import list_templates
 from rolecall.app.population import fold_population
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import seed_models
@@ -31,10 +32,12 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.tracebacks import shorten_traceback
 from rolecall.engines.arguments import StopEvent, check_arguments, check_list, follow_stop
+from rolecall.engines.conductor.admission import admit_saved
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
-from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, seed_of, to_resume
+from rolecall.engines.recovery.checkpoint_file import read_checkpoint
+from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, find_checkpoint, seed_of, to_resume
 from rolecall.engines.recovery.resuming import restore_frozen
 from rolecall.observe.failures import causes
 from rolecall.observe.trace_recorder import record_trace
@@ -83,6 +86,8 @@ async def run(
     offload: Offloading | OffloadPolicy | str | None = None,
     monitor: str | Path | Callable[[NodeLoad], object] | None = None,
     trace: str | Path | None = None,
+    min_nodes: int | None = None,
+    wait_for_nodes_s: float | None = None,
 ) -> History:
     """Run an application to its end and return its history.
 
@@ -124,6 +129,9 @@ async def run(
         monitor: record the load of each node every few seconds: a file to which JSON lines are appended, or a function
             that is called with each `NodeLoad`.
         trace: a directory for `trace.jsonl`, the timeline and traffic of the nodes, which `rolecall trace` exports.
+        min_nodes: on the engine `nodes`, start or resume once this many nodes have joined, servers included; the others
+            may join later. Nodes that the run cannot do without are always awaited.
+        wait_for_nodes_s: how long the run then waits for the others, or for more nodes of a pattern; 30 by default.
 
     Raises:
         ConfigError: the application is invalid.
@@ -133,7 +141,8 @@ async def run(
     check_arguments(
         app=app, engine=engine, verify_messages=verify_messages, heartbeat_timeout_s=heartbeat_timeout_s, stop=stop,
         on_control=on_control, checkpoints=checkpoints, checkpoint_every=checkpoint_every, resume=resume,
-        tensorboard=tensorboard, mlflow=mlflow, wandb=wandb, monitor=monitor, trace=trace,
+        tensorboard=tensorboard, mlflow=mlflow, wandb=wandb, monitor=monitor, trace=trace, min_nodes=min_nodes,
+        wait_for_nodes_s=wait_for_nodes_s,
     )  # fmt: skip
     overrides, states = check_list("overrides", overrides), check_list("states", states)
     observers = check_list("observers", observers)
@@ -148,8 +157,11 @@ async def run(
     else:
         app = app.app if isinstance(app, Deployment) else app
         deployed = await anyio.to_thread.run_sync(prepare, app, overrides, seed, heartbeat_timeout_s, on_failure)
-    kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     is_script = deployed is not app  # commands prepare their applications
+    check_membership(deployed.app, engine, min_nodes, wait_for_nodes_s)
+    if resume is not None and list_templates(deployed.app):
+        deployed = await anyio.to_thread.run_sync(_admit_resumed, deployed, resume, checkpoints)
+    kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     if kept is not None:
         await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming)
         deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
@@ -164,6 +176,8 @@ async def run(
         states=states,
         checkpoints=kept,
         is_script=is_script,
+        min_nodes=min_nodes,
+        wait_for_nodes_s=wait_for_nodes_s,
     )
     for pattern in state.states:
         check_target(pattern, RoleId("run/states"), "states")
@@ -173,7 +187,7 @@ async def run(
     if offload is not None or monitor is not None:
         from rolecall.engines.placement.planner import add_placement
 
-        controls = await anyio.to_thread.run_sync(add_placement, on_control, deployed.app, offload, monitor)
+        controls = await anyio.to_thread.run_sync(add_placement, on_control, state.app, offload, monitor)
 
     async def body(trackers: list[Observer]) -> History:
         state.observers.extend(trackers)
@@ -186,6 +200,28 @@ async def run(
                 return await _run(state, engine, controls, options)
 
     return await tracked(deployed.app, places, body)
+
+
+def check_membership(app: App, engine: str, min_nodes: int | None, wait_for_nodes_s: float | None) -> None:
+    """Raise `ConfigError` if a name pattern or these options have no meaning on an engine."""
+
+    def is_standing(node: str) -> bool:
+        return engine != "sim" and (app.nodes[node].engine or engine) == "nodes"
+
+    patterns = list_templates(app)
+    for template, pattern in patterns.items():
+        if not is_standing(template):
+            problem = f"{pattern!r} admits nodes that join by themselves, which only those of the engine `nodes` do"
+            raise app.source.error(("nodes", template), problem, "Use that engine, or list the nodes' names")
+    if min_nodes is not None and not any(map(is_standing, app.nodes)):
+        raise ConfigError("min_nodes", f"the engine {engine!r} starts all nodes itself", hint="Use the engine `nodes`")
+    if wait_for_nodes_s is not None and min_nodes is None and not patterns:
+        problem = "it has no effect, since the run waits for all of its nodes"
+        raise ConfigError("wait_for_nodes_s", problem, hint="Give min_nodes (--min-nodes) too")
+
+
+def _admit_resumed(deployed: Deployment, resume: str | Path, directory: str | Path | None) -> Deployment:
+    return admit_saved(deployed, read_checkpoint(find_checkpoint(resume, directory)).roles)
 
 
 def _engine_for(app: App, engine: str, workers: int | str | None) -> tuple[str, dict[str, Any]]:

@@ -14,6 +14,7 @@ from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
 from rolecall.core.trace import TraceBatch
+from rolecall.engines.conductor.attendance import StartRule, find_lagging_nodes
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.connections import Connections
 from rolecall.engines.conductor.dormant import add_initial_states
@@ -74,6 +75,7 @@ class Conductor:
         self.snapshots = self._routines.snapshots
         self._stop_first: set[str] = set()
         """Nodes whose roles would otherwise report each client that stops before them as failed."""
+        self._lagging: list[str] = []
         self._at_work = anyio.Event()
         self._closing = self._worked = False
         self._handle: ControlHandle | None = None
@@ -92,7 +94,7 @@ class Conductor:
         stop = self._run.stop
         try:
             if not stop.is_set():
-                await self._do((start, self._deployer.deploy, self._set_up), stop)
+                await self._do((start, self._deploy, self._set_up), stop)
             if stop.is_set():
                 self.result.status = "stopped"
             else:
@@ -127,6 +129,13 @@ class Conductor:
         if self._run.failure is not None:
             raise self._run.failure
 
+    async def _deploy(self) -> None:
+        """Deploy to the nodes. Peers that are behind the checkpoint join once the others work, and so catch up."""
+        self._lagging = sorted(node for node in find_lagging_nodes(self._run) if node in self._nodes)
+        for node in self._lagging:
+            del self._nodes[node]
+        await self._deployer.deploy()
+
     async def _set_up(self) -> None:
         await self._deployer.set_up()
         if self._run.policies.any_restarts:
@@ -141,6 +150,9 @@ class Conductor:
         async with anyio.create_task_group() as tasks:
             try:
                 await self._routines.start(tasks)
+                for node in self._lagging:
+                    if node not in self._lost and node not in self._nodes:
+                        self.joined(node)
                 self._at_work.set()
                 for task in self._handle.tasks if self._handle is not None else ():
                     tasks.start_soon(task)
@@ -167,7 +179,8 @@ class Conductor:
         """Add a node that can be reached; while others work, it gets its roles now."""
         self._members.add(node)
         if not self.places.roles:
-            self._deployer.progress.joined(len(self._nodes), len(self._run.app.nodes) - len(self.dormant))
+            total = len(self._run.app.nodes) - len(self._run.admission.patterns) - len(self.dormant)
+            self._deployer.progress.joined(len(self._nodes), total)
         self._deployer.admit(node)
 
     def opened(self, node: str, hosted: Iterable[HostedRole]) -> None:
@@ -196,6 +209,14 @@ class Conductor:
     async def all_joined(self, nodes: Sequence[str]) -> None:
         """See `Membership.all_joined`."""
         await self._members.all_joined(nodes)
+
+    async def gather(self, rule: StartRule) -> None:
+        """See `Membership.gather`."""
+        await self._members.gather(rule, self.dormant)
+
+    def set_waiting(self, node: str, what: str | None) -> None:
+        """See `Membership.set_waiting`."""
+        self._members.set_waiting(node, what)
 
     async def admitted(self, node: str) -> None:
         """See `Deployer.admitted`."""
@@ -349,11 +370,14 @@ class Conductor:
     def control(self, join: Callable[[str], Coroutine[Any, Any, None]] | None) -> ControlHandle:
         """Return the control handle of the run; `join` starts a node that joins later."""
         self.places.join = join
-        self.places.later = {name: node.engine for name, node in self._run.app.nodes.items() if node.join == "later"}
         run = self._run
+        nodes = run.app.nodes
+        if run.admission.patterns:
+            nodes = {name: node for name, node in nodes.items() if node.pattern is None}
+        self.places.later = {name: node.engine for name, node in nodes.items() if node.join == "later"}
         self._handle = ControlHandle(
             lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
-            stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=run.app.nodes,
+            stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=nodes,
             home=self.places.home, begun=self._at_work, app=run.app, places=self.places, workers=run.process_of,
             lost=self._lost, targets=self.places.targets, dormant=self.dormant,
         )  # fmt: skip

@@ -11,9 +11,11 @@ from rolecall.core.channels import Unbound
 from rolecall.core.errors import ApplicationFailed, NodeLost
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
+from rolecall.engines.conductor.attendance import StartRule
 from rolecall.engines.conductor.connections import Connections, EveryNode
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
+from rolecall.runtime.hosting.waits import NAMED, list_some
 from rolecall.runtime.messaging.directory import NATIVE
 
 T = TypeVar("T")
@@ -31,6 +33,8 @@ class Membership:
         """The nodes that have joined."""
         self.lost: dict[str, str] = {}
         """The nodes that are gone, and why."""
+        self.waiting: dict[str, str] = {}
+        """The nodes that are linked but cannot join yet, and what each waits for."""
         self._news = anyio.Event()
 
     def add(self, node: str) -> None:
@@ -46,6 +50,17 @@ class Membership:
         self.connections.disconnect(node, why)
         self._tell()
 
+    def set_waiting(self, node: str, what: str | None) -> None:
+        """Note what a node waits for before it joins; None if it waits no longer."""
+        if what is None:
+            self.waiting.pop(node, None)
+        else:
+            self.waiting[node] = what
+        self._tell()
+
+    def _describe_waiting(self) -> str:
+        return "".join(f"; {node} {what}" for node, what in list(self.waiting.items())[:NAMED])
+
     def _tell(self) -> None:
         self._news.set()
         self._news = anyio.Event()
@@ -58,16 +73,45 @@ class Membership:
         """
         timeout_s = max(self.connections.timeout_s, JOIN_S)
         while missing := [node for node in nodes if node not in self.nodes and node not in self.lost]:
-            with anyio.move_on_after(timeout_s) as scope:
+            silent = [node for node in missing if node not in self.waiting]
+            with anyio.move_on_after(timeout_s if silent else None) as scope:
                 with anyio.move_on_after(PATIENCE_S):
                     await self._news.wait()
                     continue
                 text = f"waiting for {len(missing)} of {len(nodes)} nodes to join, such as {missing[0]}"
-                self._run.log("info", DEPLOYMENT, text)
+                self._run.log("info", DEPLOYMENT, text + self._describe_waiting())
                 await self._news.wait()
             if scope.cancelled_caught:
                 problem = TimeoutError(f"it has not joined within {timeout_s:g} s")
-                raise ApplicationFailed(f"node {missing[0]}", "start", problem)
+                raise ApplicationFailed(f"node {silent[0]}", "start", problem)
+
+    async def gather(self, rule: StartRule, dormant: Collection[str]) -> None:
+        """Wait until all nodes have joined, or enough of them have been there for the rule's waiting time."""
+        due_s: float | None = None
+        while True:
+            present = {*self.nodes, *dormant}
+            absent = [node for node in rule.named if node not in present]
+            if not absent and not rule.patterns:
+                return
+            news, others = self._news, list_some([*absent, *rule.patterns])
+            if lack := rule.describe_lack(present):
+                due_s = None
+                with anyio.move_on_after(PATIENCE_S):
+                    await news.wait()
+                    continue
+                self._run.log("warning", DEPLOYMENT, f"waiting for {others}: {lack}{self._describe_waiting()}")
+                await news.wait()
+                continue
+            if due_s is None:
+                due_s = anyio.current_time() + rule.wait_s
+                self._run.log("info", DEPLOYMENT, f"enough nodes have joined; waiting {rule.wait_s:g} s for {others}")
+            if anyio.current_time() >= due_s:
+                break
+            with anyio.CancelScope(deadline=due_s):
+                await news.wait()
+        if absent := absent + sorted(self._run.admission.admitted - present):
+            text = f"starting without {list_some(absent)}, which may join later"
+            self._run.log("warning", DEPLOYMENT, text + self._describe_waiting())
 
     async def wait_for_return(self, node: str, timeout_s: float) -> None:
         """Wait until a lost node has joined again; raise `TimeoutError` if it does not."""

@@ -11,17 +11,20 @@ from typing import Any
 import anyio
 import msgspec
 
+from rolecall.app.name_patterns import copy_for_node
 from rolecall.app.population import samples_of
 from rolecall.app.portable import FOLDED, Packed, apart, portable_spec
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, StopAfter, Topology
 from rolecall.app.structure import role_ids
 from rolecall.core import errors
+from rolecall.core.error_kinds import describe_causes
 from rolecall.core.files import script_name
 from rolecall.core.ids import RoleId, select
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, MetricValue, Observer, Record, RoleFailure
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
+from rolecall.engines.conductor.admission import Admission
 from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
@@ -83,15 +86,18 @@ class RunState:
         states: Sequence[str] = ("*/*",),
         checkpoints: Checkpoints | None = None,
         is_script: bool = False,
+        min_nodes: int | None = None,
+        wait_for_nodes_s: float | None = None,
     ) -> None:
+        self.min_nodes, self.wait_for_nodes_s = min_nodes, wait_for_nodes_s
+        self.admission = Admission(deployed)
+        deployed = self.admission.deployed
         self.deployed, self.app, self.observers = deployed, deployed.app, list(observers)
         self.verify_messages, self.stop, self.states = verify_messages, stop, states
         self.checkpoints, self.is_script = checkpoints, is_script
         self.hold_at = None if checkpoints is None else checkpoints.every or 1
         """After how many rounds the routines of a node that gets its roles now wait for a checkpoint."""
         self.application: dict[str, Any] = {}
-        self.sources: dict[str, str] = {}
-        """Hashes of the application's own modules, for nodes that may have others."""
         self.addresses: Mapping[str, str] = {}
         self._script = script_name()
         self.sent_bytes: list[int] = []
@@ -166,12 +172,27 @@ class RunState:
 
     # ------------------------------------------------------------------------------------------ deployment
 
+    def admit(self, node: str) -> bool:
+        """Return whether a node belongs to the run; a new one is added if a pattern admits it."""
+        tree, objects = self._apart if self.admission.patterns else ({}, {})
+        if (template := self.admission.admit(node)) is not None:
+            spec = {key: value for key, value in tree["nodes"][template].items() if key != "pattern"}
+            for each in (self.application, tree):  # new tables, since requests that are being sent share the old ones
+                each["nodes"] = {**each["nodes"], node: {**spec, "join": "later"}}
+                if template in each.get("roles", ()):
+                    each["roles"] = {**each["roles"], node: copy_for_node(each["roles"][template], template, node)}
+            for packed in objects.values():
+                if template in packed.nodes:
+                    packed.nodes.add(node)
+            for roles in (self.lockstep_mains, self.asynchronous_roles, self.may_lag):
+                roles.update([RoleId.of(node, role.name) for role in roles if role.home == template])
+        return node in self.app.nodes and node not in self.admission.patterns
+
     def request(self, node: str) -> DeployRequest:
         """Return the request to a node that gets its roles now, with its own part of the application."""
         application = {"name": self.app.name} if node in self.host_of else self.part_for([node])  # its host has it
         return DeployRequest(
             application=application,
-            sources=self.sources,
             elapsed_s=self.elapsed_s,
             verify_messages=self.verify_messages,
             script=self._script,
@@ -474,8 +495,10 @@ def left_by(failure: Exception) -> RunResult | None:
 def not_deployed(node: str, error: BaseException) -> Exception:
     """Return the error to raise when a node could not deploy; an error of the user's configuration keeps its type."""
     if isinstance(error, errors.CallerError):
-        return error.rebuilt(f"node {node}: {error}", error.facts)
-    return errors.ApplicationFailed(f"node {node}", "deployment", error)
+        return error.rebuilt(f"node {node}: {error}", error.facts | describe_causes(error))
+    failure = errors.ApplicationFailed(f"node {node}", "deployment", error)
+    failure.__cause__ = error
+    return failure
 
 
 async def run_until(work: Callable[[], Awaitable[None]], *events: anyio.Event) -> None:

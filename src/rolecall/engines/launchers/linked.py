@@ -27,6 +27,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.records import Metric, StatusChange
 from rolecall.core.relationships import many
+from rolecall.engines.code.gate import CodeGate
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.connections import AgentFailed, EveryNode
 from rolecall.engines.conductor.run_state import RunResult, RunState
@@ -127,6 +128,7 @@ class LinkedNodes(ConductorApi):
         """How many parts of large arguments are in transit to each node."""
         self._delivered_s: dict[str, float] = {}
         self._closed = False
+        self._gate: CodeGate | None = None
         self._news: asyncio.Queue[tuple[Callable[..., Any], tuple[Any, ...], asyncio.Future[None]]] = asyncio.Queue()
 
     @classmethod
@@ -150,11 +152,17 @@ class LinkedNodes(ConductorApi):
         """See `Connections`."""
         return self._links.manager.heartbeat_timeout_s
 
+    def check_code(self, is_site: Callable[[str], bool]) -> None:
+        """Let the peers that are sites join only when their code is compared, and approved if they ask for that."""
+        self._gate = CodeGate(self._run, self._instance, self._links, is_site, self.joined, self.conductor.set_waiting)
+
     def joined(self, peer: str) -> None:
         """Add the nodes of a peer that there is a link to, unless it is none of the run."""
         host = self._hosts.get(peer)
-        if host is None and (peer not in self._run.app.nodes or peer in self._run.host_of):
+        if host is None and (peer in self._run.host_of or not self._run.admit(peer)):
             self._links.disconnect(peer, "it is not a node of this application")
+            return
+        if self._gate is not None and self._gate.holds(peer):
             return
         agent, node = RoleId.of(peer, NATIVE), cast(Node, self._instance.node)
         if (link := self._links.manager.links.get(peer)) is not None:
@@ -170,6 +178,8 @@ class LinkedNodes(ConductorApi):
 
     def lost(self, peer: str, why: str) -> None:
         """Judge the loss of a link."""
+        if peer in self._run.admission.patterns or (self._gate is not None and self._gate.forget(peer, why)):
+            return  # it had not joined
         if peer in self._hosts:
             self.conductor.lose_together(self._hosts[peer].nodes, why)
         elif peer in self._run.app.nodes and peer not in self._run.host_of:
@@ -423,6 +433,8 @@ class LinkedNodes(ConductorApi):
         """See `Connections`."""
         self._closed = True
         self.array_files.close()
+        if self._gate is not None:
+            self._gate.close()
 
     def _located(self, roles: Mapping[str, Iterable[RoleId]]) -> RoleLocations:
         found = {node: [RoleId.of(node, NATIVE), *there] for node, there in roles.items()}

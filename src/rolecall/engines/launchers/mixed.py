@@ -5,9 +5,11 @@ from __future__ import annotations
 import shutil
 from functools import partial
 
+from msgspec.structs import replace
+
 from rolecall.core.errors import ConfigError
 from rolecall.engines.conductor.run_state import RunState
-from rolecall.engines.handle import OnControl
+from rolecall.engines.handle import OnControl, offer_control
 from rolecall.engines.launchers.nodes import StandingNodes
 from rolecall.engines.launchers.processes import ProcessLauncher
 from rolecall.engines.launchers.workers import Launcher, WorkerEngine
@@ -64,11 +66,28 @@ class MixedEngine(WorkerEngine):
                     problem = "the nodes that this run starts need certificates from the same authority as the others"
                     raise ConfigError(str(access.certs / name), f"it is missing, and {problem}")
                 shutil.copy(access.certs / name, self._certs)
-            return access.secret(), issue(self._certs, self._run.conductor.home)
+            files = issue(self._certs, self._run.conductor.home)
+            return access.secret(), replace(files, revocations=access.certs / "ca.crl")
         if self._hosts:
             problem = "containers and nodes of `rolecall node` need certificates to authenticate each other"
             raise ConfigError(f"app {self._app.name!r}", problem, hint="Name their directory: --certs DIR")
         return access.secret(), None
+
+    async def _listen(self) -> tuple[str, int]:
+        if self._standing is not None:
+            # A node that a pattern admits has no place.
+            self._linked.check_code(
+                lambda peer: self._places.get(peer) == "nodes" or peer in self._run.admission.admitted
+            )
+            await offer_control(self._links.manager, self._conductor.control(self._join))
+        return await super()._listen()
+
+    async def _wait_for_nodes(self, awake: list[str]) -> list[str]:
+        if self._standing is None or self._standing.rule is None:
+            return await super()._wait_for_nodes(awake)
+        await super()._wait_for_nodes([node for node in awake if self._places[node] != "nodes"])
+        await self._conductor.gather(self._standing.rule)
+        return list(filter(self._conductor.has_joined, awake))
 
     async def _start_workers(self) -> None:
         await super()._start_workers()

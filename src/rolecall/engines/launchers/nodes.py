@@ -10,21 +10,23 @@ from typing import Final
 import anyio
 import anyio.to_thread
 
-from rolecall.app.importing import modules, sources
 from rolecall.app.portable import portable
 from rolecall.app.spec import App
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ApplicationFailed, ConfigError, RolecallError
+from rolecall.engines.conductor.attendance import StartRule, can_catch_up
 from rolecall.engines.conductor.run_state import RunResult, RunState
-from rolecall.engines.handle import CONDUCTOR, LIMITS, LISTEN, Credentials, OnControl
+from rolecall.engines.handle import CONDUCTOR, LIMITS, LISTEN, Credentials, OnControl, offer_control
 from rolecall.engines.launchers.linked import LinkedEngine
 from rolecall.runtime.remote.network import NodeNetwork
+from rolecall.wire.transport.identity import LinkRefused
 from rolecall.wire.transport.sockets import parse_address, raise_limit
 
 logger = logging.getLogger(__name__)
 
 SEEK_S: Final = 1.0
 """How long to wait before nodes that were not there are looked for again."""
+LONGEST_SEEK_S: Final = 10.0
 
 
 class StandingNodes:
@@ -35,10 +37,14 @@ class StandingNodes:
         run.conductor = CONDUCTOR
         run.addresses = _addresses(run.app, names, self.access)
         self._run = run
+        self.rule = StartRule(run, set(names)) if run.min_nodes is not None or run.admission.patterns else None
+        """When the run starts, unless it needs all nodes."""
+        if self.rule is not None:
+            run.may_lag.update(role for role in run.lockstep_mains if can_catch_up(run, role))
 
     async def dial(self, links: NodeNetwork) -> None:
-        """Dial those that the run begins with, side by side."""
-        first = first_nodes(self._run.app)
+        """Dial those that the run begins with, side by side; with a rule, that is left to `seek`."""
+        first = first_nodes(self._run.app) if self.rule is None else []
         failed: list[tuple[str, RolecallError]] = []
 
         async def dial(name: str, address: str) -> None:
@@ -61,13 +67,19 @@ class StandingNodes:
                 tasks.start_soon(self._seek_one, links, name, address)
 
     async def _seek_one(self, links: NodeNetwork, name: str, address: str) -> None:
+        pause_s = SEEK_S
         while True:
-            await anyio.sleep(SEEK_S)
             if name not in links.manager.links:
                 try:
                     await links.manager.dial(address, name)
+                    pause_s = SEEK_S
+                except LinkRefused as error:
+                    if pause_s == SEEK_S:
+                        self._run.log("warning" if self.rule else "info", name, f"it cannot join: {error}")
+                    pause_s = min(2 * pause_s, LONGEST_SEEK_S)
                 except RolecallError as error:  # it is not there (yet)
                     logger.debug("%s: %s", name, error)
+            await anyio.sleep(pause_s)
 
 
 class NodesEngine(LinkedEngine):
@@ -87,7 +99,6 @@ class NodesEngine(LinkedEngine):
         application = await anyio.to_thread.run_sync(portable, self._app)  # looks for modules in files
         application.pop("import_from", None)  # directories of this machine; nodes look where their operators say
         self._run.application = application
-        self._run.sources = await anyio.to_thread.run_sync(sources, modules(application))
         raise_limit()
         access = self._standing.access
         return await self._conduct(
@@ -98,13 +109,18 @@ class NodesEngine(LinkedEngine):
 
     async def _start(self) -> None:
         """Dial the nodes that listen, and wait for the others."""
+        self._linked.check_code(lambda peer: True)
         self._links.manager.require_links(len(first_nodes(self._app)), "nodes")
         if (listen := self._standing.access.listen) is not None:
+            await offer_control(self._links.manager, self._conductor.control(None))
             address = await self._links.manager.listen(*parse_address(listen))
             self._run.log("info", CONDUCTOR, f"waiting for nodes to join at {address}")
         await self._standing.dial(self._links)
-        await self._conductor.all_joined(first_nodes(self._app))
         self._node.spawn(partial(self._standing.seek, self._links), "nodes that come later")
+        if self._standing.rule is None:
+            await self._conductor.all_joined(first_nodes(self._app))
+        else:
+            await self._conductor.gather(self._standing.rule)
         if self._on_control is not None:
             self._on_control(self._conductor.control(None))
 
@@ -123,6 +139,10 @@ def _addresses(app: App, names: Collection[str], access: Credentials) -> dict[st
             except ConfigError as error:
                 raise app.source.error(("nodes", name, "address"), str(error)) from None
             found[name] = node.address
+        elif access.listen is None and node.pattern is not None:
+            raise app.source.error(
+                ("nodes", name), "the nodes of a pattern join by themselves", f"Pass --listen ({LISTEN})"
+            )
         elif access.listen is None:
             hint = f"Write `address: host:port`, or pass --listen ({LISTEN}) so that the node can join"
             raise app.source.error(("nodes", name), "it has no address, which the engine `nodes` needs", hint)

@@ -174,7 +174,7 @@ class WorkerEngine(LinkedEngine):
         awake = [name for name in first_nodes(self._app) if name not in dormant]
         await anyio.to_thread.run_sync(self._store_arrays)  # while the launchers get ready
         await self._start_workers()
-        await self._conductor.all_joined(awake)
+        awake = await self._wait_for_nodes(awake)
         try:
             await self._linked.tell_places(awake)  # so that the control handle can reach dormant nodes
         except AgentFailed as failed:
@@ -183,6 +183,11 @@ class WorkerEngine(LinkedEngine):
         control = self._conductor.control(self._join)
         if self._on_control is not None:
             self._on_control(control)
+
+    async def _wait_for_nodes(self, awake: list[str]) -> list[str]:
+        """Wait until the run can start; return those of the nodes that it starts with."""
+        await self._conductor.all_joined(awake)
+        return awake
 
     async def _listen(self) -> tuple[str, int]:
         """Listen for workers, where `--listen` says if they are not all processes of this machine."""

@@ -22,7 +22,7 @@ from rolecall.engines.recovery.checkpoint_file import Checkpoint
 from rolecall.engines.recovery.ledger import LEDGER_FILE, Ledger, LedgerCopy
 from rolecall.engines.recovery.old_ledgers import convert_accounts, find_newest
 
-_ACCOUNT_FILE: Final = "privacy-account.json"
+ACCOUNT_FILE: Final = "privacy-account.json"
 _CONVERTED: Final = "old"
 """The start of the name of an account that continues a checkpoint without a ledger."""
 
@@ -101,7 +101,7 @@ def _list_private_roles(deployed: Deployment) -> Collection[RoleId]:
 
 def _write_account(directory: Path, account: str, origin: Path) -> None:
     """Name the account of a run in its directory, for a resume before its first checkpoint."""
-    file = directory / _ACCOUNT_FILE
+    file = directory / ACCOUNT_FILE
     remove_unfinished(directory, [file.name])
     try:
         write_whole(file, [json.dumps({"account": account, "origin": str(origin)}).encode(), b"\n"])
@@ -112,7 +112,7 @@ def _write_account(directory: Path, account: str, origin: Path) -> None:
 
 def _read_account(directory: Path) -> LedgerCopy | None:
     """Return the account of the last private run in a directory, without its releases; None if there was none."""
-    file = directory / _ACCOUNT_FILE
+    file = directory / ACCOUNT_FILE
     try:
         return msgspec.convert(json.loads(file.read_bytes()), LedgerCopy)
     except FileNotFoundError:
