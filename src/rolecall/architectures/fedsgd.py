@@ -22,7 +22,7 @@ __all__ = ("GradientCoordinator", "app")
 
 
 def _assemble(build: Build) -> rc.App:
-    return assemble_rounds(build, {"model": model_element(build.model)})
+    return assemble_rounds(build, {"model": model_element(build.model, build.data)})
 
 
 FEDSGD = ROUNDS.variant(

@@ -192,7 +192,9 @@ class _Session:
             self._series.add(metric)
 
     def _save_best(self, directory: RunDirectory, history: History) -> None:
-        """Write the best model of a run without checkpoints."""
+        """Write the best model and the preprocessing of a run without checkpoints."""
+        if history.preprocessing is not None:
+            directory.save_preprocessing(history.preprocessing)
         if history.best is not None and "best-model.safetensors" not in directory.files():
             directory.save_best_model(history.best)
 

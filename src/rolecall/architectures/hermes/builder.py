@@ -29,7 +29,7 @@ from rolecall.architectures.hermes.server import HermesServer, require_shared_la
 from rolecall.architectures.hermes.worker import HermesWorker
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, check_values
-from rolecall.learn import ArrayDataset, dataset_of, hold_out
+from rolecall.learn import ArrayDataset, SiteTable, dataset_of, hold_out
 from rolecall.learn.data.classes import align_data
 
 DEFAULT_VALIDATION: Final = 0.05
@@ -57,6 +57,11 @@ class HermesSettings(Configurable):
 
 
 def _assemble(build: Build) -> rc.App:
+    if isinstance(build.data, SiteTable):
+        hint = "Use another architecture, or read the files with Preprocessing.read"
+        raise ConfigError(
+            "hermes", "its server reads the clients' rows, which a SiteTable keeps at the sites", hint=hint
+        )
     if build["loss_weights"]:
         require_shared_layers(build.model)
     fraction = _read_fraction(build)

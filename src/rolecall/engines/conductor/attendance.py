@@ -94,8 +94,9 @@ def find_lagging_nodes(run: RunState) -> set[str]:
         return set()
     rounds = {role: 0 for role in run.lockstep_mains if can_catch_up(run, role)}
     for role in rounds.keys() & resumed.roles.keys():
-        snapshot = resumed.roles[role].of_type(snapshot_type(run.roles[role].role_class), f"{role}: state")
-        rounds[role] = round_of(snapshot.state) or 0
+        saved, kind = resumed.roles[role], snapshot_type(run.roles[role].role_class)
+        kept = saved.reference
+        rounds[role] = (round_of(saved.of_type(kind, f"{role}: state").state) if kept is None else kept.round) or 0
     common = min(resumed.round, max(rounds.values(), default=0))
     started = {RoleId(call.role).home for call in calls(run.app)}
     return {role.home for role, round in rounds.items() if round < common} - started

@@ -138,6 +138,7 @@ class Conductor:
 
     async def _set_up(self) -> None:
         await self._deployer.set_up()
+        self.result.preprocessing = self._deployer.data.fitted
         if self._run.policies.any_restarts:
             await self.supervisor.inspect_roles(self.places.roles)
         if self._checkpointer is not None:
@@ -329,7 +330,7 @@ class Conductor:
                 self._checkpointer.waits(record.routine, record.rounds)
         elif isinstance(record, ClassesFound):
             try:
-                self._deployer.check_classes({record.role: record.classes})
+                self._deployer.data.compare({record.role: record.classes})
             except RolecallError as error:
                 self._end_early(error)
         elif isinstance(record, Logged):

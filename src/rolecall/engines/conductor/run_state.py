@@ -57,6 +57,7 @@ class RunResult(msgspec.Struct):
     best_round: int | None = None
     lost_nodes: dict[str, str] = {}
     failures: list[RoleFailure] = []
+    preprocessing: str | None = None
 
     def release(self) -> None:
         """Drop the models and states, which the engine's reference cycles would keep after the history is gone."""

@@ -59,7 +59,7 @@ def restore_frozen(deployed: Deployment, checkpoints: Checkpoints) -> Deployment
     source = next((each.elements["model"] for each in sorted(hostings, key=lambda h: h.id != deployed.app.model)), None)
     if source is None or source.restore is not None:
         return deployed
-    model = built(source, seed_for(deployed.app.seed or 0, "element", "model"))
+    model = built(source, seed_for(deployed.app.seed or 0, "element", "model"), resumed.preprocessing)
     if not hasattr(model, "whole"):
         return deployed
     whole = model.whole(model.parameters())
