@@ -36,7 +36,6 @@ from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.activity import NodeActivity, read_activity
 from rolecall.engines.node.best import BestModel, BestRound
-from rolecall.engines.node.data_fingerprints import fingerprint_datasets
 from rolecall.engines.node.models import HeldModel
 from rolecall.engines.node.moving import MovingAgent
 from rolecall.engines.node.relaying import RelayedFrames, Relays
@@ -587,11 +586,6 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
     async def pinned_roles(self) -> list[RoleId]:
         """Return the roles that are tied to this node."""
         return [instance.id for instance in self._roles if is_pinned(instance.role)]
-
-    @service(allow="manager", concurrent=True)
-    async def fingerprint_data(self, roles: list[RoleId]) -> dict[RoleId, dict[str, str | None]]:
-        """Return the fingerprints of the datasets of those of some roles that are here."""
-        return {each.id: await fingerprint_datasets(each) for each in self._roles if each.id in roles}
 
     @service(allow="manager", concurrent=True)
     async def end_role(self, role: RoleId, why: str) -> None:

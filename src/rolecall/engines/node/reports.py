@@ -46,14 +46,13 @@ ACTIVATION = "activation"
 class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     """An application to host: plain data as `portable` returns it, objects replaced by numbers as `apart` does.
 
-    `sources` are hashes of its own modules. `elapsed_s` is the time since the run began. `arguments` is the command
+    `elapsed_s` is the time since the run began. `arguments` is the command
     line of the conductor's process, `script` the module that it runs as a script. Roles that are `elsewhere` are not
     hosted; those in `moved` are, which have come from other nodes and were lost with a former life of this one. Where
     checkpoints are taken, routines wait for the next after `hold_at` rounds.
     """
 
     application: dict[str, Any]
-    sources: dict[str, str] = {}
     elapsed_s: float = 0.0
     verify_messages: bool = False
     script: str | None = None
