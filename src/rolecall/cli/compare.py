@@ -239,12 +239,10 @@ def run_specs(
     """Return all runs, those of the first seed first; raise `ConfigError` for an application that is not valid."""
     from msgspec import structs
 
-    from rolecall.app.validation import validate
-    from rolecall.comparing.api import check_plan, choose_client_tests
+    from rolecall.comparing.api import check_plan
     from rolecall.comparing.comparison import RunSpec
     from rolecall.comparing.contenders import OptionText
-    from rolecall.comparing.measuring import has_personal_clients
-    from rolecall.comparing.planning import plan_variants
+    from rolecall.comparing.planning import Variant, plan_variants
     from rolecall.comparing.workload import contender_for, read_overrides, shared_work
 
     builders = _name_builders(names)
@@ -256,27 +254,22 @@ def run_specs(
             raise ConfigError(f"--vary {text}", "expected KEY=V1,V2", hint="As in --vary fraction=0.1,0.4")
         swept[key.strip()] = list(dict.fromkeys([*swept.get(key.strip(), ()), *map(OptionText, split_values(values))]))
     variants = plan_variants(contenders, shared_work(work), read_overrides(overrides), swept)
-    check_plan(variants, seeds)
-    specs = [
-        RunSpec(
+
+    def specify(variant: Variant, seed: int, on_clients: bool = False) -> RunSpec:
+        return RunSpec(
             label=variant.label,
             architecture=builders[variant.contender.name],
             overrides=tuple(f"{key}={value}" for key, value in variant.options.items()),
             seed=seed,
             work=work,
-            amount=amount,
+            amount=structs.replace(amount, on_clients=on_clients),
             contender=variant.contender.name,
             varied=tuple(variant.varied),
+            unprotected=variant.unprotected,
         )
-        for seed in seeds
-        for variant in variants
-    ]
-    personal = []
-    for spec in specs[: len(variants)]:
-        validate(app := spec.app())
-        personal += [spec.label] if has_personal_clients(app) else []
-    amount = structs.replace(amount, on_clients=choose_client_tests(personal))
-    return [structs.replace(spec, amount=amount) for spec in specs]
+
+    on_clients = check_plan(variants, seeds, lambda variant: specify(variant, seeds[0]).app())
+    return [specify(variant, seed, on_clients) for seed in seeds for variant in variants]
 
 
 def _is_personalized(name: str) -> bool:

@@ -6,6 +6,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any, Final
 
@@ -90,7 +91,8 @@ def compare(
         test_samples: the size of these tests. The last one uses all test data.
         keep_going: record a run that fails, such as one that diverges in a sweep, instead of raising its error.
         on_run: called with each finished run.
-        common: options for all contenders whose builder has them, such as `lr=0.1`.
+        common: options for all contenders whose builder has them, such as `lr=0.1`. The results mark a contender
+            that runs without a common `secure` or `privacy`; for `scaffold`, `fednova` and `qfedavg` it is an error.
 
     Raises:
         ConfigError: a contender or an option is invalid. All are checked before the first run.
@@ -111,21 +113,21 @@ def compare(
     found = [find_contender(name, given) for name, given in _name_contenders(contenders).items()]
     variants = plan_variants(found, work, {**common, **own}, {key: _listed(of) for key, of in (vary or {}).items()})
     seeds = _list_seeds(seeds)
-    check_plan(variants, seeds)
-    personal = []
-    for variant in variants:
-        try:
-            validate(app := remove_testers(build_application(variant, work, seeds[0])))
-            personal += [variant.contender.name] if has_personal_clients(app) else []
-        except ConfigError as error:
-            error.add_note(f"In the run {variant.label!r}. options= gives an option to one contender alone.")
-            raise
-    on_clients = choose_client_tests(personal, has_test=has_test)
+    on_clients = check_plan(
+        variants, seeds, lambda each: remove_testers(build_application(each, work, seeds[0])), has_test=has_test
+    )
     runs = []
     for seed in seeds:
         for variant, name in zip(variants, _unique_labels(variants), strict=True):
             varied = {key: _recorded(value) for key, value in variant.varied.items()}
-            facts: dict[str, Any] = {"name": name, "contender": variant.contender.name, "seed": seed, "options": varied}
+            run = partial(
+                ComparedRun,
+                name=name,
+                contender=variant.contender.name,
+                seed=seed,
+                options=varied,
+                unprotected=variant.unprotected,
+            )
             own_rounds = variant.options.get("rounds", variant.contender.bound.get("rounds", budget))
             amount = own_rounds if unit == "round" else budget
             try:
@@ -139,20 +141,33 @@ def compare(
                     stop_at=target if stop_at_target else None,
                     on_clients=on_clients,
                 )
-                runs.append(ComparedRun(**facts, points=measured.points, wall_s=measured.wall_s))
+                runs.append(run(points=measured.points, wall_s=measured.wall_s))
             except ApplicationFailed as failure:
                 if not keep_going:
                     failure.add_note(f"In the run {name!r} with seed {seed}. keep_going=True lets the others run.")
                     raise
                 logger.warning("compare: %s failed with seed %d: %s", name, seed, failure)
-                runs.append(ComparedRun(**facts, error=str(failure)))
+                runs.append(run(error=str(failure)))
             if on_run is not None:
                 on_run(runs[-1])
     return Comparison(runs, target)
 
 
-def choose_client_tests(personal: Sequence[str], *, has_test: bool = False) -> bool:
-    """Return whether a comparison tests on held-out data, given its contenders with personal models, and say so."""
+def check_plan(
+    variants: Sequence[Variant], seeds: Sequence[int], build: Callable[[Variant], App], *, has_test: bool = False
+) -> bool:
+    """Validate a comparison before its first run; return whether it tests on the clients' held-out data."""
+    if len(variants) * len(seeds) > RUNS_MAX:
+        problem = f"this comparison needs at least {len(variants) * len(seeds):,} runs"
+        raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,} are allowed; use fewer seeds or values")
+    personal = []
+    for variant in variants:
+        try:
+            validate(app := build(variant))
+            personal += [variant.contender.name] if has_personal_clients(app) else []
+        except ConfigError as error:
+            error.add_note(f"In the run {variant.label!r}. Use options= or --set NAME:KEY=VALUE for one contender.")
+            raise
     if personal and has_test:
         problem = f"{personal[0]} has personal models, which are compared on each client's held-out data"
         raise ConfigError("test", problem, hint="Remove test=; clients without held-out data hold out a fifth")
@@ -216,13 +231,6 @@ def check_measuring(points: int, test_samples: int, target: float | None, stop_a
         raise ConfigError("compare", f"the target is {target}", hint="Give an accuracy above 0 and at most 1")
     if stop_at_target and target is None:
         raise ConfigError("compare", "there is no target to stop at", hint="Give a target accuracy, such as 0.9")
-
-
-def check_plan(variants: Sequence[Variant], seeds: Sequence[int]) -> None:
-    """Raise `ConfigError` for too many runs."""
-    if len(variants) * len(seeds) > RUNS_MAX:
-        problem = f"this comparison needs at least {len(variants) * len(seeds):,} runs"
-        raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,} are allowed; use fewer seeds or values")
 
 
 def _is_number(value: Any, kind: type, *, above: float) -> bool:

@@ -43,7 +43,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     """One run of a comparison; runs that differ only in their seed have the same `label`.
 
     `architecture` names the builder, `contender` is its name in the comparison, and `varied` are the keys of the
-    overrides that a sweep has set.
+    overrides that a sweep has set. `unprotected` is that of `ComparedRun`.
     """
 
     label: str
@@ -54,6 +54,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     amount: Amount
     contender: str | None = None
     varied: tuple[str, ...] = ()
+    unprotected: tuple[str, ...] = ()
 
     def app(self) -> App:
         """Return the expanded application."""
@@ -98,7 +99,9 @@ def run_of(spec: RunSpec, **outcome: Any) -> ComparedRun:
     values = {key: read_option(key, text) for key, text in texts.items()}
     options = {key: str(texts[key]) if isinstance(value, list | dict) else value for key, value in values.items()}
     contender = spec.contender or spec.architecture
-    return ComparedRun(name=spec.label, contender=contender, seed=spec.seed, options=options, **outcome)
+    return ComparedRun(
+        name=spec.label, contender=contender, seed=spec.seed, options=options, unprotected=spec.unprotected, **outcome
+    )
 
 
 class Store:

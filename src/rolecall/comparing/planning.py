@@ -18,6 +18,7 @@ from rolecall.architectures.base import ClientTester, Tester
 from rolecall.architectures.base.building.architecture import COMMON_WORDS, RefusedKeyword
 from rolecall.architectures.base.families.common import CommonSettings
 from rolecall.architectures.base.training.testers import HeldOutTester
+from rolecall.architectures.fedavg import WITHOUT_PRIVACY
 from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError, nearest
@@ -53,11 +54,15 @@ class SharedWork:
 
 @dataclass(frozen=True)
 class Variant:
-    """A contender with its options; `varied` are those among them that a sweep has set."""
+    """A contender with its options; `varied` are those among them that a sweep has set.
+
+    `unprotected` has `secure` and `privacy` if they were given for all contenders, and this one runs without them.
+    """
 
     contender: Contender
     options: Mapping[str, Any] = field(default_factory=dict)
     varied: Mapping[str, Any] = field(default_factory=dict)
+    unprotected: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -93,7 +98,8 @@ def plan_variants(
     A key is `option`, for all contenders whose builder has it, or `name:option` (`name,name:option`) for some.
 
     Raises:
-        ConfigError: no contender has an option, or several have it with meanings of their own.
+        ConfigError: no contender has an option, several have it with meanings of their own, or one would defeat a
+            shared protection.
     """
     names = [contender.name for contender in contenders]
     for key, values in vary.items():
@@ -103,13 +109,19 @@ def plan_variants(
     general_vary, own_vary = _split_by_name(vary, names)
     general = {**general_settings, **{key: values[0] for key, values in general_vary.items()}}
     takers: dict[str, list[str]] = {}
+    unprotected: dict[str, tuple[str, ...]] = {}
     if general:
         built = []
         for each in contenders:
-            fixed = {**general, **own_settings[each.name], **{key: of[0] for key, of in own_vary[each.name].items()}}
-            last = {key: of[-1] for key, of in general_vary.items() if fixed[key] is of[0]}
-            built.append(_try_options(each, work, fixed, last))
+            own = {**own_settings[each.name], **{key: of[0] for key, of in own_vary[each.name].items()}}
+            last = {key: of[-1] for key, of in general_vary.items() if key not in own}
+            built.append(_try_options(each, work, general | own, last))
         takers = {key: _find_takers(key, value, built) for key, value in general.items()}
+        asked = [key for key in WITHOUT_PRIVACY if _is_enabled(key, general_vary.get(key, [general.get(key)]))]
+        for each, tried in zip(contenders, built, strict=True):
+            chosen = {*each.bound, *own_settings[each.name], *own_vary[each.name]}
+            unprotected[each.name] = tuple(key for key in asked if key not in chosen and each.name not in takers[key])
+            _check_unprotected(tried, unprotected[each.name])
     variants = []
     for each in contenders:
         own = own_settings[each.name]
@@ -120,8 +132,22 @@ def plan_variants(
         swept |= own_vary[each.name]
         for values in itertools.islice(itertools.product(*swept.values()), RUNS_MAX + 1):
             varied = dict(zip(swept, values, strict=True))
-            variants.append(Variant(each, fixed | varied, varied))
+            variants.append(Variant(each, fixed | varied, varied, unprotected.get(each.name, ())))
     return variants
+
+
+def _is_enabled(key: str, values: Sequence[Any]) -> bool:
+    return any(str(read_option(key, value)).strip().lower() != "none" for value in values)
+
+
+def _check_unprotected(built: BuiltApp, keys: Sequence[str]) -> None:
+    """Raise `ConfigError` for a variant of FedAvg whose server reads what a shared protection is meant to hide."""
+    name = built.contender.name
+    for key in keys:
+        if built.refused.get(key) == WITHOUT_PRIVACY[key]:
+            problem = f"{name} does not take {key}=: {WITHOUT_PRIVACY[key].partition('. ')[0]}"
+            hint = f"Remove {name}, or run it unprotected: options={ {name: {key: None}} } or --set {name}:{key}=none"
+            raise ConfigError(key, problem, hint=hint)
 
 
 @allow_no_server()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import numpy as np
 
-from rolecall.comparing.runs import ComparedRun, align_seeds
+from rolecall.comparing.runs import ComparedRun, align_seeds, mark_unprotected
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.imports import require_package
 from rolecall.observe.curve import use_whole_ticks
@@ -156,7 +156,7 @@ def _finished_runs(all_runs: RunsByName) -> dict[str, list[ComparedRun]]:
     found = {name: [run for run in runs if run.points] for name, runs in all_runs.items()}
     if not any(found.values()):
         raise CallerError("Comparison.plot: no run has finished, so there is nothing to plot.")
-    return {name: runs for name, runs in found.items() if runs}
+    return {mark_unprotected(name, ", ".join(runs[0].unprotected)): runs for name, runs in found.items() if runs}
 
 
 def _count_seeds(by_name: RunsByName) -> str:

@@ -16,7 +16,7 @@ from msgspec import json, structs
 
 from rolecall.comparing.meter import Point
 from rolecall.comparing.plots import Spread, plot_curves, plot_summary
-from rolecall.comparing.runs import ComparedRun, align_seeds, read_json, read_runs
+from rolecall.comparing.runs import ComparedRun, align_seeds, mark_unprotected, read_json, read_runs
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.file_formats import names_other_format
 from rolecall.core.files import write_whole
@@ -61,10 +61,12 @@ class Comparison:
     def records(self) -> list[dict[str, Any]]:
         """Return a dict for each point of each run, for `pandas.DataFrame`.
 
-        The keys are `name`, `seed`, the fields of `Point`, `contender`, and each varied option.
+        The keys are `name`, `seed`, the fields of `Point`, `contender`, and each varied option; see `summary` for
+        `unprotected`.
         """
+        is_marked = any(run.unprotected for run in self.runs)
         return [
-            _with_options({"name": run.name, "seed": run.seed, **structs.asdict(point)}, run)
+            _with_options({"name": run.name, "seed": run.seed, **structs.asdict(point)}, run, is_marked)
             for run in self.runs
             for point in run.points
         ]
@@ -77,10 +79,13 @@ class Comparison:
         `reached` counts the runs that have reached it, and `time_s_to_target`, `bytes_to_target`, `messages_to_target`
         and `samples_to_target` are the means at their first such point; they are None unless all seeds reached it.
         If any run has differential privacy, all rows have `epsilon`, which is None for those without.
+        If any lacks a shared `secure` or `privacy`, all have `unprotected`, which names what is missing or is empty.
         """
         target = self.target if target is None else target
         is_private = any(point.epsilon is not None for run in self.runs for point in run.points)
-        return [_summarize(runs, target, is_private) for runs in self.by_name().values()]
+        is_marked = any(run.unprotected for run in self.runs)
+        groups = self.by_name().values()
+        return [_with_options(_summarize(runs, target, is_private), runs[0], is_marked) for runs in groups]
 
     def best(self, by: str = "accuracy", target: float | None = None) -> Comparison:
         """Return the best combination of varied options of each contender.
@@ -231,8 +236,10 @@ def _require(method: str, value: Any, known: Sequence[Any]) -> None:
         raise CallerError(f"Comparison.{method}: found {value!r}, expected one of {listed}.{near}")
 
 
-def _with_options(row: dict[str, Any], run: ComparedRun) -> dict[str, Any]:
+def _with_options(row: dict[str, Any], run: ComparedRun, is_marked: bool) -> dict[str, Any]:
     row = {**row, "contender": run.contender}
+    if is_marked:
+        row["unprotected"] = ", ".join(run.unprotected)
     return row | {f"option_{key}" if key in row else key: value for key, value in run.options.items()}
 
 
@@ -262,7 +269,7 @@ def _summarize(all_runs: Sequence[ComparedRun], target: float | None, is_private
         reached = [run.reach(target) for run in all_runs]
         row["reached"] = sum(point is not None for point in reached)
         row |= {f"{key}_to_target": _mean([getattr(point, key, None) for point in reached]) for key in COSTS}
-    return _with_options(row, all_runs[0])
+    return row
 
 
 def format_row(row: dict[str, Any]) -> dict[str, str]:
@@ -272,7 +279,7 @@ def format_row(row: dict[str, Any]) -> dict[str, str]:
         return "-" if row[key] is None else format(row[key] / unit, form)
 
     cells = {
-        "name": row["name"],
+        "name": mark_unprotected(row["name"], row.get("unprotected", "")),
         "runs": f"{row['runs']} ({row['failed']} failed)" if row["failed"] else str(row["runs"]),
         "accuracy": cell("accuracy", ".4f"),
         "spread": cell("spread", ".4f"),

@@ -29,6 +29,7 @@ class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
         points: its evaluations, in order. The last uses all test data.
         error: why it failed, if it did; then it has no points.
         wall_s: its wall-clock time in seconds.
+        unprotected: `secure` and `privacy`, if they were given for all contenders and this one ran without them.
     """
 
     name: str
@@ -38,10 +39,16 @@ class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
     points: list[Point] = []
     error: str | None = None
     wall_s: float = 0.0
+    unprotected: tuple[str, ...] = ()
 
     def reach(self, target: float) -> Point | None:
         """Return the first point with at least this accuracy, or None."""
         return next((point for point in self.points if point.accuracy is not None and point.accuracy >= target), None)
+
+
+def mark_unprotected(name: str, missing: str) -> str:
+    """Return a name for a table or a figure, with the shared protections that its runs lack."""
+    return f"{name} (WITHOUT {missing})" if missing else name
 
 
 def align_seeds(
@@ -69,6 +76,7 @@ class _StoredSpec(msgspec.Struct):
     label: str
     architecture: str
     seed: int
+    unprotected: tuple[str, ...] = ()
 
 
 class _StoredRun(msgspec.Struct):
@@ -94,7 +102,7 @@ def read_runs(directory: Path) -> list[ComparedRun]:
         stored = read_json(path, _StoredRun, "a result file", "Remove it")
         spec, measured = stored.spec, stored.measured
         names: dict[str, Any] = {"name": spec.label, "contender": spec.architecture, "seed": spec.seed}
-        runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s))
+        runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s, unprotected=spec.unprotected))
     if not runs:
         raise DataError(directory, "there are no results of rolecall compare in it")
     if len({(run.name, run.seed) for run in runs}) < len(runs):
