@@ -15,7 +15,7 @@ from rolecall.architectures.base.peers.matchmaking import Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.training.local import Minimizing
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import LOCAL, STATE
+from rolecall.learn.model import split_memory
 from rolecall.learn.objectives import overrides
 
 
@@ -51,7 +51,7 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         """Run a round's training of many calls; the optimizer, objectives and transforms see it as one."""
         settings, memory, first = self.local_training, self.state.memory, len(self.unreported)
         if memory and not settings.keep_optimizer:
-            self.state.memory = memory.select({name: name for name in memory if name.startswith((LOCAL, STATE))})
+            self.state.memory, _ = split_memory(memory)
         self.local_training, self.transforms_each_call = structs.replace(settings, keep_optimizer=True), False
         role = cast(object, self)  # type checkers do not know of extensions
         if isinstance(role, Minimizing):

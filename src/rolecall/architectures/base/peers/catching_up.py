@@ -22,7 +22,7 @@ from rolecall.architectures.base.peers.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.core.errors import CallerError
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import LOCAL, NO_TENSORS, STATE
+from rolecall.learn.model import NO_TENSORS, split_memory
 from rolecall.learn.stopping import StoppingState
 
 MAJORITY_POLL_S: Final = 0.05
@@ -160,7 +160,7 @@ class RejoiningReplica(Replica):
         state.params = found.params
         state.stopping = found.stopping or state.stopping
         if self.shares_optimizer:
-            state.memory = found.memory | _select_memory(state.memory, is_personal=True)
+            state.memory = found.memory | split_memory(state.memory)[0]
 
     async def skip_round(self) -> None:
         """Advance by one round without training, because the downloaded model already includes it."""
@@ -182,7 +182,7 @@ class RejoiningReplica(Replica):
 
     def describe_model(self) -> CommonModel:
         """Return the model and state that a lagging peer downloads; subclasses can add to it."""
-        memory = _select_memory(self.state.memory, is_personal=False) if self.shares_optimizer else NO_TENSORS
+        memory = split_memory(self.state.memory)[1] if self.shares_optimizer else NO_TENSORS
         return CommonModel(self.model_round, self.current_params, memory, stopping=self.state.stopping)
 
     @rc.service(concurrent=True, allow="peer_replicas")
@@ -272,8 +272,3 @@ async def wait_for_majority(
         role.logger.warning("is cut off from %d of its peers, and waits for them to return", len(unreachable))
         while len(find_unreachable()) > count_reachable():  # noqa: ASYNC110 - giving up on a node is no event
             await anyio.sleep(MAJORITY_POLL_S)
-
-
-def _select_memory(memory: Tensors | None, *, is_personal: bool) -> Tensors:
-    memory = memory or NO_TENSORS
-    return memory.select({name: name for name in memory if name.startswith((LOCAL, STATE)) == is_personal})
