@@ -391,6 +391,14 @@ class ServerOptimizer(Protocol):
         ...
 
 
+def step_trained(
+    optimizer: ServerOptimizer, params: Tensors, mean: Tensors, state: OptimizerState
+) -> tuple[Tensors, OptimizerState]:
+    """Step only the trained tensors; a user's optimizer could otherwise make a running variance negative."""
+    moved, state = optimizer.step(params.only("trained"), mean.only("trained"), state)
+    return mean.replace(moved), state
+
+
 class _Optimizer(ABC):
     """Leaves to derived classes what is trained."""
 

@@ -248,3 +248,23 @@ def test_a_resumed_run_keeps_the_state_of_the_common_step(module, tmp_path):
     rc.run_sync(build(module, rounds=2, **options), engine="sim", checkpoints=tmp_path)
     resumed = rc.run_sync(build(module, rounds=4, **options), engine="sim", checkpoints=tmp_path, resume="last")
     assert_same(models(resumed), models(run(build(module, rounds=4, **options))))
+
+
+class Overshoot:
+    """A server optimizer that does not look at the parts of a model."""
+
+    def step(self, params, mean, state):
+        return params + (mean - params) * 3.0, state
+
+
+@each(allreduce, prsgd)
+def test_a_users_outer_optimizer_leaves_running_statistics_alone(module):
+    nn = pytest.importorskip("torch.nn")
+    net = nn.Sequential(nn.Linear(shares(4)[0].x.shape[1], 10), nn.BatchNorm1d(10))
+    plain, stepped = (
+        run(build(module, net, rounds=1, optimizer=optimizer)).models["node1/worker"]
+        for optimizer in (None, Overshoot())
+    )
+    np.testing.assert_array_equal(stepped["1.running_var"], plain["1.running_var"])
+    initial = net[0].weight.detach().numpy()
+    np.testing.assert_allclose(stepped["0.weight"] - initial, 3 * (plain["0.weight"] - initial), atol=1e-6)

@@ -20,6 +20,7 @@ from rolecall.architectures.base.transforming import Transforming, TransformStat
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
+from rolecall.learn.merging import step_trained
 
 _Routine = Callable[[], Coroutine[Any, Any, None]]
 
@@ -142,7 +143,7 @@ async def apply_outer_optimizer(role: Replica, start: Tensors, result: Tensors) 
     if isinstance(role, CommonStepping):
         state, transforms = role.common_state.optimizer, TransformState()
         if role.outer_optimizer is not None:
-            result, state = await merging(role, start, role.outer_optimizer.step, start, result, state)
+            result, state = await merging(role, start, step_trained, role.outer_optimizer, start, result, state)
         if isinstance(role, Transforming):
             _copy_result_state(role.transform_state, transforms)
         role.next_common_state = CommonState(None, state, transforms)

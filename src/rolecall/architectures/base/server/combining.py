@@ -18,7 +18,7 @@ from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import added_later, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
-from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated
+from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated, step_trained
 from rolecall.learn.transforms import Stage
 
 _SHUFFLED: Final = 1_000
@@ -100,8 +100,6 @@ class MergingServer(SamplingServer):
             self, "on_result", combined, params, round=round, samples=samples, step=self.version
         )
         if self.server_optimizer is not None:
-            trained = params.only("trained"), combined.only("trained")
-            moved, state = await merging(self, params, self.server_optimizer.step, *trained, state)
-            combined = await merging(self, params, combined.replace, moved)
+            combined, state = await merging(self, params, step_trained, self.server_optimizer, params, combined, state)
         self.set_model(combined)
         return state
