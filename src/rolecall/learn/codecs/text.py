@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
 from rolecall.core.errors import ConfigError, RolecallError, nearest, summary_of
+from rolecall.core.import_guard import check_import
 
 Makers: TypeAlias = Mapping[str, Callable[..., Any]]
 
@@ -87,6 +88,7 @@ def _argument(node: ast.expr, arguments: Makers) -> Any:
 
 def _import_class(name: str) -> Callable[..., Any]:
     """Return a class of codecs, sharing methods, objectives or transforms. Text can call nothing else."""
+    check_import(name)
     module, _, attribute = name.partition(":")
     try:
         loaded = importlib.import_module(module)
