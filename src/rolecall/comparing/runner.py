@@ -7,7 +7,6 @@ JSON, and saves the result in the directory. It ends with its input, or when nob
 from __future__ import annotations
 
 import asyncio
-import signal
 import subprocess
 import sys
 from collections import deque
@@ -31,7 +30,7 @@ from rolecall.comparing.results import Comparison, format_row
 from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency, RolecallError
 from rolecall.observe.events import Failure, Printer, printable
 from rolecall.observe.failures import failure_of
-from rolecall.runtime.hosting.event_loop import handled
+from rolecall.runtime.hosting.event_loop import handled, list_stop_signals
 
 _LAST_CHARACTERS = 2_000
 
@@ -99,7 +98,7 @@ class ComparisonRunner:
 
         # Python's handlers, since the event loops of Windows have none.
         workers = anyio.create_task_group()
-        with handled(dict.fromkeys((signal.SIGINT, signal.SIGTERM), on_signal)):
+        with handled(dict.fromkeys(list_stop_signals(), on_signal)):
             async with workers:
                 for _ in range(min(self._jobs, len(missing))):
                     workers.start_soon(self._run_worker, missing)
@@ -107,8 +106,8 @@ class ComparisonRunner:
     def _stop(self, scope: anyio.CancelScope) -> None:
         if not self._interrupted:
             self._interrupted = True
+            scope.cancel()  # first, since writing fails on a closed terminal
             _warn("Stopping. Finished runs are kept, and the same command resumes from there.")
-            scope.cancel()
 
     async def _run_worker(self, missing: deque[RunSpec]) -> None:
         """Let one process carry out run after run: starting it takes longer than a small run."""
