@@ -9,7 +9,6 @@ from functools import lru_cache
 from typing import Final, TypeVar
 
 from rolecall.core.errors import Refused, RoleLost, message_of, summary_of, traceback_of
-from rolecall.core.site_policy import get_site_policy
 
 E = TypeVar("E", bound=BaseException)
 
@@ -65,4 +64,6 @@ def withhold_message(error: BaseException) -> str:
 
 def summarize_for_others(error: BaseException) -> str:
     """Return the type and the text of an error for a message or a metric; on a private site, its type and an id."""
+    from rolecall.core.site_policy import get_site_policy  # which imports this module
+
     return f"{type(error).__name__}: {withhold_message(error)}" if get_site_policy().is_private else summary_of(error)
