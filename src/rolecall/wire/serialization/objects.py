@@ -230,7 +230,7 @@ class ObjectUnpacker:
             case "tensor", (array, dtype, requires_grad, is_parameter, flags, device):
                 made[index] = self._tensor(array, dtype, requires_grad, is_parameter, device)
                 vars(made[index]).update(flags)
-            case "gradient", (entry, gradient):
+            case "gradient", (["tensor", *_] as entry, gradient):  # `names_in` does not look inside
                 self._make(index, *entry)
                 made[index].grad = self.value(gradient)
             case "method", (function, owner):
