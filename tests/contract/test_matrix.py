@@ -273,7 +273,8 @@ def expected(kind: type, fault: str | None) -> str:
 
 
 def test_the_matrix_has_every_kind_of_frame() -> None:
-    assert set(get_args(f.Frame)) - f.GROUP_FRAMES == set(SCENARIOS)  # simulated nodes never send those
+    never_simulated = {*f.GROUP_FRAMES, f.RevocationsFrame}
+    assert set(get_args(f.Frame)) - never_simulated == set(SCENARIOS)
     assert set(SCENARIOS) == set(EXPECTED)
 
 

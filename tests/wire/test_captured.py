@@ -72,6 +72,7 @@ FRAMES: dict[type, f.Frame] = {
         f.HeartbeatFrame(1.5),
         f.HeartbeatReplyFrame(1.5),
         f.GoodbyeFrame("the node is stopping"),
+        f.RevocationsFrame(b"a signed list"),
     )
 }
 

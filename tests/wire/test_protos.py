@@ -39,7 +39,7 @@ def test_it_is_used_by_the_control_service_and_its_client_only() -> None:
     starts = ("import betterproto", "from betterproto", "from rolecall.wire.proto")
     sources = [path for path in (ROOT / "src").rglob("*.py") if "proto" not in path.parts]
     users = {path.name for path in sources if any(line.startswith(starts) for line in path.read_text().splitlines())}
-    assert users == {"admin.py", "admin_messages.py", "client.py", "service.py"}
+    assert users == {"admin.py", "admin_messages.py", "client.py", "conductor_service.py", "service.py"}
 
 
 @pytest.mark.parametrize("segments", [[], [b""], [b"a", b"x" * 300, b""]])

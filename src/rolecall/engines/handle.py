@@ -188,7 +188,7 @@ CONDUCTOR: Final = RoleId("conductor/conductor")
 """Who may deploy to nodes that somebody started: this role, on a node that proves that it has its name."""
 
 # What a node has a link to, it keeps: another conductor has to wait until the first one is done, or is gone.
-LIMITS: Final = LinkLimits(replaces=False)
+LIMITS: Final = LinkLimits(replaces=False, uses_proxy=True)
 
 _SECRET_FILE_BYTES = 4096
 

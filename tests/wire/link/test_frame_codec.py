@@ -21,6 +21,7 @@ from rolecall.wire.link.frames import (
     HeartbeatFrame,
     PutFrame,
     ReplyFrame,
+    RevocationsFrame,
     SubscribeFrame,
     WireError,
     encode_frame,
@@ -71,6 +72,7 @@ SPECIAL: dict[type[Any], st.SearchStrategy[Frame]] = {
     HeartbeatFrame: st.builds(HeartbeatFrame, seconds),
     frames.HeartbeatReplyFrame: st.builds(frames.HeartbeatReplyFrame, seconds),
     GoodbyeFrame: st.builds(GoodbyeFrame, names),
+    RevocationsFrame: st.builds(RevocationsFrame, st.binary(max_size=100)),
     frames.GroupCallFrame: st.builds(frames.GroupCallFrame, members, names, names, seconds),
     frames.GroupReadyFrame: st.builds(frames.GroupReadyFrame, st.lists(ids, max_size=3)),
     frames.GroupPayloadFrame: st.builds(frames.GroupPayloadFrame, members, names, names),
@@ -109,6 +111,7 @@ def test_the_number_of_a_kind_never_changes() -> None:
         "HeartbeatFrame": 30,
         "HeartbeatReplyFrame": 31,
         "GoodbyeFrame": 32,
+        "RevocationsFrame": 33,
     }
 
 

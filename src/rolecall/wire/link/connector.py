@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import os
-import ssl
+import socket
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.on_use import OnUse
@@ -21,7 +20,17 @@ from rolecall.wire.transport.connection import Connection, ConnectionClosed
 from rolecall.wire.transport.grpc import connect
 from rolecall.wire.transport.identity import FINAL_CODES, LinkRefused, NodeIdentity, Unreachable
 from rolecall.wire.transport.patience import Patience
-from rolecall.wire.transport.sockets import is_exhausted, is_loopback, out_of_descriptors, parse_address
+from rolecall.wire.transport.proxy import find_proxy
+from rolecall.wire.transport.sockets import (
+    describe_os_error,
+    is_exhausted,
+    is_loopback,
+    out_of_descriptors,
+    parse_address,
+)
+
+if TYPE_CHECKING:
+    from rolecall.wire.link.trust import LinkTrust
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +68,7 @@ class Connector:
         self._handshaker, self._table, self._limits = handshaker, table, limits
         self._patience = patience
         self._on_established = on_established
-        self.tls: ssl.SSLContext | None = None
+        self.tls: LinkTrust | None = None
         self.connect: Callable[[str], Awaitable[Connection]] | None = None
         """What makes a connection, if not gRPC."""
         self._numbers = itertools.count(1)
@@ -85,7 +94,14 @@ class Connector:
             except (LinkRefused, Malformed, ConnectionClosed, OSError) as error:
                 problem, last = self._problem(error, attempt), error
         is_refused, is_busy = isinstance(last, ConnectionRefusedError), isinstance(last, _Busy)
-        raise Unreachable(address, attempts, problem, is_refused=is_refused, is_busy=is_busy)
+        raise Unreachable(
+            address,
+            attempts,
+            problem,
+            is_refused=is_refused,
+            is_busy=is_busy,
+            is_unknown=isinstance(last, socket.gaierror),
+        )
 
     def answered_s(self, name: str) -> float:
         """Return when a node without a link last answered a step of a dial; minus infinity if it has not."""
@@ -93,6 +109,8 @@ class Connector:
 
     def _check_allowed(self, address: str) -> None:
         host, _ = parse_address(address)
+        if self.tls is not None and (revocation := self.tls.own_revocation) is not None:
+            raise LinkRefused(address, "certificate", revocation)
         if self.tls is None and not is_loopback(host):
             raise ConfigError(
                 address,
@@ -108,11 +126,7 @@ class Connector:
             return error.reason
         if is_exhausted(error):
             raise out_of_descriptors("dial another node") from error
-        if isinstance(error, TimeoutError):
-            return str(error) or "the connection timed out"
-        if isinstance(error, OSError):
-            return os.strerror(error.errno).lower() if error.errno else str(error) or type(error).__name__
-        return str(error)
+        return describe_os_error(error) if isinstance(error, OSError) else str(error)
 
     # ------------------------------------------------------------------------------------------------- attempts
 
@@ -136,7 +150,9 @@ class Connector:
                 link = await self._shake_hands(connection, intent, lambda: note_answer(self._patience.longest_s))
         except TimeoutError:
             self._patience.double(intent.address, timeout_s)
-            raise (TimeoutError if connection is None else _Busy)(f"no answer within {timeout_s:g} s") from None
+            has_proxy = self._limits.uses_proxy and self.tls is not None and find_proxy(*parse_address(intent.address))
+            way = " through the proxy in HTTPS_PROXY" if has_proxy else ""
+            raise (TimeoutError if connection is None else _Busy)(f"no answer{way} within {timeout_s:g} s") from None
         self._patience.reset(intent.address)
         self._on_established(link, connection)
         return link
@@ -153,7 +169,8 @@ class Connector:
     async def _connect(self, address: str) -> Connection:
         if self.connect is not None:
             return await self.connect(address)
-        return await connect(*parse_address(address), self.tls)
+        context = self.tls.context() if self.tls is not None else None
+        return await connect(*parse_address(address), context, uses_proxy=self._limits.uses_proxy)
 
     async def _expect(self, peer: NodeIdentity) -> Link | None:
         """Return the link that `peer` makes, or None if it does not in time."""

@@ -253,6 +253,12 @@ class GoodbyeFrame(_Frame, frozen=True, tag=32):
     reason: Name = ""
 
 
+class RevocationsFrame(_Frame, frozen=True, tag=33):
+    """The authority's revocation list in DER; only for a peer with the capability "revocations"."""
+
+    content: bytes
+
+
 Frame: TypeAlias = (
     CallFrame
     | ReplyFrame
@@ -277,10 +283,11 @@ Frame: TypeAlias = (
     | HeartbeatFrame
     | HeartbeatReplyFrame
     | GoodbyeFrame
+    | RevocationsFrame
 )
 
 
-ConnectionFrame: TypeAlias = HeartbeatFrame | HeartbeatReplyFrame | GoodbyeFrame
+ConnectionFrame: TypeAlias = HeartbeatFrame | HeartbeatReplyFrame | GoodbyeFrame | RevocationsFrame
 CONNECTION_FRAMES: Final = frozenset(get_args(ConnectionFrame))
 """Frames about the connection: they are neither numbered nor sent again."""
 URGENT_FRAMES: Final = frozenset({ReadyFrame, GroupReadyFrame, AdmittedFrame, CreditFrame, EventCreditFrame})

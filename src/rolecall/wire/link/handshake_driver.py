@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
@@ -16,7 +16,17 @@ from rolecall.wire.link.link import Link
 from rolecall.wire.link.shared_memory import SharedMemory
 from rolecall.wire.serialization.limits import Malformed
 from rolecall.wire.transport.connection import Connection
-from rolecall.wire.transport.identity import LinkRefused, NodeIdentity, RefusedByPeer, certified_name, local_pid
+from rolecall.wire.transport.identity import (
+    LinkRefused,
+    NodeIdentity,
+    PeerCertificate,
+    RefusedByPeer,
+    certified_name,
+    local_pid,
+)
+
+if TYPE_CHECKING:
+    from rolecall.wire.link.trust import LinkTrust
 
 _FENCED_MAX: Final = 10_000
 _ABSENT_S: Final = 2.0
@@ -169,6 +179,7 @@ class Somebody(Protocol):
 
     me: NodeIdentity
     process: str
+    trust: LinkTrust | None
 
     def known_by(self, connection: Connection) -> NodeIdentity:
         """Return what the node at the other end is told of this one."""
@@ -227,7 +238,7 @@ class HandshakeDriver:
         )
         connection.write(shake.hello())
         peer = shake.welcomed(await connection.receive())
-        _check_certificate(connection, peer, intent.address)
+        _check_certificate(connection, peer, intent.address, self._node.trust)
         _check_expected(peer, intent)
         on_answer()
         async with self._turn(peer.life):  # two dials of ours must not cross
@@ -323,10 +334,11 @@ class HandshakeDriver:
             self._node.known_by(connection), self._secret, connection.remote, process=self._node.process
         )
         peer = shake.greeted(await connection.receive())
-        _check_certificate(connection, peer, connection.remote)
+        _check_certificate(connection, peer, connection.remote, self._node.trust)
         on_answer()
         connection.write(shake.welcome())
         confirm = shake.confirmed(await connection.receive())
+        _check_certificate(connection, peer, connection.remote, self._node.trust)  # it may be revoked by now
         link = self._admitted(peer, confirm, connection.remote)
         link.detach("another connection has taken its place")
         connection.write(shake.established(link.session.received, self._shared_memory.offer(link)))
@@ -352,8 +364,8 @@ def _refusal(error: LinkRefused | Malformed) -> list[bytes | memoryview]:
     return encode_refused("malformed", str(error))
 
 
-def _check_certificate(connection: Connection, peer: NodeIdentity, address: str) -> None:
-    """Raise `LinkRefused` if there is a certificate, and it does not name the peer."""
+def _check_certificate(connection: Connection, peer: NodeIdentity, address: str, trust: LinkTrust | None) -> None:
+    """Raise `LinkRefused` if there is a certificate, and it does not name the peer or is no longer valid."""
     certificate = connection.certificate
     if certificate is None:
         return
@@ -361,6 +373,8 @@ def _check_certificate(connection: Connection, peer: NodeIdentity, address: str)
     if named != peer.name:
         found = f"names node {named!r}" if named else "names no node"
         raise LinkRefused(address, "certificate", f"its certificate {found}, but it claims to be {peer.name!r}")
+    if trust is not None and (problem := trust.find_problem(PeerCertificate.of(certificate))) is not None:
+        raise LinkRefused(address, "certificate", problem)
 
 
 def _check_expected(peer: NodeIdentity, intent: Intent) -> None:

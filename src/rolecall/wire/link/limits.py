@@ -81,6 +81,8 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     """
     close_s: float = 1.0
     """How long closing waits for data in flight."""
+    uses_proxy: bool = False
+    """Whether connections to other machines go through the proxy in `HTTPS_PROXY`."""
 
     def connections_for(self, links: int) -> int:
         """Return the maximum number of incoming connections for another number of links."""

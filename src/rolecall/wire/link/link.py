@@ -55,6 +55,9 @@ class Owner(Protocol):
     def link_heard(self, link: Link, silent_s: float) -> None:
         """Called when such a silence has ended."""
 
+    def link_revocations(self, link: Link, content: bytes) -> None:
+        """Called with a revocation list that the peer has sent."""
+
     def link_ended(self, link: Link, how: Ending, reason: str) -> None:
         """Called when a link has ended."""
 
@@ -415,6 +418,8 @@ class Link:
             self._send_about_connection(f.HeartbeatReplyFrame(frame.sent_s))
         elif isinstance(frame, f.HeartbeatReplyFrame):
             self.session.measured(self._loop.time() - frame.sent_s)
+        elif isinstance(frame, f.RevocationsFrame):
+            self._owner.link_revocations(self, frame.content)
         elif isinstance(frame, f.GoodbyeFrame):
             self.end("left", f"it has ended the link: {printable(frame.reason)}")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from math import inf
 from types import TracebackType
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, LifecycleError
 from rolecall.core.on_use import OnUse
 from rolecall.wire.link.connector import Connector
 from rolecall.wire.link.handshake_driver import HandshakeDriver, LinkTable
@@ -32,6 +31,7 @@ from rolecall.wire.transport.sockets import format_address, is_wildcard, parse_a
 if TYPE_CHECKING:
     from grpclib.events import RecvRequest
 
+    from rolecall.wire.link.trust import LinkTrust
     from rolecall.wire.transport.grpc import Servable
 
 logger = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ class LinkManager:
         "_buffer_pool", "_clock", "_closing", "_connections", "_connector", "_flusher", "_handshaker", "_listeners_",
         "_on_link", "_on_lost", "_on_refused", "_on_silence", "_pace_of", "_patience", "_secret", "_table", "_tasks_",
         "_tls", "check_request", "heartbeat_timeout_s", "limits", "me", "process", "services",
-        "shared_memory", "ticker",
+        "shared_memory", "ticker", "trust",
     )  # fmt: skip
 
     _listeners = OnUse(list[Listener])
@@ -97,6 +97,7 @@ class LinkManager:
         self.shared_memory = SharedMemory(self.limits.shared_memory)
         self.me = msgspec.structs.replace(me, capabilities=(*me.capabilities, *self.shared_memory.capabilities))
         self._secret, self._tls = secret, tls
+        self.trust: LinkTrust | None = None
         self.services, self.check_request = list(services), check_request
         self._on_link, self._on_lost, self._on_refused = on_link, on_lost, on_refused
         self._on_silence = on_silence
@@ -118,7 +119,9 @@ class LinkManager:
 
     async def __aenter__(self) -> Self:
         if self._tls is not None:
-            self._connector.tls = await asyncio.to_thread(self._prepare_tls, self._tls)
+            self.trust = self._connector.tls = await asyncio.to_thread(self._prepare_tls, self._tls)
+            self.trust.warn_of_own()
+            self._spawn(self._watch_certificates(self.trust))
         self.ticker.start()
         return self
 
@@ -127,12 +130,21 @@ class LinkManager:
     ) -> None:
         await self.close()
 
-    def _prepare_tls(self, files: identity.TlsFiles) -> ssl.SSLContext:
-        from rolecall.wire.transport.certificates import check_own_certificate
+    def _prepare_tls(self, files: identity.TlsFiles) -> LinkTrust:
+        from rolecall.wire.link import trust  # which imports cryptography
 
-        context = identity.tls_context(files)
-        check_own_certificate(files, self.me.name)
-        return context
+        self.me = msgspec.structs.replace(self.me, capabilities=(*self.me.capabilities, trust.CAPABILITY))
+        return trust.LinkTrust(files, self.me.name, self._table.links)
+
+    async def _watch_certificates(self, trust: LinkTrust) -> None:
+        while True:
+            await asyncio.sleep(2 * self.limits.heartbeat_s)
+            try:
+                await trust.refresh()
+                for listener in self._listeners:
+                    listener.end_invalid()
+            except Exception:  # later revocations must still take effect
+                logger.exception("%s: the certificates could not be checked", self.me.name)
 
     @property
     def links(self) -> Mapping[str, Link]:
@@ -166,13 +178,14 @@ class LinkManager:
                 hint="Give an address that peers reach",
             )
         identity.check_listening(host, self._tls, self._secret)
-        tls = await asyncio.to_thread(identity.tls_context, self._tls, listens=True) if self._tls is not None else None
+        if self._tls is not None and self.trust is None:
+            raise LifecycleError("a LinkManager with certificates must be entered before it listens.")
         limits = self.limits
         listener = Listener(
             self.accept,
             self.services,
             self.check_request,
-            tls=tls,
+            tls=self.trust,
             connections=limits.connections_for(self._table.links_max),
             handshake_s=self._patience,
         )
@@ -308,6 +321,8 @@ class LinkManager:
             if link.confirmed:
                 self.link_confirmed(link)
                 link.greet()
+        if self.trust is not None and link.ended is None:
+            self.trust.watch(link, connection)
         link.resume()
 
     def adopt(self, peer: identity.NodeIdentity, connection: Connection, number: int, dialled: str | None) -> Link:
@@ -357,6 +372,14 @@ class LinkManager:
         """Tell that a silence is over."""
         logger.debug("%s: heard again after %.1f s", link.peer.name, silent_s)
         self._on_silence(link, silent_s, True)
+
+    def link_revocations(self, link: Link, content: bytes) -> None:
+        """Apply a peer's revocation list, if the authority has signed it."""
+        try:
+            if self.trust is not None:
+                self.trust.receive(content, f"the ca.crl of node {link.peer.name!r}")
+        except ConfigError as error:
+            logger.warning("%s: ignored: %s", self.me.name, str(error))
 
     def link_ended(self, link: Link, how: Ending, reason: str) -> None:
         """Let go of a link, and tell if this side has not closed it."""
@@ -434,3 +457,5 @@ class LinkManager:
                 connection.abort("the node has stopped")
         for listener in self._listeners:
             await listener.close()
+        if self.trust is not None:
+            await self.trust.save()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -102,6 +103,12 @@ class Connection:
         """What the certificate of the other side says, as `ssl.SSLSocket.getpeercert` has it; None without TLS."""
         ssl_object = self._stream.connection.transport.get_extra_info("ssl_object")
         return ssl_object.getpeercert() if ssl_object is not None else None
+
+    @property
+    def tls(self) -> ssl.SSLContext | None:
+        """The TLS settings with which this side made the connection."""
+        ssl_object = self._stream.connection.transport.get_extra_info("ssl_object")
+        return ssl_object.context if ssl_object is not None else None
 
     # ------------------------------------------------------------------------------------------------- writing
 

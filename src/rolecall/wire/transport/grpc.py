@@ -14,14 +14,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
-from grpclib.client import Channel
-from grpclib.const import Cardinality
+from grpclib.client import Channel, UnaryUnaryMethod
+from grpclib.const import Cardinality, Status
 from grpclib.const import Handler as Method
 from grpclib.events import RecvRequest, listen
-from grpclib.exceptions import StreamTerminatedError
+from grpclib.exceptions import GRPCError, StreamTerminatedError
 from grpclib.server import Stream as ServerStream
 from h2.exceptions import H2Error
 
+from rolecall.core.errors import ConfigError
+from rolecall.wire.transport.chunk import chunk_encode
 from rolecall.wire.transport.connection import Connection, ConnectionClosed
 from rolecall.wire.transport.h2_tuning import (
     TunedChannel,
@@ -31,11 +33,14 @@ from rolecall.wire.transport.h2_tuning import (
     get_protocol,
     get_stream,
 )
-from rolecall.wire.transport.identity import LinkRefused, telling
+from rolecall.wire.transport.health import EncodedMessage, HealthService, receive_first_field
+from rolecall.wire.transport.identity import LinkRefused, NothingSent, PeerCertificate, telling
 from rolecall.wire.transport.patience import Patience
+from rolecall.wire.transport.proxy import find_proxy
 from rolecall.wire.transport.sockets import format_address, keep_from_children
 
 CONNECT: Final = "/rolecall.v1.Link/Connect"
+_REVOKE: Final = "/rolecall.v1.Link/Revoke"
 
 
 class Servable(Protocol):
@@ -44,9 +49,30 @@ class Servable(Protocol):
     def __mapping__(self) -> Mapping[str, Method]: ...
 
 
-def open_channel(host: str, port: int, tls: ssl.SSLContext | None) -> Channel:
+class Trust(Protocol):
+    """The current certificates of a node; see `LinkTrust`."""
+
+    def context(self, *, listens: bool = False) -> ssl.SSLContext:
+        """Return the TLS settings for a new connection."""
+
+    def find_problem(self, certificate: PeerCertificate) -> str | None:
+        """Return why a certificate is no longer valid, or None."""
+
+    def receive(self, content: bytes, sender: str) -> None:
+        """Apply a revocation list."""
+
+
+def open_channel(host: str, port: int, tls: ssl.SSLContext | None, *, uses_proxy: bool = False) -> Channel:
     """Return a channel for the administrative service of a node; close it after use."""
-    return TunedChannel(host, port, ssl=tls, config=configuration())
+    channel = TunedChannel(host, port, ssl=tls, config=configuration())
+    channel.proxy = find_proxy(host, port) if uses_proxy and tls is not None else None
+    return channel
+
+
+async def send_revocations(channel: Channel, content: bytes, timeout_s: float) -> None:
+    """Give a node a revocation list; raises the errors of grpclib."""
+    method = UnaryUnaryMethod(channel, _REVOKE, EncodedMessage, EncodedMessage)
+    await method(EncodedMessage(chunk_encode([content])), timeout=timeout_s)
 
 
 def peer_certificate(channel: Channel) -> dict[str, Any] | None:
@@ -59,13 +85,13 @@ def peer_certificate(channel: Channel) -> dict[str, Any] | None:
     return found
 
 
-async def connect(host: str, port: int, tls: ssl.SSLContext | None) -> Connection:
+async def connect(host: str, port: int, tls: ssl.SSLContext | None, *, uses_proxy: bool = False) -> Connection:
     """Return a new connection to a node, on which nothing has been said yet.
 
     Raises `OSError` when nobody can be reached, `ConnectionClosed` when the connection ends at once, and `LinkRefused`
     for a certificate that is not acceptable.
     """
-    channel = open_channel(host, port, tls)
+    channel = open_channel(host, port, tls, uses_proxy=uses_proxy)
     try:
         call = channel.request(CONNECT, Cardinality.STREAM_STREAM, bytes, bytes)
         await call.__aenter__()  # its exit would wait for trailers; closing the channel releases all that it holds
@@ -95,11 +121,23 @@ _BACKLOG: Final = 100
 class _LinkService:
     """The service `rolecall.v1.Link`: a connection for whoever connects."""
 
-    def __init__(self, accept: Callable[[Connection], Awaitable[None]]) -> None:
-        self._accept = accept
+    def __init__(self, accept: Callable[[Connection], Awaitable[None]], trust: Trust | None) -> None:
+        self._accept, self._trust = accept, trust
 
     def __mapping__(self) -> dict[str, Method]:
-        return {CONNECT: Method(self._connect, Cardinality.STREAM_STREAM, bytes, bytes)}
+        return {
+            CONNECT: Method(self._connect, Cardinality.STREAM_STREAM, bytes, bytes),
+            _REVOKE: Method(self._revoke, Cardinality.UNARY_UNARY, EncodedMessage, EncodedMessage),
+        }
+
+    async def _revoke(self, stream: ServerStream[EncodedMessage, EncodedMessage]) -> None:
+        if self._trust is None:
+            raise GRPCError(Status.FAILED_PRECONDITION, "This node uses no certificates.")
+        try:
+            self._trust.receive(await receive_first_field(stream), "the request")
+        except ConfigError as error:
+            raise GRPCError(Status.INVALID_ARGUMENT, str(error)) from None
+        await stream.send_message(EncodedMessage())
 
     async def _connect(self, stream: ServerStream[bytes, bytes]) -> None:
         connection = Connection(get_stream(stream))
@@ -112,7 +150,7 @@ class _LinkService:
 
 
 class Listener:
-    """Listens on one address, for links and for the services given.
+    """Listens on one address, for links, health checks and the services given.
 
     `accept` is called with the connection of each link, and does the handshake. `connections` is how many there may be.
     """
@@ -123,13 +161,17 @@ class Listener:
         services: Sequence[Servable] = (),
         check_request: Callable[[RecvRequest], Coroutine[Any, Any, None]] | None = None,
         *,
-        tls: ssl.SSLContext | None,
+        tls: Trust | None,
         connections: int,
         handshake_s: float | Patience,
     ) -> None:
         self.on_refused: Callable[[str, str], None] = lambda remote, why: None
         """Called with where somebody was who was refused a connection by TLS, and why."""
-        self._server = TunedServer([_LinkService(accept), *services], config=configuration())
+        served: list[Servable] = [_LinkService(accept, tls), *services]
+        self._server = TunedServer([*served, health := HealthService()], config=configuration())
+        health.add_routes(self._server.routes)
+        if tls is not None:
+            listen(self._server, RecvRequest, partial(self._check_certificate, tls))
         if check_request is not None:
             listen(self._server, RecvRequest, check_request)
         self._tls, self.connections_max = tls, connections
@@ -137,6 +179,7 @@ class Listener:
         self._plain: asyncio.Server | None = None
         self._socket: socket.socket | None = None
         self._protocols: dict[TunedProtocol, asyncio.TimerHandle | None] = {}
+        self._certified: dict[TunedProtocol, PeerCertificate] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self, host: str, port: int) -> str:
@@ -185,7 +228,26 @@ class Listener:
 
     # ---------------------------------------------------------------------------------------------------- TLS
 
-    async def _accept(self, listening: socket.socket, tls: ssl.SSLContext) -> None:
+    async def _check_certificate(self, trust: Trust, request: RecvRequest) -> None:
+        if request.method_name == CONNECT:  # the handshake of a link refuses it, with a code
+            return
+        if not (certificate := request.peer.cert()):
+            raise GRPCError(Status.UNAVAILABLE, "The connection has ended.")
+        if (problem := trust.find_problem(PeerCertificate.of(certificate))) is not None:
+            remote = format_address(*(request.peer.addr() or ("unknown", 0))[:2])
+            logger.warning("%s: refused: %s", remote, problem)
+            self.on_refused(remote, problem)
+            raise GRPCError(Status.PERMISSION_DENIED, f"The request is refused: {problem}.")
+
+    def end_invalid(self) -> None:
+        """End the connections whose certificates have expired or been revoked since they began, as of `logs -f`."""
+        for protocol, certificate in list(self._certified.items()):
+            if self._tls is not None and self._tls.find_problem(certificate) is not None:
+                del self._certified[protocol]
+                if not protocol.connection.transport.is_closing():  # a link's last frame says why
+                    protocol.connection.transport.abort()
+
+    async def _accept(self, listening: socket.socket, tls: Trust) -> None:
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -198,7 +260,7 @@ class Listener:
             if self._too_many(remote):
                 connection.close()
             else:
-                self._spawn(self._secure(connection, remote, tls))
+                self._spawn(self._secure(connection, remote, tls.context(listens=True)))
 
     async def _secure(self, connection: socket.socket, remote: str, tls: ssl.SSLContext) -> None:
         clock = asyncio.get_running_loop().time
@@ -215,8 +277,11 @@ class Listener:
         except OSError as error:  # SSLError and TimeoutError are of this kind
             if clock() - began_s > timeout_s / 2:  # either side has timed out
                 self._patience.double(remote, timeout_s)
-            logger.warning("%s: refused: TLS: %s", remote, _tls_reason(error))
-            self.on_refused(remote, f"TLS: {_tls_reason(error)}")
+            is_probe = isinstance(error, NothingSent)
+            if not is_probe or isinstance(error.__cause__, ConnectionAbortedError):  # asyncio's timeout
+                logger.warning("%s: refused: TLS: %s", remote, _tls_reason(error))
+            if not is_probe:
+                self.on_refused(remote, f"TLS: {_tls_reason(error)}")
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -239,6 +304,10 @@ class Listener:
     def _made(self, protocol: TunedProtocol) -> None:
         if self._tls is None and self._too_many(protocol.remote):
             protocol.connection.transport.abort()
+        if self._tls is not None and (found := protocol.connection.transport.get_extra_info("peercert")):
+            certificate = PeerCertificate.of(found)
+            if self._tls.find_problem(certificate) is None:  # else each request is refused with the reason
+                self._certified[protocol] = certificate
         self._protocols[protocol] = None
         self._watch(protocol)
 
@@ -256,6 +325,7 @@ class Listener:
     def _lost(self, protocol: TunedProtocol) -> None:
         if protocol.problem is not None and not protocol.connection.streams_started:  # else who uses the stream logs it
             logger.warning("%s: disconnected: %s", protocol.remote, protocol.problem)
+        self._certified.pop(protocol, None)
         timer = self._protocols.pop(protocol, None)
         if timer is not None:
             timer.cancel()

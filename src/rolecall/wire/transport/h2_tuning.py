@@ -35,6 +35,7 @@ from h2.settings import SettingCodes, Settings
 
 from rolecall.wire.transport.chunk import InboundBuffer
 from rolecall.wire.transport.identity import alert_text
+from rolecall.wire.transport.proxy import connect_through
 from rolecall.wire.transport.sockets import format_address, keep_from_children
 
 WINDOW_BYTES: Final = 4 << 20
@@ -450,6 +451,23 @@ class TunedProtocol(H2Protocol, asyncio.BufferedProtocol):
 class TunedChannel(Channel):
     """A channel of grpclib that uses `TunedProtocol`."""
 
+    proxy: str | None = None
+    """The URL of the proxy to connect through; only with TLS."""
+
+    async def _create_connection(self) -> H2Protocol:
+        async def start(connection: socket.socket) -> H2Protocol:
+            _, protocol = await self._loop.create_connection(
+                self._protocol_factory, sock=connection, ssl=self._ssl, server_hostname=self._host
+            )
+            return protocol
+
+        try:
+            if self.proxy is None:
+                return await super()._create_connection()
+            return await connect_through(self.proxy, cast(str, self._host), cast(int, self._port), start)
+        except UnicodeError:
+            raise socket.gaierror(socket.EAI_NONAME, "a part of it is empty or too long") from None
+
     def _protocol_factory(self) -> H2Protocol:
         original = super()._protocol_factory()
         return TunedProtocol(original.handler, original.config, original.h2_config)
@@ -457,6 +475,11 @@ class TunedChannel(Channel):
 
 class TunedServer(Server):
     """A server of grpclib that uses `TunedProtocol`, for connections that are accepted elsewhere."""
+
+    @property
+    def routes(self) -> list[str]:
+        """The paths of all methods."""
+        return list(self._mapping)
 
     def new_protocol(self) -> TunedProtocol:
         """Return a protocol for a new connection."""

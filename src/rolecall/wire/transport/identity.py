@@ -72,17 +72,22 @@ class Unreachable(RolecallError):
     """Raised when nobody could be reached at an address, after several attempts.
 
     `is_refused` says whether a machine has answered there that nobody listens, `is_busy` whether somebody has taken the
-    connection, and said nothing in time.
+    connection, and said nothing in time, `is_unknown` whether the host name could not be resolved.
     """
 
     def __init__(
-        self, address: str, attempts: int, reason: str, *, is_refused: bool = False, is_busy: bool = False
+        self,
+        address: str,
+        attempts: int,
+        reason: str,
+        *,
+        is_refused: bool = False,
+        is_busy: bool = False,
+        is_unknown: bool = False,
     ) -> None:
         times = "once" if attempts == 1 else f"{attempts} times"
-        super().__init__(
-            f"{address}: no node could be reached, tried {times} ({reason.rstrip('.')}). "
-            "Is it running, and does it listen there?"
-        )
+        hint = "Check its spelling and the name server." if is_unknown else "Is it running, and does it listen there?"
+        super().__init__(f"{address}: no node could be reached, tried {times} ({reason.rstrip('.')}). {hint}")
         self.address, self.attempts, self.is_refused, self.is_busy = address, attempts, is_refused, is_busy
 
 
@@ -176,6 +181,7 @@ def is_stopped(pid: int) -> bool:
 
 _LINGER_S: Final = 0.5  # with unread data, closing at once would take the alert back
 _alerts: contextvars.ContextVar[list[bytes]] = contextvars.ContextVar("alerts")
+"""The alerts of a handshake; an empty one says that the other side has sent something."""
 
 _TEXTS: Final = {
     "UNKNOWN_CA": "it was issued by an unknown authority",
@@ -192,17 +198,21 @@ _TEXTS: Final = {
 class _Handshake(ssl.SSLObject):
     """One side of a connection, that keeps the alert with which its handshake has failed."""
 
+    incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
     alerts: list[bytes]
 
     def do_handshake(self) -> None:
         """See `ssl`."""
+        if self.incoming.pending and not self.alerts:
+            self.alerts.append(b"")
         try:
             super().do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError:
-            self.alerts.append(self.outgoing.read())
+            if self.alerts:
+                self.alerts.append(self.outgoing.read())
             raise
 
 
@@ -215,8 +225,12 @@ class AlertingContext(ssl.SSLContext):
         """See `ssl`."""
         made = super().wrap_bio(incoming, outgoing, *args, **options)
         assert isinstance(made, _Handshake)
-        made.outgoing, made.alerts = outgoing, _alerts.get([])
+        made.incoming, made.outgoing, made.alerts = incoming, outgoing, _alerts.get([])
         return made
+
+
+class NothingSent(OSError):
+    """Raised when a connection ends before its first byte, as that of a TCP probe does."""
 
 
 async def telling(connection: socket.socket, handshake: Callable[[], Awaitable[object]]) -> None:
@@ -226,9 +240,12 @@ async def telling(connection: socket.socket, handshake: Callable[[], Awaitable[o
     with connection.dup() as copy:
         try:
             await handshake()
-        except ssl.SSLError:
-            with contextlib.suppress(OSError):
-                await _tell(copy, b"".join(alerts))
+        except OSError as error:
+            if not alerts:
+                raise NothingSent(str(error)) from error
+            if isinstance(error, ssl.SSLError):
+                with contextlib.suppress(OSError):
+                    await _tell(copy, b"".join(alerts))
             raise
 
 
@@ -254,6 +271,8 @@ def alert_text(error: BaseException | None) -> str | None:
 
 NODE_URI: Final = "rolecall:node:"
 """How a certificate names its node: this, and the name, as a URI among the subject's alternative names."""
+ADMINISTRATORS: Final = ("conductor", "manager")
+"""The names whose certificates control every node of an authority."""
 SECRET_BYTES_MIN: Final = 16
 _NONCE_BYTES: Final = 32
 
@@ -266,6 +285,11 @@ class TlsFiles(msgspec.Struct, frozen=True, kw_only=True):
     key: Path
     revocations: Path | None = None
     """The authority's revocation list, which need not exist yet; by default `ca.crl` beside `ca.pem`."""
+
+    @property
+    def revocation_file(self) -> Path:
+        """The path of the revocation list."""
+        return self.revocations or self.authority.with_suffix(".crl")
 
     @classmethod
     def in_directory(cls, directory: str | Path, node: str) -> TlsFiles:
@@ -372,6 +396,24 @@ def _check_readable(path: Path) -> None:
 
 def _reason(error: OSError) -> str:
     return error.reason if isinstance(error, ssl.SSLError) and error.reason else str(error)
+
+
+class PeerCertificate(msgspec.Struct, frozen=True):
+    """What decides whether a certificate is still valid; times are seconds since 1970."""
+
+    node: str | None
+    serial: int
+    from_s: float
+    until_s: float
+
+    @classmethod
+    def of(cls, certificate: Mapping[str, Any]) -> PeerCertificate:
+        """Convert the result of `getpeercert`."""
+        from_s, until_s = (ssl.cert_time_to_seconds(certificate[key]) for key in ("notBefore", "notAfter"))
+        return cls(certified_name(certificate), int(certificate["serialNumber"], 16), from_s, until_s)
+
+    def __str__(self) -> str:
+        return f"the certificate of {self.node!r}"
 
 
 def certified_name(certificate: Mapping[str, Any]) -> str | None:

@@ -11,6 +11,7 @@ import errno
 import ipaddress
 import os
 import socket
+import ssl
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, Protocol
@@ -51,6 +52,17 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:
         return False
+
+
+def describe_os_error(error: OSError) -> str:
+    """Return why a connection failed. The resolver and TLS have error numbers of their own."""
+    if isinstance(error, socket.gaierror):
+        return f"the host name cannot be resolved: {str(error.strerror).lower()}"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS: {(getattr(error, 'reason', None) or str(error)).replace('_', ' ').lower()}"
+    if isinstance(error, TimeoutError):
+        return str(error) or "the connection timed out"
+    return os.strerror(error.errno).lower() if error.errno else str(error) or type(error).__name__
 
 
 _ANYWHERE: Final = "198.51.100.1"

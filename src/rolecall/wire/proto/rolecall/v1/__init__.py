@@ -219,6 +219,23 @@ class LinkStub(betterproto.ServiceStub):
         ):
             yield response
 
+    async def revoke(
+        self,
+        chunk: "Chunk",
+        *,
+        timeout: Optional[float] = None,
+        deadline: Optional["Deadline"] = None,
+        metadata: Optional["MetadataLike"] = None
+    ) -> "Chunk":
+        return await self._unary_unary(
+            "/rolecall.v1.Link/Revoke",
+            chunk,
+            Chunk,
+            timeout=timeout,
+            deadline=deadline,
+            metadata=metadata,
+        )
+
 
 class AdminBase(ServiceBase):
 
@@ -307,6 +324,9 @@ class LinkBase(ServiceBase):
         raise grpclib.GRPCError(grpclib.const.Status.UNIMPLEMENTED)
         yield Chunk()
 
+    async def revoke(self, chunk: "Chunk") -> "Chunk":
+        raise grpclib.GRPCError(grpclib.const.Status.UNIMPLEMENTED)
+
     async def __rpc_connect(
         self, stream: "grpclib.server.Stream[Chunk, Chunk]"
     ) -> None:
@@ -317,11 +337,22 @@ class LinkBase(ServiceBase):
             request,
         )
 
+    async def __rpc_revoke(self, stream: "grpclib.server.Stream[Chunk, Chunk]") -> None:
+        request = await stream.recv_message()
+        response = await self.revoke(request)
+        await stream.send_message(response)
+
     def __mapping__(self) -> Dict[str, grpclib.const.Handler]:
         return {
             "/rolecall.v1.Link/Connect": grpclib.const.Handler(
                 self.__rpc_connect,
                 grpclib.const.Cardinality.STREAM_STREAM,
+                Chunk,
+                Chunk,
+            ),
+            "/rolecall.v1.Link/Revoke": grpclib.const.Handler(
+                self.__rpc_revoke,
+                grpclib.const.Cardinality.UNARY_UNARY,
                 Chunk,
                 Chunk,
             ),
