@@ -5,9 +5,11 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections import deque
@@ -21,7 +23,8 @@ import anyio
 import anyio.to_thread
 import typer
 
-from rolecall.cli.options import Debug, FormatOption, command, notify, report_errors
+from rolecall.cli.options import Certs, Debug, FormatOption, SecretFile, command, notify, report_errors
+from rolecall.cli.targets import ControlTarget
 from rolecall.core.errors import MissingDependency
 from rolecall.core.imports import require_package
 from rolecall.dashboard.address import DashboardAddress
@@ -54,6 +57,12 @@ def dashboard(
     attached: Annotated[bool, typer.Option("--attached", hidden=True)] = False,
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
+    at: Annotated[
+        str | None,
+        typer.Option("--at", metavar="HOST:PORT", help="Address of a conductor; with --certs or --secret-file."),
+    ] = None,
+    certs: Certs = None,
+    secret_file: SecretFile = None,
 ) -> None:
     """Show live or finished runs in the browser, until Ctrl-C.
 
@@ -70,17 +79,29 @@ def dashboard(
             if not attached:
                 facts = {"url": address.url, "runs": list(map(str, directories))}
                 printer.event("dashboard", facts, f"dashboard: {address.url}")
+            if mirror is not None:
+                await mirror.follow()
             await (_outlast_run(server) if attached else anyio.sleep_forever())
 
-    with command(format, debug) as printer:
+    with command(format, debug) as printer, ExitStack() as stack:
         with require_package("aiohttp", needed_for="the dashboard", extra="dashboard"):
             import aiohttp  # noqa: F401
         from rolecall.dashboard.server import DashboardServer
         from rolecall.dashboard.watching import locate_run
 
-        directories = list(dict.fromkeys(map(locate_run, runs or ["runs"])))
+        directories = list(dict.fromkeys(map(locate_run, runs or ([] if at else ["runs"]))))
+        mirror = None
+        if at:
+            from rolecall.dashboard.mirror import RunMirror
+            from rolecall.runtime.hosting.event_loop import handled, list_stop_signals
+
+            # Every signal acts as Ctrl-C, so that the copy is deleted.
+            stack.enter_context(handled(dict.fromkeys(list_stop_signals(), signal.default_int_handler)))
+            copy = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rolecall-dashboard-")))
+            mirror = RunMirror(at, ControlTarget(None, at, certs, secret_file).connected, copy)
+            anyio.run(mirror.start)
         with suppress(KeyboardInterrupt):
-            anyio.run(serve, DashboardServer(directories))  # `run_on_loop` would import the runtime and numpy
+            anyio.run(serve, DashboardServer(directories, mirror))  # `run_on_loop` would import the runtime and numpy
 
 
 def _inherit_address(port: int) -> DashboardAddress:

@@ -188,10 +188,12 @@ async def status(
     for target in [run] if run is not None else targets.some() if name is None else [targets.of(name)]:
         async with target.connected() as client:
             wanted = name if name is not None and run is None else "*"
+            overview = await client.overview()
+            absent = [node for node in overview.absent if matches(wanted, node)]
             nodes = await client.nodes_to_ask() if wanted == "*" else client.nodes
-            lost = {node: why for node, why in (await client.overview()).lost.items() if matches(wanted, node)}
+            lost = {node: why for node, why in overview.lost.items() if matches(wanted, node)}
             asked = [node for node in nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]
-            asked = [node for node in asked if node not in lost]
+            asked = [node for node in asked if node not in lost and node not in absent]
             for node, answer in (await ask_nodes(asked, functools.partial(_read_status, client), timeout_s)).items():
                 if answer is None:
                     text = f"{node}: hung or unreachable: no answer within {timeout_s:g} s, but not known to be dead"
@@ -200,6 +202,8 @@ async def status(
                     _show_node(printer, answer)
             for node, why in lost.items():
                 printer.event("lost", {"node": node, "why": why}, f"{node}: dead: {why}")
+            for node in absent:
+                printer.event("absent", {"node": node}, f"{node}: has not joined")
             if dormant := len(client.nodes) - len(nodes):
                 printer.event("dormant", {"nodes": dormant}, f"{dormant:,} more nodes are dormant; name one to see it.")
 
@@ -485,6 +489,9 @@ async def stop(
             f"node {name!r}", f"it belongs to the run {entry.id} and cannot be stopped separately", hint=hint
         )
     async with target.connected() as client:
+        if entry is None and run is None and client.is_conductor:
+            hint = f"Stop the run (rolecall stop conductor), or the roles of a node (rolecall stop '{name}/*')"
+            raise ConfigError(target.id, f"this is the run {client.application!r}, not the node {name!r}", hint=hint)
         await client.stop("rolecall stop")
     if entry is None:
         printer.event("stopping", {"name": name}, f"{name} is stopping.")

@@ -18,9 +18,7 @@ if TYPE_CHECKING:
 
 At: TypeAlias = Annotated[
     str | None,
-    typer.Option(
-        "--at", metavar="HOST:PORT", help="Address of a node on another machine; with --certs or --secret-file."
-    ),
+    typer.Option("--at", metavar="HOST:PORT", help="Address of a node or a conductor; with --certs or --secret-file."),
 ]
 DockerAt: TypeAlias = Annotated[
     str | None,
@@ -92,9 +90,9 @@ class ControlTargets:
         return _single("this machine", self.some())
 
     def called(self, name: str) -> ControlTarget | None:
-        """Return the run or node of this machine with a name, None if there is none."""
+        """Return the run or node with a name, None if there is none. At an address, `conductor` names the run."""
         if self._remote is not None:
-            return None
+            return self._remote if name == "conductor" else None
         found = [target for target in self.all() if target.entry is not None and _is_called(target.entry, name)]
         return _single(name, found) if found else None
 

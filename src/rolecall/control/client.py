@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import hmac
 import json
+import socket
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Container, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import Any, Final
 
@@ -25,11 +26,19 @@ from rolecall.control.service import ADMINISTRATORS, CHECK_MOVE, DESCRIBE, PROOF
 from rolecall.core.errors import ConfigError, DeadlineExceeded, RolecallError, nearest
 from rolecall.core.ids import RoleId, is_pattern, matches
 from rolecall.core.records import LogLine
-from rolecall.engines.handle import Credentials
+from rolecall.engines.handle import CONDUCTOR, Credentials
 from rolecall.wire.proto.rolecall.v1 import AdminStub, CallRequest, HelloReply, HelloRequest, LogsRequest, StopRequest
-from rolecall.wire.transport.grpc import open_channel, peer_certificate
-from rolecall.wire.transport.identity import LinkRefused, TlsFiles, Unreachable, certified_name, new_nonce, tls_context
-from rolecall.wire.transport.sockets import parse_address
+from rolecall.wire.transport.grpc import open_channel, peer_certificate, send_revocations
+from rolecall.wire.transport.identity import (
+    LinkRefused,
+    PeerCertificate,
+    TlsFiles,
+    Unreachable,
+    certified_name,
+    new_nonce,
+    tls_context,
+)
+from rolecall.wire.transport.sockets import describe_os_error, parse_address
 
 HELLO_S: Final = 10.0
 """Timeout of the first call."""
@@ -49,6 +58,8 @@ class RunOverview(msgspec.Struct, frozen=True):
     lost: dict[str, str] = {}
     started: dict[str, str] = {}
     mains: dict[str, str] = {}
+    absent: list[str] = []
+    """The nodes that have not joined; known at a conductor's address."""
 
 
 class Client:
@@ -64,6 +75,8 @@ class Client:
         """The nodes that can be controlled."""
         self.application = hello.application or None
         """The name of the application that runs there, if one does."""
+        self.is_conductor = hello.node == CONDUCTOR.home
+        """Whether this is the address at which a run waits for its nodes."""
 
     async def call(
         self, role: str, channel: str, arguments: Mapping[str, Any] | None = None, *, timeout_s: float | None = None
@@ -221,6 +234,11 @@ class Client:
         with self._errors("stop"):
             await self._stub.stop(StopRequest(reason=reason))
 
+    async def send_revocations(self, content: bytes) -> None:
+        """Give a node or a conductor the contents of the authority's `ca.crl`."""
+        with self._errors("revoke", HELLO_S):
+            await send_revocations(self._stub.channel, content, HELLO_S)
+
     async def logs(
         self, source: str = "", level: str = "info", *, past: int = 100, follow: bool = False
     ) -> AsyncGenerator[LogLine, None]:
@@ -250,16 +268,21 @@ class Client:
 
 @asynccontextmanager
 async def connect(
-    address: str, *, secret: bytes | None = None, tls: ssl.SSLContext | None = None, timeout_s: float = HELLO_S
+    address: str,
+    *,
+    secret: bytes | None = None,
+    tls: ssl.SSLContext | None = None,
+    timeout_s: float = HELLO_S,
+    revoked: Container[int] = (),
 ) -> AsyncIterator[Client]:
     """Connect to the control service at `address`.
 
     Raises:
         Unreachable: nothing answers there within `timeout_s`.
-        LinkRefused: it has another secret, or a certificate that is not its own.
+        LinkRefused: it has another secret, or a certificate that is not its own or whose serial number is `revoked`.
     """
     host, port = parse_address(address)
-    channel = open_channel(host, port, tls)
+    channel = open_channel(host, port, tls, uses_proxy=True)
     try:
         nonce = new_nonce()
         hello = await _hello(address, channel, nonce, timeout_s)
@@ -268,6 +291,8 @@ async def connect(
             if certificate is None or certified_name(certificate) != hello.node:
                 problem = f"it claims to be node {hello.node!r}, but its certificate has another name"
                 raise LinkRefused(address, "certificate", problem)
+            if (shown := PeerCertificate.of(certificate)).serial in revoked:
+                raise LinkRefused(address, "certificate", f"{shown} has been revoked")
         metadata = {}
         if secret is not None:
             if not hmac.compare_digest(hello.proof, node_proof(secret, nonce)):
@@ -285,7 +310,14 @@ async def _hello(address: str, channel: Channel, nonce: bytes, timeout_s: float)
     except ssl.SSLCertVerificationError as error:
         problem = f"the certificate of the remote node is not acceptable: {error.verify_message}"
         raise LinkRefused(address, "certificate", problem) from None
-    except (OSError, StreamTerminatedError, TimeoutError) as error:
+    except GRPCError as error:
+        if error.status is Status.UNIMPLEMENTED:
+            hint = "Give the address of a `rolecall node`, or that in --listen of a `rolecall run` with such nodes"
+            raise ConfigError(address, "the server there takes no commands", hint=hint) from None
+        raise ConfigError(address, error.message or error.status.name) from None
+    except OSError as error:
+        raise Unreachable(address, 1, describe_os_error(error), is_unknown=isinstance(error, socket.gaierror)) from None
+    except StreamTerminatedError as error:
         raise Unreachable(address, 1, str(error) or type(error).__name__) from None
 
 
@@ -298,19 +330,21 @@ async def connect_to_entry(entry: RunEntry) -> AsyncIterator[Client]:
 
 @asynccontextmanager
 async def connect_to_node(address: str, credentials: Credentials) -> AsyncIterator[Client]:
-    """Connect to a node of `rolecall node`, with its secret, or with a certificate of `manager` or `conductor`."""
+    """Connect to a node or a conductor, with its secret, or with a certificate of `manager` or `conductor`."""
     parse_address(address)
     secret = await asyncio.to_thread(credentials.secret)
-    tls = await asyncio.to_thread(_tls_context, credentials) if credentials.certs is not None else None
+    tls, revoked = await asyncio.to_thread(_load_tls, credentials) if credentials.certs is not None else (None, ())
     if secret is None and tls is None:
         hint = "Pass --certs DIR (with manager.pem or conductor.pem) or --secret-file FILE"
         raise ConfigError(address, "this node requires a certificate or a secret", hint=hint)
-    async with connect(address, secret=secret, tls=tls) as client:
+    async with connect(address, secret=secret, tls=tls, revoked=revoked) as client:
         yield client
 
 
-def _tls_context(credentials: Credentials) -> ssl.SSLContext:
-    from rolecall.wire.transport.certificates import check_own_certificate
+def _load_tls(credentials: Credentials) -> tuple[ssl.SSLContext, Container[int]]:
+    """Return the TLS settings of an administrator, and the revoked serial numbers."""
+    from rolecall.wire.transport.certificates import check_own_certificate, load_certificate
+    from rolecall.wire.transport.revocations import RevocationList
 
     assert credentials.certs is not None
     present = [name for name in reversed(ADMINISTRATORS) if (credentials.certs / f"{name}.pem").exists()]
@@ -319,6 +353,8 @@ def _tls_context(credentials: Credentials) -> ssl.SSLContext:
         raise ConfigError(
             str(credentials.certs), f"there is neither {missing}", hint="Run `rolecall certs issue manager`"
         )
-    files = TlsFiles.in_directory(credentials.certs, present[0])
-    check_own_certificate(files, present[0])
-    return tls_context(files)
+    # The authority's directory also has the certificates that it signed for keys elsewhere.
+    name = next((name for name in present if (credentials.certs / f"{name}.key").exists()), present[0])
+    files = TlsFiles.in_directory(credentials.certs, name)
+    check_own_certificate(files, name)
+    return tls_context(files), RevocationList.load(files.revocation_file, load_certificate(files.authority)).revoked

@@ -21,6 +21,7 @@ from rolecall.control.registry import RunEntry, publish
 from rolecall.core.context import HERE
 from rolecall.core.errors import ConfigError, LifecycleError
 from rolecall.core.records import LogLine
+from rolecall.engines.handle import REMOTE_CONTROL, Credentials
 from rolecall.runtime.hosting.event_loop import is_virtual_time
 from rolecall.wire.transport.identity import new_secret
 from rolecall.wire.transport.sockets import format_address, keep_from_children
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from grpclib.events import RecvRequest
 
     from rolecall.engines.handle import ControlHandle, OnControl
+    from rolecall.wire.link.manager import LinkManager
     from rolecall.wire.transport.connection import Connection
     from rolecall.wire.transport.grpc import Listener
 
@@ -123,7 +125,7 @@ class ControlServer:
     def _make_listener(self) -> Listener:
         from rolecall.wire.transport.grpc import Listener
 
-        service, check_request = _service(self._name, self._handle, self._log, self.secret)
+        service, check_request = _service(self._name, self._handle, self._log, self.secret, is_local=True)
         return Listener(
             _refuse_link, [service], check_request, tls=None, connections=CONNECTIONS, handshake_s=HANDSHAKE_S
         )
@@ -134,18 +136,18 @@ async def _refuse_link(connection: Connection) -> None:
 
 
 def _load() -> None:
-    import rolecall.control.service
+    import rolecall.control.conductor_service
     import rolecall.wire.transport.grpc  # noqa: F401
 
 
 def _service(
-    name: str, handle: Callable[[], ControlHandle], log: LogBuffer, secret: bytes | None
+    name: str, handle: Callable[[], ControlHandle], log: LogBuffer, secret: bytes | None, *, is_local: bool = False
 ) -> tuple[Any, CheckRequest]:
     """Return the service, and the check of each request to it."""
     from rolecall.control.service import Admission, ControlService
 
     admission = Admission(secret, lambda who, why: handle().audit("deny", who=who, why=why))
-    return ControlService(name, handle, log, admission), admission.check
+    return ControlService(name, handle, log, admission, is_local=is_local), admission.check
 
 
 @asynccontextmanager
@@ -163,10 +165,22 @@ async def control_server(
         serve = _prepare_server(handle, name, engine, run_dir)
         tasks.append(asyncio.get_running_loop().create_task(serve(on_entry)))
 
+    token = REMOTE_CONTROL.set(partial(_serve_at_conductor, run_dir))
     try:
         yield begin
     finally:
+        REMOTE_CONTROL.reset(token)
         await _cancel(tasks)
+
+
+async def _serve_at_conductor(run_dir: str | None, manager: LinkManager, handle: ControlHandle) -> None:
+    await asyncio.to_thread(_load)
+    from rolecall.control.conductor_service import ConductorAdmission, ConductorService
+
+    secret = await asyncio.to_thread(Credentials.of().secret)
+    admission = ConductorAdmission(secret, lambda who, why: handle.audit("deny", who=who, why=why))
+    manager.services.append(ConductorService(handle, admission, run_dir))
+    manager.check_request = admission.check
 
 
 def accept_commands(handle: ControlHandle) -> None:

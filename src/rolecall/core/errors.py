@@ -326,7 +326,9 @@ class Aborted(Exception):
 
     def __init__(self, signal_number: int) -> None:
         self.exit_code = 128 + signal_number
-        super().__init__(f"aborted by {'Ctrl-C' if signal_number == signal.SIGINT else 'SIGTERM'}")
+        super().__init__(
+            f"aborted by {'Ctrl-C' if signal_number == signal.SIGINT else signal.Signals(signal_number).name}"
+        )
 
 
 class QuorumMissed(RolecallError):

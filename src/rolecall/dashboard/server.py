@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from aiohttp import web
@@ -27,6 +27,9 @@ from rolecall.dashboard.graph import graph_view
 from rolecall.dashboard.steering import RunSteering
 from rolecall.dashboard.timeline import timeline_view
 from rolecall.dashboard.watching import WatchedRun, list_live_runs
+
+if TYPE_CHECKING:
+    from rolecall.dashboard.mirror import RunMirror
 
 logger = logging.getLogger(__name__)
 
@@ -43,13 +46,15 @@ class _Move(msgspec.Struct):
 class DashboardServer:
     """Serves run directories on a loopback port; the constructor reads files."""
 
-    def __init__(self, directories: Sequence[Path]) -> None:
+    def __init__(self, directories: Sequence[Path], mirror: RunMirror | None = None) -> None:
         if len(directories) > MAX_RUNS:
             problem = f"{len(directories)} runs were given, and the dashboard shows at most {MAX_RUNS}"
             raise ConfigError("RUN", problem, hint="Name fewer")
         self.last_request_s: float | None = None
         """When a page last asked for news, on the clock of `time.monotonic`."""
         self._runs = [WatchedRun(directory) for directory in directories]
+        if mirror is not None:
+            self._runs.insert(0, WatchedRun(mirror.path, mirror))
         self._steering = [RunSteering(run) for run in self._runs]
         files = (file for file in PAGE.rglob("*") if file.suffix in _CONTENT_TYPES)
         self._files = {f"/{file.relative_to(PAGE).as_posix()}": (file.read_bytes(), file.suffix) for file in files}

@@ -37,7 +37,7 @@ class RunSteering:
             self._checked_s = now_s
         self._metrics_seen = metrics
         is_idle = self._task is None or self._task.done()
-        if is_idle and self._run.entry is not None and now_s - self._checked_s > _QUIET_S:
+        if is_idle and self._run.is_reachable and now_s - self._checked_s > _QUIET_S:
             self._checked_s = now_s
             self._task = asyncio.create_task(self._ask_state())
 
@@ -89,7 +89,7 @@ class RunSteering:
             await asyncio.wait([self._task])
 
     def _require_live(self) -> None:
-        if self._run.entry is None:
+        if self._run.entry is None and self._run.mirror is None:
             raise ConfigError(self._run.path.name, "only a live run on this machine can be steered, and no simulation")
 
     @asynccontextmanager
@@ -97,6 +97,10 @@ class RunSteering:
         from rolecall.control.client import connect_to_entry
 
         self._require_live()
-        assert self._run.entry is not None
-        async with connect_to_entry(self._run.entry) as client:
+        if self._run.mirror is not None:
+            connection = self._run.mirror.connect()
+        else:
+            assert self._run.entry is not None
+            connection = connect_to_entry(self._run.entry)
+        async with connection as client:
             yield client

@@ -20,6 +20,7 @@ from rolecall.observe.trace_format import TRACE_FILE
 
 if TYPE_CHECKING:
     from rolecall.control.registry import RunEntry
+    from rolecall.dashboard.mirror import RunMirror
 
 _QUIET_S = 30.0
 """A run that is not in the registry, such as a simulation, counts as running until it writes nothing for this long."""
@@ -61,8 +62,8 @@ class _RunFile(msgspec.Struct):
 class WatchedRun:
     """What is known of one run. Its methods read files and are not thread-safe."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path, mirror: RunMirror | None = None) -> None:
+        self.path, self.mirror = path, mirror
         self.reader = RunReader(path)
         self.entry: RunEntry | None = None
         """How to reach the run while it is live."""
@@ -71,6 +72,11 @@ class WatchedRun:
         self.version = 0
         """Changes whenever there is more to show."""
         self._reset_indexes()
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the run is live and takes commands."""
+        return self.entry is not None if self.mirror is None else not self.mirror.problem
 
     def _reset_indexes(self) -> None:
         self.curves = CurveIndex()
@@ -134,6 +140,8 @@ class WatchedRun:
             )
         if reader.is_trace_only:
             problems.append("This directory has only a trace, so there are no curves. `rolecall run` records both.")
+        elif self.mirror is not None and self.mirror.problem:
+            problems.append(self.mirror.problem)
         elif state == "unfinished":
             problems.append("This run has no readable summary.json: it was killed, or it is running elsewhere.")
         if not self.path.is_dir():
@@ -142,12 +150,12 @@ class WatchedRun:
             problems.insert(0, f"The run ended with an error: {reader.summary['error']}")
         return {
             "name": reader.name,
-            "directory": self.path.name,
-            "path": str(self.path),
+            "directory": self.path.name if self.mirror is None else self.mirror.run,
+            "path": str(self.path) if self.mirror is None else self.mirror.address,
             "settings": self._list_settings(),
             "engine": reader.engine,
             "state": state,
-            "steerable": self.entry is not None and reader.summary is None,
+            "steerable": self.is_reachable and reader.summary is None,
             "nodes": len(reader.nodes),
             "round": max(reader.round_ends, default=None),
             "resumed_s": reader.resumed_s,
@@ -172,8 +180,10 @@ class WatchedRun:
         if self.reader.summary is not None:
             status = self.reader.summary.get("status")
             return status if status in ("stopped", "failed", "aborted") else "finished"
-        if self.entry is not None:
+        if self.is_reachable:
             return "running"
+        if self.mirror is not None:
+            return "disconnected"
         if (self.path / "summary.json").exists():
             return "unfinished"
         if self.reader.is_trace_complete and self.reader.is_trace_only:
