@@ -10,7 +10,7 @@ Each selected client trains for one epoch. The server averages the models, weigh
 
     local, sim, processes   rolecall on that engine
     own, batched            `local` with the user's training function, or with `batched=True`
-    fedbuff                 FedBuff on `sim`, with a cohort of clients at work and ten updates in a round
+    fedbuff                 FedBuff on `sim`, with a cohort of clients at work; a round has as many jobs as clients
     pfl, loop               pfl-research, and a loop that trains one client after the other
 
 Each measurement is a process of its own, and the sides take turns. Seconds count from after the creation of the data
@@ -50,7 +50,7 @@ ROWS: dict[str, list[tuple[Work, tuple[str, ...]]]] = {
     ],
     "large": [(Work("45 MB", 100, 10, 14), ("local", "pfl", "loop"))],
     "populations": [(Work("14 kB", clients, 50, 200), ENGINES) for clients in (1_000, 100_000)],
-    "fedbuff": [(Work("14 kB", 100_000, 1_000, 1_000), ("fedbuff",))],
+    "fedbuff": [(Work("14 kB", 100_000, 1_000, 1), ("fedbuff",))],
     "million": [(Work("14 kB", 1_000_000, 50, 20), (*ENGINES, "pfl"))],
     "idle": [(Work("45 MB", clients, 4, 2), ("sim", "processes")) for clients in (10, 100)],
 }
