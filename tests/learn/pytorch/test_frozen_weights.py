@@ -144,6 +144,29 @@ def test_a_write_that_no_trial_pass_shows_fails_the_run():
         run(TorchModel(WritesLate), batch_size=9)
 
 
+def test_a_trial_pass_in_another_thread_does_not_hide_a_write():
+    is_training, is_trying = threading.Event(), threading.Event()
+
+    class Slow(WritesLate):
+        def forward(self, x):
+            if not self.training:
+                is_trying.set()
+            elif len(x) == 9:
+                is_training.set()
+                is_trying.wait(0.3)  # in vain, if the trial pass waits for this call
+            return super().forward(x)
+
+    model = TorchModel(Slow)
+    params = model.parameters()
+    with ThreadPoolExecutor(1) as pool:
+        training = pool.submit(model.fit, params, TEST, batch_size=9)
+        is_training.wait(30)
+        model.evaluate(params, TEST)
+        training.result()
+    with pytest.raises(CallerError, match="'centre' requires no gradient"):
+        model.snapshot()
+
+
 def test_a_function_sees_frozen_weights_that_were_loaded_later():
     seen = []
     model = TorchModel(Centred, device="auto", evaluate=lambda net, *_: seen.append(net.centre.sum().item()))

@@ -58,8 +58,8 @@ class FrozenWeights:
         return _copy_to(device, module, weights)
 
     def read(self, device: torch.device) -> AbstractContextManager[None]:
-        """Compute with the weights on a device while no user's function can write to them."""
-        return self._hold(device) if self._has_functions and device != CPU else nullcontext()
+        """Compute with the weights on a device while no user's function or trial pass has them; see `watch`."""
+        return self._hold(device) if device != CPU else nullcontext()
 
     @contextmanager
     def watch(self, module: nn.Module, device: torch.device, *, is_trial: bool) -> Iterator[tuple[nn.Module, set[str]]]:
