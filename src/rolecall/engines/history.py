@@ -218,7 +218,7 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
         for digest in result.digests[role]:
             hashed.update(f"{role}={digest};".encode())
     preprocessing = None
-    if (fitted := getattr(result, "preprocessing", None)) is not None:
+    if (fitted := result.preprocessing) is not None:
         from rolecall.learn.data.site_tables import parse_fitted
 
         app, preprocessing = _with_fitted(app, fitted), parse_fitted(fitted)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import anyio
 import anyio.to_thread
 from msgspec.structs import replace
 
-from rolecall.core.data_layout import DataLayout
 from rolecall.core.errors import ApplicationFailed, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
@@ -109,10 +108,6 @@ class Deployer:
             self._places.mains.pop(role, None)
         self.not_set_up.clear()
         self.data.compare({role: found for of_node in answers.values() for role, found in of_node.items()})
-
-    def check_classes(self, found: Mapping[str, list[DataLayout]]) -> None:
-        """See `DataAgreement.compare`."""
-        self.data.compare(found)
 
     # ------------------------------------------------------------------------------------------ later
 

@@ -61,8 +61,8 @@ def describe_data(instance: RoleInstance) -> list[DataLayout]:
         is_own = source is None or not is_packaged(source.make)
         layouts = describe_element(name, held[name], held.get("model"), is_own=is_own)
         if name == "test_data" and "data" not in names and not get_site_policy().is_private:
-            fingerprint = getattr(held[name], "fingerprint", None)
-            layouts[0] = replace(layouts[0], fingerprint=str(fingerprint()) if callable(fingerprint) else None)
+            has_one = callable(getattr(type(held[name]), "fingerprint", None))
+            layouts[0] = replace(layouts[0], fingerprint=str(held[name].fingerprint()) if has_one else None)
         found += layouts
     return found
 

@@ -10,6 +10,7 @@ import numpy as np
 from rolecall.core.data_layout import DataLayout
 from rolecall.learn.data.classes import Numbering, have_conflict, numberings_of
 from rolecall.learn.data.dataset import ArrayDataset
+from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.items import ItemDataset, is_of_torch
 from rolecall.learn.data.table_names import find_name, fold_name
 
@@ -44,7 +45,8 @@ def _describe(name: str, data: Any, model: Any, is_own: bool) -> DataLayout:
             unusual=tuple(legend.get("unusual", ())),
         )
     numbers, is_certain = (isinstance(data, ItemDataset) and data.shared_classes) or ({}, False)
-    if is_own and not is_personal and not numbers:
+    is_known = isinstance(data, ItemDataset) or is_of_torch(data, "Dataset") or is_hugging(data, "Dataset")
+    if is_own and is_known and not is_personal and not numbers:
         own = numberings_of(data)
         numbers = {name: at for each in own for name, at in each.numbers.items()}
         is_certain = is_shared and all(each.is_certain for each in own)
