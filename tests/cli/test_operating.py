@@ -31,7 +31,8 @@ import rolecall as rc
 
 class Counter(rc.Role):
     async def main(self) -> None:
-        async for number in self.rounds(100_000):
+        for number in range(1, 100_000):
+            await self.safe_point()
             self.log(round=number, loss=1.0)
             print("working", flush=True)
             await anyio.sleep(0.05)

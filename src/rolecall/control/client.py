@@ -22,14 +22,15 @@ from grpclib.const import Status
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from rolecall.control.registry import RunEntry
-from rolecall.control.service import ADMINISTRATORS, CHECK_MOVE, DESCRIBE, PROOF_KEY, client_proof, node_proof
+from rolecall.control.service import CHECK_MOVE, DESCRIBE, PROOF_KEY, client_proof, node_proof
 from rolecall.core.errors import ConfigError, DeadlineExceeded, RolecallError, nearest
 from rolecall.core.ids import RoleId, is_pattern, matches
 from rolecall.core.records import LogLine
 from rolecall.engines.handle import CONDUCTOR, Credentials
 from rolecall.wire.proto.rolecall.v1 import AdminStub, CallRequest, HelloReply, HelloRequest, LogsRequest, StopRequest
-from rolecall.wire.transport.grpc import open_channel, peer_certificate, send_revocations
+from rolecall.wire.transport.grpc import close_channel, open_channel, peer_certificate, send_revocations
 from rolecall.wire.transport.identity import (
+    ADMINISTRATORS,
     LinkRefused,
     PeerCertificate,
     TlsFiles,
@@ -301,7 +302,7 @@ async def connect(
             metadata[PROOF_KEY] = client_proof(secret, hello.nonce)
         yield Client(address, AdminStub(channel, metadata=metadata), hello)
     finally:
-        channel.close()
+        close_channel(channel)
 
 
 async def _hello(address: str, channel: Channel, nonce: bytes, timeout_s: float) -> HelloReply:

@@ -17,11 +17,11 @@ from grpclib.events import RecvRequest
 from grpclib.exceptions import GRPCError
 
 from rolecall.control.log import LogBuffer
-from rolecall.control.service import ADMINISTRATORS, DESCRIBE, Admission, ControlService
+from rolecall.control.service import DESCRIBE, Admission, ControlService
 from rolecall.engines.handle import CONDUCTOR, ControlHandle
 from rolecall.observe.trace_format import TRACE_FILE
 from rolecall.wire.proto.rolecall import v1 as proto
-from rolecall.wire.transport.identity import certified_name
+from rolecall.wire.transport.identity import ADMINISTRATORS, certified_name
 
 READ_RECORDS: Final = "read_records"
 RECORD_FILES: Final = ("run.json", "app.yaml", TRACE_FILE, "metrics.jsonl", "log.txt", "load.jsonl")

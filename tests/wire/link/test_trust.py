@@ -7,6 +7,7 @@ import shutil
 import time
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -59,12 +60,15 @@ async def test_revocation_ends_a_link_between_two_sites(linked, hub):
             await a.manager.dial(center.address)
 
 
-async def test_a_late_node_gets_the_list_and_keeps_it_over_a_restart(linked, hub):
+@pytest.mark.parametrize("is_writable", [True, False])
+async def test_a_late_node_gets_the_list_and_keeps_it(linked, hub, monkeypatch, caplog, is_writable):
     await asyncio.to_thread(revoke, hub, ["a"])
+    if not is_writable:  # permissions do not stop root
+        monkeypatch.setattr(trust.RevocationList, "save", Mock(side_effect=PermissionError))
     async with linked() as net:
         center, b = await start(net, hub, "hub"), await start(net, hub, "b")
         await b.manager.dial(center.address)
-        await net.until((hub.with_name("b") / "ca.crl").exists)
+        await net.until((hub.with_name("b") / "ca.crl").exists if is_writable else lambda: "be saved" in caplog.text)
     async with linked() as net:
         a, b = await start(net, hub, "a"), await start(net, hub, "b")
         for one, other in ((a, b), (b, a)):

@@ -11,6 +11,7 @@ import ssl
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography import x509
@@ -29,6 +30,8 @@ CAPABILITY: Final = "revocations"
 """Announces that a node understands `RevocationsFrame`."""
 _DAY_S: Final = 86_400
 _WARNING_S: Final = 30 * _DAY_S
+_unsaved: Final[dict[tuple[Path, x509.Certificate], RevocationList]] = {}
+"""Lists that could not be written, by file and authority, for the next incarnation of a node in this process."""
 
 
 class _OwnFiles(NamedTuple):
@@ -55,6 +58,7 @@ class LinkTrust:
         self._outdated: list[ssl.SSLContext] = []
         self._warned_s: dict[str, float] = {}
         self._file_problem = ""
+        self._apply(_unsaved.get((files.revocation_file, self._own.authority), self._list))
 
     def context(self, *, listens: bool = False) -> ssl.SSLContext:
         """Return the TLS settings for a new connection."""
@@ -189,6 +193,7 @@ class LinkTrust:
             try:
                 await asyncio.to_thread(write)
             except (OSError, ConfigError) as error:
+                _unsaved[path, self._own.authority] = newest
                 self._warn(f"the revocation list cannot be saved ({error}). Make {path} writable to keep it.")
             self._saved_number = newest.number
 

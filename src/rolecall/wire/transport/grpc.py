@@ -69,6 +69,13 @@ def open_channel(host: str, port: int, tls: ssl.SSLContext | None, *, uses_proxy
     return channel
 
 
+def close_channel(channel: Channel) -> None:
+    """Close a channel without awaiting the other side's end of TLS, which would outlast a command's event loop."""
+    if (protocol := get_protocol(channel)) is not None:
+        protocol.connection.transport.abort()
+    channel.close()
+
+
 async def send_revocations(channel: Channel, content: bytes, timeout_s: float) -> None:
     """Give a node a revocation list; raises the errors of grpclib."""
     method = UnaryUnaryMethod(channel, _REVOKE, EncodedMessage, EncodedMessage)
