@@ -59,6 +59,7 @@ nav:
       - experiments/pytorch.md
       - experiments/models.md
       - experiments/data.md
+      - experiments/tables.md
       - experiments/non-iid.md
       - experiments/options.md
       - experiments/checkpoints.md
@@ -90,6 +91,10 @@ nav:
       - algorithms/building-blocks.md
   - Deployment:
       - deployment/nodes.md
+      - deployment/sites.md
+      - deployment/membership.md
+      - deployment/code.md
+      - deployment/operating.md
       - deployment/containers.md
       - deployment/failures.md
       - deployment/offloading.md

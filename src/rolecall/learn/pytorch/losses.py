@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
+from rolecall.learn.data.access import reveal
 from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
@@ -215,7 +216,8 @@ class Classes(Criterion):
         known = targets[targets != self._ignored]
         if outputs.shape == targets.shape or not known.numel() or 0 <= known.min() <= known.max() < outputs.shape[1]:
             return super()._cause(error, outputs, targets)
-        found = f"labels run from {known.min()} to {known.max()}, and the module has {outputs.shape[1]} classes"
+        span = reveal(f"labels run from {known.min()} to {known.max()}", "a label is out of range")
+        found = f"{span}, and the module has {outputs.shape[1]} classes"
         return f"{found}. Number the labels from 0, and give the last layer an output for each. {_TABLE_CLASSES}"
 
 
