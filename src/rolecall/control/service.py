@@ -32,14 +32,12 @@ from rolecall.engines.node.output import LEVELS
 from rolecall.engines.node.private_rules import refuse, require_command
 from rolecall.wire.proto.rolecall import v1 as proto
 from rolecall.wire.serialization.inspection import as_json
-from rolecall.wire.transport.identity import certified_name, new_nonce, printable
+from rolecall.wire.transport.identity import ADMINISTRATORS, certified_name, new_nonce, printable
 from rolecall.wire.transport.sockets import format_address
 
 logger = logging.getLogger(__name__)
 
 PROOF_KEY: Final = "rolecall-proof"
-ADMINISTRATORS: Final = ("conductor", "manager")
-"""Owners of the certificates that open the service."""
 DESCRIBE: Final = "describe"
 CHECK_MOVE: Final = "check_move"
 _PREFIX: Final = "/rolecall.v1.Admin/"

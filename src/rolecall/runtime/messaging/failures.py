@@ -169,7 +169,7 @@ def _withhold(error: BaseException, where: str) -> WireError:
     elif not is_disclosed(error):
         message = f"{where}: {message}"
     if kind is UnicodeDecodeError or kind is UnicodeEncodeError:  # these cannot be made of a message alone
-        facts[_ARGS] = ("", b"" if kind is UnicodeDecodeError else "", 0, 0, message)
+        facts[_ARGS] = ["", b"" if kind is UnicodeDecodeError else "", 0, 0, message]
         message = str(kind(*facts[_ARGS]))
     return fitting_error(f"{kind.__module__}:{kind.__qualname__}", message, facts, "", where)
 
