@@ -99,6 +99,18 @@ async def test_late_site_gets_the_preprocessing_of_the_others():
     assert "client3/trainer (data): most values in the columns ['age']" in log
 
 
+def test_parquet_file_is_read_like_its_csv_file():
+    pd = pytest.importorskip("pandas")
+    frame = pd.DataFrame({"x": [1.5, None, 3], "grade": [1, None, 2], "y": [True, False, True]})
+    frame.to_csv("a.csv")
+    frame.astype({"grade": "category"}).to_parquet("a.parquet")
+    fitted = Preprocessing(
+        label="y", numeric={"x": (1, 2)}, categorical={"grade": ["1", "2"]}, classes=["false", "true"]
+    )
+    for data in map(fitted.read, ["a.csv", "a.parquet"]):
+        assert (data.x.tolist(), data.y.tolist()) == ([[0.25, 1, 0], [0, 0, 0], [1, 0, 1]], [1, 0, 1])
+
+
 def test_several_test_tables():
     tests = {"a": declare().with_source("a", path="test.csv"), "b": declare().with_source("b", path="client1.csv")}
     history = rc.run_sync(build(test=tests))
@@ -146,12 +158,13 @@ def test_protected_runs_do_not_send_statistics_silently(caplog):
     assert "without the masks of secure=" in caplog.text
 
 
-def test_spellings_of_a_category_are_merged_only_on_request():
-    write_rows("client1.csv", [{**row, "ward": row["ward"].upper()} for row in ROWS[0]])
+@pytest.mark.parametrize("spelling", ["ICU", "icu.", "\uff49cu"])
+def test_spellings_of_a_category_are_merged_only_on_request(spelling):
+    write_rows("client1.csv", [{**row, "ward": spelling} for row in ROWS[0]])
     with pytest.raises(ConfigError, match="differ only in case"):
         rc.run_sync(build())
     fitted = Preprocessing(label="y", numeric={}, categorical={"a": ["icu"], "b": ["AA", "Aa"], "c": ["1"]}, classes=[])
-    assert fitted.transform([{"a": "ICU", "b": "Aa", "c": 1.0}]).tolist() == [[1, 0, 1, 1]]
+    assert fitted.transform([{"a": spelling, "b": "Aa", "c": 1.0}]).tolist() == [[1, 0, 1, 1]]
 
 
 def test_missing_values_in_a_regression():

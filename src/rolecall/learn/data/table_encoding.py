@@ -20,7 +20,7 @@ from rolecall.learn.data.access import hiding_causes, quote
 from rolecall.learn.data.dataset import ArrayDataset
 from rolecall.learn.data.table_checks import remove_totals
 from rolecall.learn.data.table_files import MISSING, TableFile, make_table, read_file
-from rolecall.learn.data.table_names import MIN_COUNT, find_name, list_frequent
+from rolecall.learn.data.table_names import MIN_COUNT, fold_value, list_frequent
 from rolecall.learn.data.table_options import make_file_options
 from rolecall.learn.data.table_statistics import GIVE_FIXED, ColumnMoments, TableStatistics
 from rolecall.learn.data.table_values import find_decimal, parse_names, require_numbers
@@ -72,12 +72,17 @@ class _Columns:
         """Return the position of each row's value in `known`, or `_ABSENT` or `_UNKNOWN`."""
         values, codes = parse_names(self.table, self._spelled[name])
         positions = {value: at for names in (_normalize(known), known) for at, value in enumerate(names)}
+        alike: dict[str, set[int]] = {}
+        for value, at in positions.items():
+            alike.setdefault(fold_value(value), set()).add(at)
         found = []
         for code, value in enumerate(values):
-            if value not in positions and _is_missing(value):
+            if value in positions:
+                found.append(positions[value])
+            elif _is_missing(value):
                 found.append(_ABSENT)
-            elif (spelled := find_name(value, positions) or find_name(_normalize([value])[0], positions)) is not None:
-                found.append(positions[spelled])
+            elif len(similar := alike.get(fold_value(_normalize([value])[0]), set())) == 1:
+                found.extend(similar)
             else:
                 self._check_spelling(name, value, codes, code)
                 found.append(_UNKNOWN)

@@ -47,6 +47,12 @@ def fold_name(name: str) -> str:
     return " ".join(unicodedata.normalize("NFC", name).casefold().split())
 
 
+def fold_value(value: str) -> str:
+    """Return a class or category without differences of case, spacing, width, final punctuation and leading zeros."""
+    key = fold_name(unicodedata.normalize("NFKC", value)).rstrip(".,; ")
+    return key.lstrip("0") or "0" if key.isdecimal() else key
+
+
 def list_names(names: Iterable[object]) -> str:
     """Return the first names for a message."""
     first = [repr(name)[:60] for name in islice(names, 13)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from rolecall.learn.data.access import hides_values, hiding_causes, quote, revea
 from rolecall.learn.data.dataset import ArrayDataset
 from rolecall.learn.data.table_checks import remove_totals, warn_of_identifiers, warn_of_sums, warn_of_untrained
 from rolecall.learn.data.table_files import MISSING, TableFile, read_file
-from rolecall.learn.data.table_names import MIN_COUNT, find_name, fold_name, list_frequent, list_names
+from rolecall.learn.data.table_names import MIN_COUNT, find_name, fold_value, list_frequent, list_names
 from rolecall.learn.data.table_options import TableOptions
 from rolecall.learn.data.table_values import find_decimal, parse_names, parse_numbers, require_numbers
 
@@ -219,8 +218,7 @@ def _collect_names(columns: Iterable[tuple[_Rows, _Names]]) -> list[str]:
     found: dict[str, str] = {}
     for rows, column in sorted(columns, key=lambda pair: pair[0].table.is_encoding_guessed):
         for name in rows.names_in_use(column):
-            key = fold_name(unicodedata.normalize("NFKC", name)).rstrip(".,; ")
-            key = key.lstrip("0") or "0" if key.isdecimal() else key
+            key = fold_value(name)
             known = found.get(key)
             if known is None and rows.table.is_encoding_guessed and not name.isascii():
                 hint = "If it is right, set encoding='cp1252'; else set the encoding of the file, or save it as UTF-8"

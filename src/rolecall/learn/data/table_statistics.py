@@ -11,7 +11,7 @@ import msgspec
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.ids import natural_key
 from rolecall.learn.data.preprocessing import Preprocessing
-from rolecall.learn.data.table_names import MAX_CATEGORIES, fold_name, list_names
+from rolecall.learn.data.table_names import MAX_CATEGORIES, fold_value, list_names
 
 if TYPE_CHECKING:
     from rolecall.learn.data.site_tables import SiteTable
@@ -89,9 +89,10 @@ def _unite(table: SiteTable, name: str, sites: _Sites, warn: _Warn) -> list[str]
     if not values:
         hint = f"List them in {option}" + (", or set regression=True" if name == table.label else "")
         raise ConfigError(table.where, f"no site lists the values of the column {name!r}: {why}", hint=hint)
-    if len(set(map(fold_name, values))) < len(values):
+    if len(set(map(fold_value, values))) < len(values):
         hint = f"List them in {option}: one spelling to merge them, or each to keep them apart"
-        raise ConfigError(table.where, f"values of the column {name!r} differ only in case or spacing", hint=hint)
+        problem = f"values of the column {name!r} differ only in case, spacing, punctuation or zeros"
+        raise ConfigError(table.where, problem, hint=hint)
     if silent := [site for site, each in sites if name not in each.values]:
         warn(f"the values of the column {name!r} at {list_names(silent)} are withheld: {why}.")
     lists = [(site, set(each.values[name])) for site, each in sites if len(each.values.get(name, ())) > 1]
