@@ -67,6 +67,14 @@ class Model:
         return Score(1 / (1 + abs(float(params["w"][0]) - 2.5)), 1.0, len(data))
 
 
+class Adapter(Model):
+    def __init__(self, base):
+        self.base = base
+
+    def whole(self, params):
+        return params | rc.Tensors({"base": np.array([self.base])})
+
+
 class Unsteady(fedavg.Coordinator):
     async def round(self, round, params):
         merged = await super().round(round, params)
@@ -89,9 +97,9 @@ def federated(rounds, **options):
     return fedavg.app(Model, read_rows, clients=2, rounds=rounds, **options)
 
 
-def peers(count, rounds):
+def peers(count, rounds, model=Model):
     test = ArrayDataset(np.zeros((2, 2)), np.arange(2))
-    return dpsgd.app(Model, read_rows, nodes=count, rounds=rounds, test=test, test_every=1, topology="complete")
+    return dpsgd.app(model, read_rows, nodes=count, rounds=rounds, test=test, test_every=1, topology="complete")
 
 
 def place(app, addresses):

@@ -150,7 +150,7 @@ def test_rerun_of_the_server_rolls_the_sites_back_from_a_bounded_number_of_files
     history = private.run(app, checkpoints=tmp_path, checkpoint_every=1)
     assert [failure.action for failure in history.failures] == ["rerun"]
     assert history.digest == private.run_locally(app).digest
-    assert len(private.list_kept("client1/rerun/snapshots/*/*")) == 6
+    assert len(private.list_kept("client1/rerun/snapshots/*/*")) == 3 + 3 + 1  # restarts, checkpoints, the best
 
 
 def test_missing_snapshot_and_other_engine_are_reported(private, tmp_path):
@@ -245,6 +245,23 @@ def test_only_the_operator_reads_the_log(private):
     for refused in (command("logs", *remote), command(*letters, *remote)):
         assert refused.returncode != 0
         assert "runs with --private" in refused.stderr
+
+
+@pytest.mark.soak
+def test_site_that_turns_tracing_off_sends_no_label_counts(tmp_path):
+    with closing(Federation(tmp_path)) as federation:
+        federation.env["ROLECALL_TRACE"] = "0"
+        federation.listen().run(study.federated(1), trace=tmp_path)
+    assert not any(json.loads(line).get("labels") for line in (tmp_path / "trace.jsonl").read_text().splitlines())
+
+
+def test_other_frozen_weights_on_a_private_node_fail_the_resume(private, tmp_path):
+    def app(base):
+        return study.peers(2, 1, rc.ElementSpec(class_=study.Adapter, options={"base": base}))
+
+    private.run(app(1.0), checkpoints=tmp_path)
+    with pytest.raises(rc.errors.RolecallError, match="other frozen weights, such as 'base'"):
+        private.run(app(2.0), resume=tmp_path)
 
 
 @pytest.mark.soak

@@ -29,8 +29,7 @@ from rolecall.engines.node.private_store import PrivateStore, SiteSnapshot
 from rolecall.engines.node.reports import DeployRequest, KeepRequest, Reported, RoleState, SnapshotReference, TypedValue
 from rolecall.engines.node.site_agent import SiteAgent
 from rolecall.engines.recovery.checkpoints import require_same_state
-from rolecall.engines.recovery.resuming import require_same_frozen
-from rolecall.learn.frozen import compute_frozen_checksums
+from rolecall.learn.frozen import compute_checksums, compute_frozen_checksums, find_differences
 from rolecall.learn.model import personal
 from rolecall.runtime.hosting.node import RoleInfo
 from rolecall.runtime.hosting.role_host import RoleInstance
@@ -127,10 +126,10 @@ class PrivateAgent(SiteAgent):
         layouts = await super().set_up()
         for role in self._states.declared(with_failed=False):
             if self._frozen.get(role) and (whole := await self._states.whole_model(role, None)) is not None:
-                try:
-                    await anyio.to_thread.run_sync(require_same_frozen, self._frozen[role], whole, role)
-                except ConfigError as error:  # it names layers
-                    raise disclose(error) from None
+                now = await anyio.to_thread.run_sync(compute_checksums, whole, self._frozen[role])
+                if names := find_differences(self._frozen[role], now):
+                    problem = f"{role} was trained with other frozen weights, such as {names[0]!r}"
+                    raise disclose(ConfigError("resume", problem, hint="Use the base model and the seed of that run"))
         return layouts
 
     # ------------------------------------------------------------------------------------------ the end
