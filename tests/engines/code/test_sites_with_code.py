@@ -169,7 +169,7 @@ def test_node_survives_a_crash_and_a_withdrawal_and_takes_its_children_along(sit
 
 def test_waiting_site_joins_a_run_that_has_started_without_it(sites):
     sites.write(then=FOREVER, nodes={"north": None, "south": None})
-    north, south, run = sites.node(), sites.node(name="south"), sites.run("--min-nodes", "1", "--wait", "0")
+    north, south, run = sites.node(), sites.node(name="south"), sites.run("--min-nodes", "1", "--wait-for-nodes", "0")
     digest = run.expect_hash("south")
     north.code("approve", run.expect_hash())
     north.expect("version 1")
