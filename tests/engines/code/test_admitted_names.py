@@ -54,7 +54,7 @@ def test_torch_model_is_admitted(options):
 def test_standard_layers_are_admitted(guarded):
     attention = nn.TransformerEncoderLayer(4, 2, 4, activation="gelu")
     layers = nn.Sequential(attention, nn.LSTM(2, 2), nn.Conv2d(1, 1, 1), nn.BatchNorm2d(1), nn.Embedding(2, 2))
-    layers.functions = [torch.tanh, torch.float16, nn.functional.max_pool2d, torch.optim.lr_scheduler.StepLR]
+    layers.functions = [torch.tanh, torch.float16, nn.functional.avg_pool2d, torch.optim.lr_scheduler.StepLR]
     assert repr(unpacked(packed(layers))) == repr(layers)
 
 

@@ -34,7 +34,24 @@ class Site(rc.Role):
         {then}
 
 nodes = {{name: rc.NodeSpec(address=address) for name, address in {nodes}.items()}}
-app = rc.App(name="survey", nodes=nodes, roles={{name: {{"site": rc.RoleSpec(Site)}} for name in nodes}})
+roles = {{name: {{"site": rc.RoleSpec(Site, on_failure="continue" if name == "south" else None)}} for name in nodes}}
+app = rc.App(name="survey", nodes=nodes, roles=roles)
+"""
+FEDAVG = """
+import numpy as np
+from torch import nn
+from rolecall.architectures import fedavg
+from rolecall.learn import ArrayDataset, TorchModel
+
+class Net(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(2, 4), nn.Dropout(), nn.Linear(4, 2))
+
+def read(index):
+    x = np.random.default_rng(index).standard_normal((20, 2), dtype=np.float32)
+    return ArrayDataset(x, x.argmax(1))
+
+app = fedavg.app(TorchModel(Net, optimizer="adam"), read, clients=1, rounds=3, upload="ef(topk(0.5))")
 """
 FOREVER = "await anyio.sleep_forever()"
 
@@ -95,9 +112,9 @@ class Federation:
         (self.root / home / "study.py").write_text(STUDY.format(then=then, nodes=nodes or {"north": None}))
         (self.root / home / "settings.py").write_text(f"VERSION = {version}")
 
-    def run(self, *options, before=""):
+    def run(self, *options):
         run = "run", "study.py", "--engine", "nodes", "--listen", self.address
-        return self.start("conductor", *run, *options, before=before)
+        return self.start("conductor", *run, *options)
 
     def audit(self, event, node="north"):
         lines = (self.root / "state" / f"{node}.audit.jsonl").read_text().splitlines()
@@ -193,6 +210,20 @@ def test_waiting_outlasts_the_start_timeout_and_a_restart_of_the_node(sites):
     node.code("approve", digest)
     sites.node()
     run.expect_exit()
+
+
+@pytest.mark.soak
+def test_received_torch_model_trains_as_it_does_locally(sites):
+    pytest.importorskip("torch")
+    sites.write()
+    (sites.root / "conductor" / "study.py").write_text(FEDAVG)
+    options, digest = ("--seed", "1", "--format", "jsonl"), r'"digest": ?"(\w+)"'
+    (local := sites.start("conductor", "run", "study.py", *options)).expect_exit()
+    expected = local.expect(digest)
+    node, run = sites.node("client1", name="server"), sites.run(*options, "--checkpoint-every", "1")
+    node.code("approve", run.expect(r"code approve (\w+)"))
+    run.expect_exit()
+    assert run.expect(digest) == expected
 
 
 def test_code_is_not_sent_by_default(sites):
