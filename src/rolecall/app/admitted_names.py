@@ -17,7 +17,7 @@ from typing import Any, Final
 
 _VALUES: Final = frozenset({"rolecall.core.tensor_buffers:TensorSpec", "torch:Size", "torch:device"})
 _TORCH: Final = re.compile(
-    r"torch(\.nn(\.functional|\.modules\.[a-z]\w*)?|\._C\._nn|\.optim(\.\w+)?|\.utils\.data(\.dataset)?)?:[A-Za-z]\w*"
+    r"torch(\.nn(\.functional|\.modules\.[a-z]\w*)?|\._C\.\w+|\.optim(\.\w+)?|\.utils\.data(\.dataset)?)?:[A-Za-z]\w*"
 )
 
 
@@ -37,9 +37,10 @@ def is_standard(name: str, found: Any) -> bool:
         kinds = torch.nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.utils.data.Dataset
         homes = "torch.nn.modules.", "torch.optim.", "torch.utils.data.dataset"
         return issubclass(found, kinds) and origin.startswith(homes)
-    if isinstance(found, types.BuiltinFunctionType) and origin == "torch":
-        return hasattr(torch.Tensor, found.__name__) or hasattr(torch.nn.functional, found.__name__)
-    return origin in ("torch.nn.functional", "torch._C._nn") or isinstance(found, torch.dtype | torch.memory_format)
+    if isinstance(found, types.BuiltinFunctionType):  # these name a private module, so their public place decides
+        is_functional = any(found is each for each in vars(torch.nn.functional).values())
+        return is_functional or (origin == "torch" and hasattr(torch.Tensor, found.__name__))
+    return origin == "torch.nn.functional" or isinstance(found, torch.dtype | torch.memory_format)
 
 
 def is_reflective(name: str, found: Any) -> bool:

@@ -33,9 +33,13 @@ class Site(rc.Role):
         print(f"version {{VERSION}} in {{os.getpid()}}, private: {{get_site_policy().is_private}}", flush=True)
         {then}
 
+class Latecomer(rc.Role):
+    async def setup(self) -> None:
+        print("set up late", flush=True)
+
 nodes = {{name: rc.NodeSpec(address=address) for name, address in {nodes}.items()}}
-roles = {{name: {{"site": rc.RoleSpec(Site, on_failure="continue" if name == "south" else None)}} for name in nodes}}
-app = rc.App(name="survey", nodes=nodes, roles=roles)
+roles = {{"north": rc.RoleSpec(Site), "south": rc.RoleSpec(Latecomer, on_failure="continue")}}
+app = rc.App(name="survey", nodes=nodes, roles={{name: {{"site": roles[name]}} for name in nodes}})
 """
 FEDAVG = """
 import numpy as np
@@ -192,7 +196,7 @@ def test_waiting_site_joins_a_run_that_has_started_without_it(sites):
     north.expect("version 1")
     assert not (south.home / "imported").exists()
     south.code("approve", digest)
-    south.expect("version 1")
+    south.expect("set up late")
     assert main(["stop", "south"]) == 0
     south.expect_exit()
 
