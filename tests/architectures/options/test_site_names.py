@@ -21,7 +21,7 @@ CONSTANT = [ArrayDataset(np.full((5, 2), value, np.float32), np.arange(5) % 2) f
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_every_architecture_runs_with_names(name):
-    app = packaged(name, overrides=[f"clients={NAMES}", "rounds=2", "partition=iid"])
+    app = packaged(name, overrides=[f"clients={NAMES}", "rounds=2", "partition=iid", "devices=edge"])
     nodes = rc.expand(app).nodes
     assert [node for node in nodes if node in NAMES or node.startswith(("client", "node", "device"))] == NAMES
     history = rc.run_sync(app, seed=1)
