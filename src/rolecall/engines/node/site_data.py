@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import anyio.to_thread
+import msgspec
 from msgspec.structs import replace
 
 from rolecall.app.node_role import NodeRole
@@ -42,9 +43,10 @@ class DataAgent(NodeRole):
 
 
 def _summarize(elements: list[tuple[str, Any]]) -> list[bytes]:
-    from rolecall.learn.data.site_tables import summarize_elements
+    from rolecall.learn.data.site_tables import list_training_tables
+    from rolecall.learn.data.table_statistics import summarize_files
 
-    return summarize_elements(elements)
+    return [msgspec.json.encode(summarize_files(table, path)) for path, table in list_training_tables(elements).items()]
 
 
 def describe_data(instance: RoleInstance) -> list[DataLayout]:

@@ -8,8 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
-import msgspec
-
 from rolecall.core.data_layout import needs_fitted
 from rolecall.core.disclosure import disclose
 from rolecall.core.errors import ConfigError, DataError
@@ -68,7 +66,7 @@ class SiteTable:
         **options: Any,
     ) -> None:
         self.where = f"SiteTable({name!r})"
-        self._require("name", name, isinstance(name, str) and bool(name), "a name such as 'patients'")
+        self._require("name", name, bool(name) and isinstance(name, str), "a name such as 'patients'")
         self.name, self.label, self.path = name, str(label), None if path is None else os.fspath(path)
         self.regression, self.missing, self.min_count = regression, missing, min_count
         numbers, categories = _list_pairs(numeric), _list_pairs(categorical)
@@ -197,12 +195,7 @@ def find_common_table(sources: Iterable[Any]) -> tuple[SiteTable, str | None]:
     return first, reading[0].options.get("fitted")
 
 
-def summarize_elements(elements: Iterable[tuple[str, Any]]) -> list[bytes]:
-    """Return the statistics, as JSON, of the training tables among a node's elements; each file counts once."""
+def list_training_tables(elements: Iterable[tuple[str, Any]]) -> dict[Path, SiteTable]:
+    """Return the training tables among the named sources of a node's elements, each path once."""
     trained = (source for slot, source in elements if slot not in ("test_data", "validation_data"))
-    tables = {_locate(table): table for table in (_table_of(each) for each in trained if each.make is read_site_table)}
-    if not tables:
-        return []
-    from rolecall.learn.data.table_encoding import summarize_files  # which imports pyarrow
-
-    return [msgspec.json.encode(summarize_files(table, path)) for path, table in tables.items()]
+    return {_locate(table): table for table in (_table_of(each) for each in trained if each.make is read_site_table)}

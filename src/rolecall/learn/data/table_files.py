@@ -206,7 +206,7 @@ def _find_header(table: TableFile, text: str, label: str) -> list[str]:
     has_header = bool(table.options and table.options.header)
     hint = reveal(f"{_suggest_column(label, widest, has_header)} Found {list_names(widest)}. ")
     others = f"separator= or {_NO_HEADER}" if table.options and table.options.caller == "read_tables" else "separator="
-    hint += table.advise("Add a header", f"columns= to name the columns, label=, {others}")
+    hint += table.advise("Add a header", f"label=, {others}, or columns= to name the columns")
     raise DataError(table.path, f"no line is a header with the column {label!r} and a feature", hint.strip())
 
 

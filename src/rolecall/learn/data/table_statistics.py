@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from pathlib import Path
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
+import numpy as np
 
+from rolecall.core.disclosure import disclose
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.ids import natural_key
+from rolecall.core.site_policy import get_site_policy
+from rolecall.learn.data.access import hiding_causes
 from rolecall.learn.data.preprocessing import Preprocessing
-from rolecall.learn.data.table_names import MAX_CATEGORIES, fold_value, list_names
-
-if TYPE_CHECKING:
-    from rolecall.learn.data.site_tables import SiteTable
+from rolecall.learn.data.site_tables import SiteTable
+from rolecall.learn.data.table_names import MAX_CATEGORIES, MIN_COUNT, fold_value, list_frequent, list_names
+from rolecall.learn.data.tables import find_tables
 
 GIVE_FIXED: Final = (
     "Give all values, as in numeric={'age': (50, 15)}, categorical={'sex': ['f', 'm']} and classes=['ill', 'well']"
@@ -38,6 +43,34 @@ class TableStatistics(msgspec.Struct, frozen=True):
 
 _Sites: TypeAlias = Sequence[tuple[str, TableStatistics]]
 _Warn: TypeAlias = Callable[[str], None]
+
+
+@hiding_causes("SiteTable")
+def summarize_files(table: SiteTable, place: Path) -> TableStatistics:
+    """Return what the site may tell about those columns of its table that are to be fitted.
+
+    Each column counts by itself. If a gap in one removed a row from the others, two requests could single out that row.
+    """
+    from rolecall.learn.data.table_columns import TableColumns  # which imports pyarrow
+
+    policy = get_site_policy()
+    if policy.requires_protection:
+        problem = "this site sends only masked or noisy results, so it sends no statistics"
+        raise disclose(ConfigError(table.where, problem, hint=GIVE_FIXED))
+    if policy.is_private and table.min_count < MIN_COUNT:
+        problem = f"min_count is {table.min_count}, and a private site requires at least {MIN_COUNT}"
+        raise disclose(ConfigError(table.where, problem, hint="Raise it, and list rare categories yourself"))
+    files = [TableColumns(path, table, table.options, has_label=True) for path in find_tables(place, None)]
+    found = TableStatistics()
+    for name in [name for name, given in table.numeric.items() if given is None]:
+        numbers = np.concatenate([file.read_numbers(name) for file in files])
+        if len(numbers := numbers[~np.isnan(numbers)]) >= table.min_count:
+            found.moments[name] = ColumnMoments(len(numbers), float(numbers.mean()), float(numbers.var()))
+    for name in [name for name, given in (table.categorical | {table.label: table.classes}).items() if given is None]:
+        counts = sum((file.count_values(name) for file in files), Counter[str]())
+        if values := list_frequent(files[0].table.require(name), counts, table.min_count):
+            found.values[name] = values
+    return found
 
 
 def decode_statistics(node: str, encoded: bytes) -> TableStatistics:

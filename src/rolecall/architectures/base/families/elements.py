@@ -93,7 +93,7 @@ def _with_fitted_size(element: rc.ElementSpec) -> rc.ElementSpec:
     if make is made_model:
         make, options = options["make"], {}
     if isinstance(make, partial) and not make.args:
-        make, options = make.func, {**make.keywords, **options}
+        options, make = {**make.keywords, **options}, make.func
     if not (isinstance(make, type | partial) or isfunction(make)) or "inputs" not in signature_of(make).parameters:
         return element
     return structs.replace(element, class_=None, factory=make_sized_model, options={"make": make, "options": options})
