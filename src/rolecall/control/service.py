@@ -24,7 +24,8 @@ from rolecall.app.structure import calls
 from rolecall.control.log import LogBuffer
 from rolecall.core import errors
 from rolecall.core.deprecation import load_adapter
-from rolecall.core.disclosure import summarize_for_others, withhold_message
+from rolecall.core.disclosure import withhold_message
+from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.ids import RoleId
 from rolecall.core.site_policy import get_site_policy
 from rolecall.engines.handle import ControlHandle

@@ -60,10 +60,3 @@ def withhold_message(error: BaseException) -> str:
     if isinstance(error, Refused | RoleLost):  # some algorithms get these in every round
         return withhold_text(summary_of(error), is_routine=True)
     return withhold_text(summary_of(error), traceback_of(error) if error.__traceback__ or error.__cause__ else "")
-
-
-def summarize_for_others(error: BaseException) -> str:
-    """Return the type and the text of an error for a message or a metric; on a private site, its type and an id."""
-    from rolecall.core.site_policy import get_site_policy  # which imports this module
-
-    return f"{type(error).__name__}: {withhold_message(error)}" if get_site_policy().is_private else summary_of(error)

@@ -72,7 +72,7 @@ class Adapter(Model):
         self.base = base
 
     def whole(self, params):
-        return params | rc.Tensors({"base": np.array([self.base])})
+        return params | rc.Tensors({"base": np.array([self.base])}, {"base": "frozen"})
 
 
 class Unsteady(fedavg.Coordinator):
@@ -97,9 +97,9 @@ def federated(rounds, **options):
     return fedavg.app(Model, read_rows, clients=2, rounds=rounds, **options)
 
 
-def peers(count, rounds, model=Model):
+def peers(count, rounds, model=Model, topology="complete"):
     test = ArrayDataset(np.zeros((2, 2)), np.arange(2))
-    return dpsgd.app(model, read_rows, nodes=count, rounds=rounds, test=test, test_every=1, topology="complete")
+    return dpsgd.app(model, read_rows, nodes=count, rounds=rounds, test=test, test_every=1, topology=topology)
 
 
 def place(app, addresses):

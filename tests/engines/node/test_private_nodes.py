@@ -182,6 +182,11 @@ def test_model_is_that_of_a_peer_that_is_not_private(private):
     assert private.run(study.peers(3, 2)).final["w"] == pytest.approx([1 / 2 + 2] * 2)
 
 
+def test_topology_that_needs_label_counts_is_refused(private):
+    with pytest.raises(rc.errors.ApplicationFailed, match="knn needs its label counts"):
+        private.run(study.peers(2, 1, topology="knn(1)"))
+
+
 def small_app(roles, **settings):
     nodes = {"client1": rc.NodeSpec(), "server": rc.NodeSpec()}
     return rc.App(name="small", nodes=nodes, roles=roles, **settings)
@@ -255,6 +260,7 @@ def test_site_that_turns_tracing_off_sends_no_label_counts(tmp_path):
     assert not any(json.loads(line).get("labels") for line in (tmp_path / "trace.jsonl").read_text().splitlines())
 
 
+@pytest.mark.soak
 def test_other_frozen_weights_on_a_private_node_fail_the_resume(private, tmp_path):
     def app(base):
         return study.peers(2, 1, rc.ElementSpec(class_=study.Adapter, options={"base": base}))

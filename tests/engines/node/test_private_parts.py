@@ -10,7 +10,8 @@ import pytest
 import rolecall as rc
 from rolecall.core import errors, site_policy
 from rolecall.core.declarations import declarations
-from rolecall.core.disclosure import disclose, summarize_for_others
+from rolecall.core.disclosure import disclose
+from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.records import DeadLetter
 from rolecall.engines.node.private_agent import PrivateAgent
 from rolecall.engines.node.private_rules import SERVICES, filter_record

@@ -17,8 +17,8 @@ from rolecall.architectures.base.host import explain_silence, merging, record_wa
 from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
 from rolecall.core.channels import Unbound
 from rolecall.core.deprecation import load_adapter
-from rolecall.core.disclosure import summarize_for_others
 from rolecall.core.endpoints import GroupCall
+from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.groups import Late, Within
 from rolecall.core.running_mean import RunningMean

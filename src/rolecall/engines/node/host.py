@@ -31,6 +31,7 @@ from rolecall.engines.node.reports import (
     DeclaredState,
     DeployRequest,
     HostPlacement,
+    KeepRequest,
     Logged,
     NodeOpened,
     Reported,
@@ -322,7 +323,9 @@ class HostedAgent(Agent):
         return {} if self.was_dormant else await super().set_up()
 
     @service(allow="manager", concurrent=True)
-    async def snapshots(self, roles: list[RoleId] | None = None) -> dict[RoleId, TypedValue]:
+    async def snapshots(
+        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
+    ) -> dict[RoleId, TypedValue]:
         return self._states.take_snapshots(roles)  # `call_nodes` waits for the records
 
     async def _report_activation(self, instance: RoleInstance, error: Exception | None) -> None:

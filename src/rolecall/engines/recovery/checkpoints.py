@@ -40,7 +40,8 @@ from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
-from rolecall.engines.node.reports import TypedValue, list_keys
+from rolecall.engines.node.reports import list_keys
+from rolecall.engines.node.saving import require_same_state
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
@@ -52,8 +53,6 @@ from rolecall.runtime.hosting.role_host import snapshot_type
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
 _FILES = (*_MODEL.values(), PREPROCESSING_FILE, *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
 _RELEASED_BYTES = 1 << 20
-_MAPS = {bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF)}
-"""The first bytes of a map in MessagePack."""
 
 logger = logging.getLogger(__name__)
 
@@ -379,23 +378,6 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
             asked.add(hosting.role_class)
             require_same_state(saved, role, hosting.role_class, other_privacy)
     return checkpoint
-
-
-def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
-    """Raise `ConfigError`, or the known `cause`, if a role would use no field of its saved state, and start again."""
-    declared = declarations(role_class).state
-    found = saved.of_type(_SavedState, f"{role}: state").state
-    if declared is None or bytes(memoryview(found)[:1]) not in _MAPS:
-        return
-    before, now = msgspec.msgpack.decode(found, type=dict[str, msgspec.Raw]), declared.type.__struct_encode_fields__
-    if before and before.keys().isdisjoint(now):
-        problem = f"the saved state of {role} has the fields {', '.join(before)}, and its class has {', '.join(now)}"
-        hint = "Use the same class, extensions and options as in that run, or start again without resume"
-        raise cause or ConfigError("resume", problem, hint=hint)
-
-
-class _SavedState(msgspec.Struct):
-    state: msgspec.Raw
 
 
 def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:

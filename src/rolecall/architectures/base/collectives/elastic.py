@@ -36,7 +36,7 @@ from rolecall.architectures.base.host import find_last_transfer, merging
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.tolerance import without_waiting
-from rolecall.core.disclosure import summarize_for_others
+from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.ids import natural_key
 from rolecall.core.tensors import Tensors

@@ -15,6 +15,8 @@ from rolecall.architectures.base.peers.catching_up import RejoiningReplica
 from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, present_among
 from rolecall.architectures.base.peers.exchange import RoundExchange
 from rolecall.architectures.base.peers.overlays import LabelOverlay, LabelReport, Overlay, count_labels
+from rolecall.core.disclosure import disclose
+from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import median
 
@@ -115,6 +117,7 @@ class GraphPeer(Peer):
     async def _fetch_overlay(self, graph: LabelOverlay) -> Overlay:
         """Return the overlay; the first peer that is not lost chooses it for all, so that they agree."""
         while self.state.overlay is None:
+            self._require_overlay()
             first = next(who for who in graph.members if who == self.id or who in self.neighbours)
             if first == self.id:
                 return await self._choose_overlay()
@@ -149,6 +152,9 @@ class GraphPeer(Peer):
     def _require_overlay(self) -> LabelOverlay:
         if not isinstance(self.changing_graph, LabelOverlay):
             raise rc.Refused("its topology is not knn")
+        if get_site_policy().is_private:
+            problem = "the topology knn needs its label counts, which its private node does not send"
+            raise disclose(rc.errors.ConfigError(self.id, problem, hint="Use another topology"))
         return self.changing_graph
 
     @cached_property
