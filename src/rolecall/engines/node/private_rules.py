@@ -19,8 +19,8 @@ from rolecall.engines.node.reports import ClassesFound, Reported, RoleEnded, Rou
 from rolecall.runtime.messaging.directory import NATIVE
 
 COMMANDS: Final = frozenset({
-    "add_contacts", "alias", "assign", "contacts", "counters", "open_nodes", "pause", "relate", "resume", "roles",
-    "start", "status", "stop", "usage", "waits",
+    "add_contacts", "alias", "assign", "contacts", "counters", "meet", "open_nodes", "pause", "relate", "resume",
+    "roles", "start", "status", "stop", "usage", "waits",
 })  # fmt: skip
 """For remote managers. None of these calls another service."""
 
