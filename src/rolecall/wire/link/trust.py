@@ -139,7 +139,7 @@ class LinkTrust:
                     problems.append(str(error))
             problem = " ".join(problems)
             if problem and problem == self._file_problem:  # not at once: the files may be being copied
-                self._warn(f"{problem} Until then, what was read before stays in use.")
+                self._warn(f"{problem} What was read before stays in use.")
             self._file_problem = problem
         self._check_links()
         self.warn_of_own()

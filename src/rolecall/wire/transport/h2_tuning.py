@@ -464,7 +464,7 @@ class TunedChannel(Channel):
         try:
             if self.proxy is None:
                 return await super()._create_connection()
-            return await connect_through(self.proxy, cast(str, self._host), cast(int, self._port), start)
+            return await connect_through(self.proxy, self._host, self._port, start)
         except UnicodeError:
             raise socket.gaierror(socket.EAI_NONAME, "a part of it is empty or too long") from None
 

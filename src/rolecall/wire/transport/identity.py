@@ -390,7 +390,9 @@ def _check_readable(path: Path) -> None:
             pass
     except OSError as error:
         raise ConfigError(
-            str(path), f"it cannot be read ({error.strerror})", hint="`rolecall certs issue NAME` writes it"
+            str(path),
+            f"it cannot be read ({error.strerror})",
+            hint="`rolecall certs issue NAME` writes it, as do `request` and `sign`",
         ) from None
 
 
