@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.app.portable import portable, received
 from rolecall.app.structure import Relationships
-from rolecall.architectures import CATALOGUE, allreduce, cosgd, dpsgd, fedavg, hfl, ps
+from rolecall.architectures import CATALOGUE, allreduce, cosgd, dpsgd, fedavg, hfl, prsgd, ps
 from rolecall.comparing.workload import packaged
 from rolecall.core.errors import ConfigError
+from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.learn import ArrayDataset
 from tests.engines.launchers.member_roles import CountingTrainer, Mean, read
 
@@ -59,6 +61,21 @@ def test_named_peers_get_the_models_of_numbered_ones(builder, options):
 def test_a_graph_of_names_is_the_same_on_other_nodes():
     app = rc.expand(dpsgd.app(Mean, read, clients=NAMES, topology=[("north", "west"), ("south", "east")]))
     assert Relationships(received(portable(app))).resolved("north/worker")["neighbours"].patterns == ("west/worker",)
+
+
+@pytest.mark.parametrize("every", [1, 100])
+@pytest.mark.parametrize("builder", [dpsgd, prsgd])
+def test_a_peer_that_a_checkpoint_lacks_catches_up_after_a_resume(builder, every, tmp_path):
+    def build(rounds):
+        return rc.expand(builder.app(Mean, read, clients=NAMES, rounds=rounds, devices="phone"), seed=1)
+
+    given = {"engine": "sim", "checkpoints": tmp_path, "checkpoint_every": every, "resume": "last"}
+    first = build(4)
+    rc.run_sync(structs.replace(first, nodes={**first.nodes, "east": rc.NodeSpec(join="later")}), **given)
+    history = rc.run_sync(build(20), **given)
+    assert (history.states["east/worker"].round, history.failures) == (20, [])
+    assert history.last("caught_up") >= 4
+    assert read_checkpoint(tmp_path / "last-checkpoint.safetensors").round == 20
 
 
 def test_cells_and_shards_find_named_clients():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import subprocess
@@ -21,7 +22,6 @@ from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.learn import SiteTable
 from rolecall.observe.failures import exit_code_of
 from rolecall.wire.transport.certificates import create_authority, issue
-from tests.engines.launchers import member_roles as study
 from tests.ports import choose_port
 
 pytestmark = pytest.mark.integration
@@ -53,7 +53,7 @@ class Federation:
                 issue(self.root / "certs", name)
         (home := self.root / names[0]).mkdir(exist_ok=True)
         way = ("--listen", listen) if listen else ("--join", self.address)
-        return self.spawn("node", *names, *way, "--allow", study.__name__, *flags, cwd=home)
+        return self.spawn("node", *names, *way, "--allow", "member_roles", *flags, cwd=home)
 
     def run(self, app, *steps, **options):
         """Call each of the steps until it returns something true, and stop the run after the last."""
@@ -83,10 +83,17 @@ class Federation:
 def federation(tmp_path, monkeypatch):
     with ExitStack() as stack:
         made = Federation(tmp_path, stack)
-        monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=os.pathsep)
+        monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
         monkeypatch.setenv("ROLECALL_CERTS", str(tmp_path / "certs"))
         monkeypatch.setenv("ROLECALL_LISTEN", made.address)
         yield made
+
+
+@pytest.fixture
+def study(monkeypatch):
+    """Import the roles by themselves; as a part of `tests`, each run would read and compare that whole package."""
+    monkeypatch.syspath_prepend(Path(__file__).parent)
+    return importlib.import_module("member_roles")
 
 
 def end(process):
@@ -107,7 +114,7 @@ def soak(*values):
         soak({"privacy": "local(1.0)"}, False, []),
     ],
 )
-def test_an_absent_site_keeps_its_state_and_joins_later(federation, tmp_path, options, listens, flags):
+def test_an_absent_site_keeps_its_state_and_joins_later(federation, study, tmp_path, options, listens, flags):
     app = fedavg.app(
         study.Mean, study.read, clients=SITES, trainer=study.CountingTrainer, test=study.read(9), rounds=ENDLESS,
         **options,
@@ -133,7 +140,7 @@ def test_an_absent_site_keeps_its_state_and_joins_later(federation, tmp_path, op
 
 
 @pytest.mark.soak
-def test_fedbuff_gives_jobs_to_a_late_site(federation, tmp_path):
+def test_fedbuff_gives_jobs_to_a_late_site(federation, study, tmp_path):
     app = fedbuff.app(study.Mean, study.read, clients=SITES, test=study.read(9), rounds=ENDLESS, buffer_size=2)
     given = {"checkpoints": tmp_path / "saved", "resume": "last", "min_nodes": 4, "wait_for_nodes_s": 0}
     federation.start("server", *SITES[:3])
@@ -150,7 +157,7 @@ def test_fedbuff_gives_jobs_to_a_late_site(federation, tmp_path):
 
 
 @pytest.mark.parametrize("flags", [[], soak(["--private", "--save-dir", "."])])
-def test_a_peer_that_is_behind_the_checkpoint_catches_up(federation, tmp_path, flags):
+def test_a_peer_that_is_behind_the_checkpoint_catches_up(federation, study, tmp_path, flags):
     app = dpsgd.app(
         study.Mean, study.read, clients=SITES, topology="ring", test=study.read(9), test_every=1, rounds=ENDLESS
     )
@@ -167,7 +174,7 @@ def test_a_peer_that_is_behind_the_checkpoint_catches_up(federation, tmp_path, f
         end(east)
 
 
-def test_a_pattern_admits_matching_nodes_also_after_a_resume(federation, tmp_path):
+def test_a_pattern_admits_matching_nodes_also_after_a_resume(federation, study, tmp_path):
     for name, rows in {"site-a": 20, "site-b": 30, "site-c": 40}.items():
         (tmp_path / f"{name}.csv").write_text("a,b,y\n" + "".join(f"{i},{i % 7},{i % 2}\n" for i in range(rows)))
     table = SiteTable("rows", label="y", numeric=["a", "b"], path=str(tmp_path / "$node.csv"))
@@ -188,7 +195,7 @@ def test_a_pattern_admits_matching_nodes_also_after_a_resume(federation, tmp_pat
 
 def write_study(root, more=""):
     (root / "study.py").write_text(
-        f"import {study.__name__} as s\n"
+        "import member_roles as s\n"
         f"app = s.fedavg.app(s.Mean, s.read, clients={SITES}, rounds=8, trainer=s.CountingTrainer,\n"
         f"                   coordinator=s.HeldCoordinator, gates={str(root)!r}, {more})\n"
     )
@@ -214,7 +221,7 @@ def restart_until_done(federation, kills, *flags):
         gate.unlink()
 
 
-def test_a_conductor_that_is_killed_twice_ends_with_the_undisturbed_digest(federation, tmp_path):
+def test_a_conductor_that_is_killed_twice_ends_with_the_undisturbed_digest(federation, study, tmp_path):
     write_study(tmp_path)
     federation.start("server", *SITES)
     last = restart_until_done(federation, [4, 7], "--engine", "nodes", "--min-nodes", "3", "--wait-for-nodes", "3600")
@@ -225,7 +232,7 @@ def test_a_conductor_that_is_killed_twice_ends_with_the_undisturbed_digest(feder
 
 
 @pytest.mark.soak
-def test_restarts_without_a_new_checkpoint_keep_the_seed_and_the_privacy_account(federation, tmp_path):
+def test_restarts_without_a_new_checkpoint_keep_the_seed_and_the_privacy_account(federation, study, tmp_path):
     write_study(tmp_path, "privacy='central(1.0)'")
     last = restart_until_done(federation, [2, 1, 3, 4])
     assert len({rc.load(file).seed for file in tmp_path.glob("runs/*/app.yaml")}) == 1
@@ -235,7 +242,7 @@ def test_restarts_without_a_new_checkpoint_keep_the_seed_and_the_privacy_account
     assert [each["epsilon"] for each in metrics if "epsilon" in each][-1] == pytest.approx(same.last("epsilon"))
 
 
-def test_a_role_neither_starts_without_its_file_nor_is_reassigned_to_another_of_that_name(federation, tmp_path):
+def test_a_role_neither_starts_without_its_file_nor_is_reassigned_to_another_of_that_name(federation, study, tmp_path):
     judge = rc.RoleSpec(study.Judge, elements={"test_data": rc.ElementSpec(factory=study.read_rows)})
     app = rc.App(name="study", nodes={"{server,clinic,twin}": rc.NodeSpec()}, roles={"server": {"judge": judge}})
     app = rc.with_policy(app, "reassign", backoff_s=0)

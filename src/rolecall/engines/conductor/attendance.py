@@ -88,8 +88,8 @@ def can_catch_up(run: RunState, role: RoleId) -> bool:
     return bool(getattr(run.roles[role].role_class, "skips_rounds", False))
 
 
-def find_lagging_nodes(run: RunState) -> set[str]:
-    """Return the nodes whose peers were ahead of them, in lockstep, in the checkpoint that the run resumes from."""
+def find_lagging_roles(run: RunState) -> set[RoleId]:
+    """Return the roles whose peers were ahead of them, in lockstep, in the checkpoint that the run resumes from."""
     if run.checkpoints is None or (resumed := run.checkpoints.resumed) is None:
         return set()
     rounds = {role: 0 for role in run.lockstep_mains if can_catch_up(run, role)}
@@ -99,4 +99,4 @@ def find_lagging_nodes(run: RunState) -> set[str]:
         rounds[role] = (round_of(saved.of_type(kind, f"{role}: state").state) if kept is None else kept.round) or 0
     common = min(resumed.round, max(rounds.values(), default=0))
     started = {RoleId(call.role).home for call in calls(run.app)}
-    return {role.home for role, round in rounds.items() if round < common} - started
+    return {role for role, round in rounds.items() if round < common and role.home not in started}

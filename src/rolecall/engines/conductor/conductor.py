@@ -14,7 +14,7 @@ from rolecall.core.errors import RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
 from rolecall.core.trace import TraceBatch
-from rolecall.engines.conductor.attendance import StartRule, find_lagging_nodes
+from rolecall.engines.conductor.attendance import StartRule, find_lagging_roles
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.connections import Connections
 from rolecall.engines.conductor.dormant import add_initial_states
@@ -26,6 +26,7 @@ from rolecall.engines.handle import ControlHandle
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import (
     ACTIVATION,
+    FOREVER,
     ClassesFound,
     HostedRole,
     Logged,
@@ -131,7 +132,8 @@ class Conductor:
 
     async def _deploy(self) -> None:
         """Deploy to the nodes. Peers that are behind the checkpoint join once the others work, and so catch up."""
-        self._lagging = sorted(node for node in find_lagging_nodes(self._run) if node in self._nodes)
+        self._run.may_lag |= (behind := find_lagging_roles(self._run))
+        self._lagging = sorted({role.home for role in behind if role.home in self._nodes})
         for node in self._lagging:
             del self._nodes[node]
         await self._deployer.deploy()
@@ -147,6 +149,8 @@ class Conductor:
     async def _work(self) -> None:
         """Start the routines of the application, wait for the end that it asks for, and keep the final states."""
         run, self._worked, is_kept = self._run, True, False
+        if run.hold_at is not None:  # nodes that get their roles from now on are behind, and must not wait
+            run.hold_at = FOREVER
         run.begin(len(calls(run.app)) + len(self.places.mains))
         async with anyio.create_task_group() as tasks:
             try:

@@ -22,7 +22,7 @@ from rolecall.engines.conductor.run_state import RunResult, RunState, describe_f
 from rolecall.engines.conductor.snapshots import SnapshotKeeper
 from rolecall.engines.conductor.supervisor import Supervisor
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.node.reports import HostedRole
+from rolecall.engines.node.reports import FOREVER, HostedRole
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.messaging.directory import NATIVE
 
@@ -148,6 +148,9 @@ class Routines:
         mains = [found.role for found in hosted if found.has_main and found.role not in self._finished]
         if self._run.policies.any_restarts:
             await self.supervisor.inspect_roles([node])
+        is_lagging = not self._run.may_lag.isdisjoint(mains) and node not in self._list_running().values()
+        if is_lagging and self._checkpointer is not None:  # or the rounds that it skips would count as new ones
+            await self._members.ask(node, Agent.go_on, FOREVER, self._checkpointer.round)
         _ = self._members.agent(node)
         self._run.more(len(mains))
         if self._checkpointer is not None:
