@@ -155,7 +155,7 @@ def node(
 
 def serve_child() -> None:
     """Serve one application, as the child process of a node with `--accept-code`."""
-    from rolecall.engines.node.children import Parent
+    from rolecall.engines.launchers.node_children import Parent
     from rolecall.engines.node.output import captured
 
     parent = Parent()
@@ -240,7 +240,7 @@ async def _serve_all(printer: Printer, configs: list[NodeServerConfig], stop: an
     """Serve until all nodes are stopped; the first error of a node stops the others."""
     import anyio
 
-    from rolecall.engines.node.children import serve_in_children
+    from rolecall.engines.launchers.node_children import serve_in_children
     from rolecall.engines.node.output import captured
 
     errors: list[Exception] = []

@@ -106,3 +106,8 @@ def test_name_in_an_argument_imports_nothing(guarded, tmp_path, monkeypatch, use
             use("unapproved:Part")
     finally:
         assert sys.modules.pop("unapproved", None) is None
+
+
+def test_gradient_entry_cannot_hide_a_name():
+    with pytest.raises(ValueError, match="an entry of kind 'gradient'"):
+        unpacked([["gradient", ["name", "absent:Part"], None]])

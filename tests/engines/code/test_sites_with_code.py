@@ -205,7 +205,7 @@ def test_waiting_site_joins_a_run_that_has_started_without_it(sites):
 def test_waiting_outlasts_the_start_timeout_and_a_restart_of_the_node(sites):
     sites.write()
     node = sites.node()
-    run = sites.run("--heartbeat-timeout", "10")
+    run = sites.run("--heartbeat-timeout-s", "10")
     digest = run.expect_hash()
     with pytest.raises(subprocess.TimeoutExpired):
         run.wait(35)

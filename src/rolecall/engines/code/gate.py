@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import anyio
 import anyio.to_thread
@@ -19,7 +19,7 @@ from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
 
 if TYPE_CHECKING:
-    from rolecall.engines.conductor.run_state import RunState
+    from rolecall.app.spec import App
     from rolecall.runtime.hosting.role_host import RoleInstance
     from rolecall.runtime.remote.network import NodeNetwork
 
@@ -30,6 +30,15 @@ _WAITS: Final = {
 }
 
 
+class _Run(Protocol):
+    app: App
+    application: dict[str, Any]
+
+    def log(self, level: str, source: str, text: str, /) -> None: ...
+
+    def audit(self, event: str, **what: Any) -> None: ...
+
+
 class CodeGate:
     """Holds linked sites back.
 
@@ -38,7 +47,7 @@ class CodeGate:
 
     def __init__(
         self,
-        run: RunState,
+        run: _Run,
         caller: RoleInstance,
         links: NodeNetwork,
         is_site: Callable[[str], bool],
