@@ -33,7 +33,7 @@ _WHOLE_NUMBER: Final = re.compile(r"(-?\d+)[.,]0{1,2}")  # 1,000 may be a thousa
 
 
 @dataclass
-class Sites:
+class SiteDatasets:
     """The data set of each site by its name, the test data, and what columns and labels stand for."""
 
     data: dict[str, ArrayDataset]
@@ -165,7 +165,7 @@ class _Rows:
 
 
 @hiding_causes("read_tables")
-def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) -> Sites:
+def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) -> SiteDatasets:
     """Read the files of all sites and the test file; raise `DataError` where they do not fit together."""
     files: list[_Rows] = []
     for path in paths:
@@ -193,7 +193,7 @@ def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) 
     legend = {kind: {str(name): at for at, name in enumerate(names)} for kind, names in named.items()}
     for each in filter(None, (*sites.values(), tested)):
         each.legend = legend
-    return Sites(sites, tested, tuple(files[0].features), classes)
+    return SiteDatasets(sites, tested, tuple(files[0].features), classes)
 
 
 def _find_classes(files: Sequence[_Rows]) -> tuple[str, ...] | None:
