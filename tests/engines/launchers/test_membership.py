@@ -193,6 +193,23 @@ def test_a_pattern_admits_matching_nodes_also_after_a_resume(federation, study, 
     assert history.last("clients") == 3
 
 
+@pytest.mark.soak
+def test_a_server_that_the_run_starts_admits_sites_by_pattern(federation, study, tmp_path):
+    (tmp_path / "rows.csv").write_text("a,b,y\n" + "".join(f"{i},{i % 7},{i % 2}\n" for i in range(30)))
+    table, flags = SiteTable("rows", label="y", numeric=["a", "b"]), ["--data", f"rows={tmp_path / 'rows.csv'}"]
+    app = fedbuff.app(study.Mean, table, clients="site-*", rounds=ENDLESS, buffer_size=2)
+    app = structs.replace(app, nodes={**app.nodes, "server": rc.NodeSpec(engine="processes")})
+    federation.start("site-a", flags=flags)
+    steps = (
+        federation.logs("server", "round"),
+        lambda: federation.start("site-b", flags=flags),
+        lambda: "has joined: trainer" in federation.lines and not federation.metrics.clear(),
+        federation.logs("server", "round", 40),
+    )
+    history = federation.run(app, *steps, wait_for_nodes_s=0, checkpoints=tmp_path / "saved")
+    assert "site-b/trainer" in repr(history.states["server/coordinator"])
+
+
 def write_study(root, more=""):
     (root / "study.py").write_text(
         "import member_roles as s\n"

@@ -18,7 +18,7 @@ _RESERVED: Final = (CONDUCTOR.home, "manager")
 """The names of certificates that are not those of nodes."""
 
 
-class Admission:
+class PatternAdmission:
     """The patterns of a deployment, by their templates, and the nodes that they have admitted.
 
     If there are patterns, `deployed` is a copy of the given deployment, which grows in place.
@@ -60,7 +60,7 @@ class Admission:
 
 def admit_saved(deployed: Deployment, roles: Iterable[RoleId]) -> Deployment:
     """Return a deployment with the nodes that its patterns had admitted when these roles were saved."""
-    admission = Admission(deployed)
+    admission = PatternAdmission(deployed)
     for role in roles:
         admission.admit(role.home)
     return admission.deployed

@@ -24,7 +24,7 @@ from rolecall.core.ids import RoleId, select
 from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, MetricValue, Observer, Record, RoleFailure
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
-from rolecall.engines.conductor.admission import Admission
+from rolecall.engines.conductor.admission import PatternAdmission
 from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
@@ -91,7 +91,7 @@ class RunState:
         wait_for_nodes_s: float | None = None,
     ) -> None:
         self.min_nodes, self.wait_for_nodes_s = min_nodes, wait_for_nodes_s
-        self.admission = Admission(deployed)
+        self.admission = PatternAdmission(deployed)
         deployed = self.admission.deployed
         self.deployed, self.app, self.observers = deployed, deployed.app, list(observers)
         self.verify_messages, self.stop, self.states = verify_messages, stop, states

@@ -15,7 +15,7 @@ from msgspec import UNSET
 import rolecall as rc
 from rolecall.app import importing
 from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.building.sites import Sites
+from rolecall.architectures.base.building.sites import SiteNames
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import (
     REQUIRED,
@@ -234,8 +234,8 @@ class Build:
             if name not in self._used and self.is_changed(name):
                 raise ConfigError(self.name, f"{name}= has no effect with these options", hint=f"Remove {name}=")
 
-    def _read_sites(self) -> Sites | None:
-        found = {word: sites for word in ("clients", "nodes") if (sites := Sites.read(word, self.given.get(word)))}
+    def _read_sites(self) -> SiteNames | None:
+        found = {word: sites for word in ("clients", "nodes") if (sites := SiteNames.read(word, self.given.get(word)))}
         if len(set(found.values())) > 1:
             raise ConfigError("clients", "clients= and nodes= give different names", hint="Give only `clients`")
         for word, sites in found.items():

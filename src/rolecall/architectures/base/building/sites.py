@@ -22,7 +22,7 @@ _LISTING_ELEMENTS: Final = ("changing_graph", "planned_peers")
 
 
 @dataclass(frozen=True)
-class Sites:
+class SiteNames:
     """The nodes that a `pattern` stands for. `names` is empty if they are known only when they join.
 
     Architectures number their nodes, as in `client[1-3]`, and `rename` puts the sites in their places.
@@ -32,7 +32,7 @@ class Sites:
     names: tuple[str, ...] = ()
 
     @classmethod
-    def read(cls, keyword: str, given: object) -> Sites | None:
+    def read(cls, keyword: str, given: object) -> SiteNames | None:
         """Return the sites that a keyword names, or None if it gives their number."""
         try:
             if isinstance(given, str) and "$" not in given and not given.isdecimal():
