@@ -126,15 +126,18 @@ def test_only_needed_sources_are_sent(write):
     write(needed | {"trial_plot.py": b"", "trial/rows.csv": b"1", "trial/.old/a.py": b"", "numpy/notes.py": b""})
     importlib.import_module("trial.app")
     code = ApplicationCode({"roles": {"north": {"site": {"class": "trial.app:Site"}}}})
+    assert code.pack(without=["trial"]) == {}
     write({"trial_util.py": b"# edited during the run"})
     assert code.pack(without=()) == needed
     assert code.pack(without=["trial_util"]).keys() == needed.keys() - {"trial_util.py"}
-    assert code.pack(without=["trial"]) == {}
+    assert code.uses("numpy")
+    assert not code.uses("trial_plot")
 
 
 def test_comparison_names_what_differs(write, tmp_path):
     write(ARCHIVE | {"trial/gone.py": b""})
     expected = hash_modules("trial")
+    assert [*hash_modules("trial.parts")] == [*hash_modules("trial.parts.net")] == ["trial.parts.net"]
     assert compare_package("trial", expected) is None
     assert "does not have its sources" in compare_package("trial_absent", expected)
     (tmp_path / "trial/gone.py").unlink()

@@ -13,6 +13,7 @@ from rolecall import __version__
 from rolecall.core.errors import RoleLost, summary_of
 from rolecall.core.ids import RoleId
 from rolecall.engines.code.archive import SHORT_HASH, Archive, check_archive, hash_archive
+from rolecall.engines.code.comparison import SiteCode
 from rolecall.engines.code.services import CodeApi
 from rolecall.engines.code.sources import ApplicationCode, hash_modules
 from rolecall.runtime.messaging.directory import NATIVE
@@ -116,22 +117,28 @@ class CodeGate:
             problem = f"its code cannot be compared; its release of rolecall is probably older than {__version__}"
             self._run.log("warning", peer, f"{problem} ({type(error).__name__})")
             return
-        code = await anyio.to_thread.run_sync(self._read_code, limiter=self._reading)
-        tops = {package: package.partition(".")[0] for package in site.packages}
-        compared = code.packages if site.release == __version__ else code.packages - {"rolecall"}
-        hashes = {
-            package: await anyio.to_thread.run_sync(self._hash_modules, package, limiter=self._reading)
-            for package, top in tops.items()
-            if top in compared
-        }
+        hashes = await anyio.to_thread.run_sync(self._hash_packages, site, limiter=self._reading)
         for difference in await agent.compare_code(__version__, hashes):
             self._run.log("warning", peer, difference)
-        if site.accepts_code and (archive := code.pack(without=tops.values())):
+        if site.accepts_code and (archive := await anyio.to_thread.run_sync(self._pack, site, limiter=self._reading)):
             await self._deliver(peer, agent, archive)
+
+    def _hash_packages(self, site: SiteCode) -> dict[str, dict[str, str]]:
+        """Return the hashes of the site's packages that the application uses; rolecall's only in the same release."""
+        return {
+            package: self._hash_modules(package)
+            for package in site.packages
+            if self._read_code().uses(top := package.partition(".")[0])
+            if top != "rolecall" or site.release == __version__
+        }
+
+    def _pack(self, site: SiteCode) -> Archive:
+        archive = self._read_code().pack(without={package.partition(".")[0] for package in site.packages})
+        check_archive(archive)
+        return archive
 
     async def _deliver(self, peer: str, agent: CodeApi, archive: Archive) -> None:
         """Send a site the code, and wait for its approval."""
-        check_archive(archive)
         digest = await anyio.to_thread.run_sync(hash_archive, archive)
         self._on_waiting(peer, "is receiving the application's code")
         await agent.offer_code(self._run.app.name, archive)

@@ -45,7 +45,9 @@ def find_sources(package: str) -> dict[str, Path]:
     """Return the Python files of a module or package, by their paths in an archive."""
     top, found = package.partition(".")[0], dict[str, Path]()
     for place in reversed(locate(top)):
-        if place.is_dir():
+        if (inner := place.joinpath(*package.split(".")[1:])).is_dir():
+            found |= list_sources(inner, f"{package.replace('.', '/')}/")
+        elif place.is_dir():
             found |= list_sources(place, f"{top}/")
         elif place.suffix == ".py":
             found[f"{top}.py"] = place
@@ -73,11 +75,14 @@ class ApplicationCode:
         self._named = {name.partition(".")[0] for name in modules(application)}
         self._archives: dict[str, Archive | ConfigError] = {}
         self._imports: dict[str, set[str]] = {}
-        self.packages = self._find_needed(()) | {"rolecall"}
-        """The top-level packages that the application uses, including installed ones."""
+
+    def uses(self, top: str) -> bool:
+        """Return whether the application names or imports a top-level package, which may be an installed one."""
+        return top == "rolecall" or top in self._named or top in self._find_needed(())
 
     def pack(self, without: Collection[str]) -> Archive:
         """Return the archive for a site that has some top-level packages itself; raise `ConfigError`."""
+        self._find_needed(())  # so that all is read at one time, whatever this site needs
         archive: Archive = {}
         for top in sorted(self._find_needed(without)):
             if isinstance(found := self._archives.get(top, {}), ConfigError):
