@@ -20,8 +20,11 @@ from rolecall.app.spec import Recovery
 from rolecall.core.errors import traceback_of
 from rolecall.observe.failures import exit_code_of
 from rolecall.wire.link.receiver import Receiver
-from tests.engines.node import private_study as study
 from tests.ports import choose_port
+
+with pytest.MonkeyPatch.context() as importing:  # as a module of `tests`, each run would read that whole package
+    importing.syspath_prepend(Path(__file__).parent)
+    import private_study as study
 
 pytestmark = pytest.mark.integration
 
@@ -44,7 +47,7 @@ class Federation:
         (root / "secret").touch(0o600)
         (root / "secret").write_text("a secret of many bytes")
         self.settings = {"ROLECALL_SECRET_FILE": str(root / "secret"), "ROLECALL_STATE": str(root / "state")}
-        path = os.pathsep.join([str(Path(__file__).parents[3]), os.environ.get("PYTHONPATH", "")])
+        path = os.pathsep.join([str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")])
         self.env = {**os.environ, **self.settings, "PYTHONPATH": path}
         self.addresses, self.processes = {}, []
         for directory, cell in ((self.site, CELL), (self.server, 0)):
@@ -75,6 +78,7 @@ class Federation:
 
     def run(self, app, **options):
         with pytest.MonkeyPatch.context() as patch:
+            patch.syspath_prepend(Path(__file__).parent)
             patch.setenv("ROLECALL_SECRET_FILE", self.settings["ROLECALL_SECRET_FILE"])
             return rc.run_sync(study.place(app, self.addresses), engine="nodes", seed=1, **options)
 
