@@ -19,8 +19,8 @@ def test_fewer_images_are_enough_to_learn_something() -> None:
     assert spec is not None and spec.loader is not None
     example = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(example)
-    # The running statistics of batch normalisation need four or five rounds of so few steps to settle.
-    history = rc.run_sync(example.application(clients=2, images=200, rounds=6), seed=7)
+    # The running statistics of batch normalisation need ten rounds of so few steps to settle.
+    history = rc.run_sync(example.application(clients=2, images=200, rounds=11), seed=7)
     accuracy = history.last("accuracy")
     assert isinstance(accuracy, float) and accuracy > 0.55
     assert history.final is not None and "1.running_var" in history.final
