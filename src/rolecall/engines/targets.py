@@ -79,10 +79,10 @@ class TargetRule:
         return hosting is not None and is_pinned(hosting.role_class)
 
 
-def has_secure_sum(app: App) -> bool:
-    """Return whether a role of an application has `secure`."""
+def has_protection(app: App, name: str) -> bool:
+    """Return whether a role of an application has `secure` or `privacy`, as named."""
     specs = (spec for roles in sample_roles(app).values() for spec in roles.values())
-    return any(_is_enabled(spec.elements.get("secure")) for spec in specs)
+    return any(_is_enabled(spec.elements.get(name)) for spec in specs)
 
 
 def _matches_any(patterns: Iterable[str], name: str) -> bool:

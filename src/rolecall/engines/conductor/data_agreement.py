@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from rolecall.app.population import sample_roles
 from rolecall.core.data_layout import NEEDS_FITTED, DataLayout
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, not_deployed
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.targets import _is_enabled, has_secure_sum
+from rolecall.engines.targets import has_protection
 
 if TYPE_CHECKING:
     from rolecall.learn.data.preprocessing import Preprocessing
@@ -67,11 +66,10 @@ class DataAgreement:
 
         if table.is_fixed:
             return combine_statistics(table, [], self._warn)
-        specs = [spec for of_node in sample_roles(self._run.app).values() for spec in of_node.values()]
-        if any(_is_enabled(spec.elements.get("privacy")) for spec in specs):
+        if has_protection(self._run.app, "privacy"):
             problem = "fitting it needs exact statistics of each site, which privacy= would not protect"
             raise ConfigError(table.where, problem, hint=GIVE_FIXED)
-        if has_secure_sum(self._run.app):
+        if has_protection(self._run.app, "secure"):
             self._warn(f"{table.where}: each site's statistics are sent without the masks of secure=. {GIVE_FIXED}.")
         answers, failures = await self._members.call(Agent.summarize_tables, nodes=list(roles))
         for node, error in failures.items():

@@ -46,7 +46,7 @@ from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.ledger_places import find_privacy_mismatch, open_ledger
-from rolecall.engines.targets import has_secure_sum
+from rolecall.engines.targets import has_protection
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
 
@@ -438,7 +438,7 @@ def _data_of(deployed: Deployment) -> dict[RoleId, str]:
             options = {**hosting.elements["data"].options, "seed": deployed.app.seed}
             options.pop("fitted", None)
             found[hosting.id] = ", ".join(f"{name} {_in_short(value)}" for name, value in options.items())
-    if has_secure_sum(deployed.app):  # which hides the sample counts
+    if has_protection(deployed.app, "secure"):  # which hides the sample counts
         return {role: _drop_sizes(data) for role, data in found.items()}
     return found
 
