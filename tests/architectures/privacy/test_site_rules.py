@@ -1,5 +1,7 @@
 """Sites that require a secure sum or local noise, as real nodes."""
 
+from __future__ import annotations
+
 import json
 import subprocess
 import sys
@@ -18,11 +20,7 @@ from rolecall.errors import RolecallError
 from rolecall.learn import LogisticRegression
 from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum
 
-SITES = {
-    ("server", "a", "b", "c"): (),
-    ("masked",): ("--min-secure-sum", "4"),
-    ("noisy",): ("--min-noise", "0.5"),
-}
+SITES = {("server", "a", "b", "c"): (), ("masked",): ("--min-secure-sum", "4"), ("noisy",): ("--min-noise", "0.5")}
 
 
 def build(*clients, architecture=fedavg, **options):
