@@ -46,9 +46,10 @@ class SiteNames:
                 raise ConfigError(keyword, "the names need the order of the data", hint="Give them as a list")
             if isinstance(given, str) or not isinstance(given, Sequence):
                 return None
-            names = tuple(cast("Sequence[Any]", given))
-            if not names or not all(isinstance(name, str) for name in names):
-                raise ConfigError(keyword, f"found {list(names)!r:.80}", hint=_HINT)
+            items = tuple(cast("Sequence[object]", given))
+            names = tuple(item for item in items if isinstance(item, str))
+            if not names or len(names) < len(items):
+                raise ConfigError(keyword, f"found {list(items)!r:.80}", hint=_HINT)
             for name, count in Counter(names).items():
                 rc.RoleId.of(name, "trainer")
                 if count > 1:
@@ -87,7 +88,7 @@ class SiteNames:
             if isinstance(value, rc.Topology):
                 return structs.replace(value, of=rename(value.of))
             if isinstance(value, list):
-                return [rename(item) for item in cast("list[Any]", value)]
+                return [rename(item) for item in cast("list[object]", value)]
             if not isinstance(value, str):
                 return value
             renamed, node = self.rename_target(value, prefix), value.partition("/")[0]
