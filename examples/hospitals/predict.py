@@ -16,4 +16,4 @@ if __name__ == "__main__":
     model = LogisticRegression(inputs=preprocessing.inputs, classes=len(preprocessing.classes))
     scores = model.predict(rc.Tensors.load(run / "model.safetensors"), preprocessing.transform(table))
     for index in scores.argmax(1):
-        print(preprocessing.classes[index])
+        print(preprocessing.classes[int(index)])

@@ -94,7 +94,8 @@ def _with_fitted_size(element: rc.ElementSpec) -> rc.ElementSpec:
         make, options = options["make"], {}
     if isinstance(make, partial) and not make.args:
         options, make = {**make.keywords, **options}, make.func
-    if not (isinstance(make, type | partial) or isfunction(make)) or "inputs" not in signature_of(make).parameters:
+    has_signature = isinstance(make, type | partial) or isfunction(make)
+    if not has_signature or "inputs" not in signature_of(cast(Any, make)).parameters:
         return element
     return structs.replace(element, class_=None, factory=make_sized_model, options={"make": make, "options": options})
 

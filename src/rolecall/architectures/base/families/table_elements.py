@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import rolecall as rc
 from rolecall.architectures.base.training.testers import make_test_sets
@@ -47,5 +47,5 @@ def _list_options(table: SiteTable) -> dict[str, Any]:
 def _escape(value: Any) -> Any:
     """Keep the application from reading a column such as `cost $node` as a reference."""
     if isinstance(value, list):
-        return [_escape(each) for each in value]
+        return [_escape(each) for each in cast("list[object]", value)]
     return value.replace("$", "$$") if isinstance(value, str) else value
