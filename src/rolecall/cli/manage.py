@@ -192,8 +192,9 @@ async def status(
             absent = [node for node in overview.absent if matches(wanted, node)]
             nodes = await client.nodes_to_ask() if wanted == "*" else client.nodes
             lost = {node: why for node, why in overview.lost.items() if matches(wanted, node)}
+            waiting = {node: why for node, why in overview.waiting.items() if matches(wanted, node)}
             asked = [node for node in nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]
-            asked = [node for node in asked if node not in lost and node not in absent]
+            asked = [node for node in asked if node not in lost and node not in absent and node not in waiting]
             for node, answer in (await ask_nodes(asked, functools.partial(_read_status, client), timeout_s)).items():
                 if answer is None:
                     text = f"{node}: hung or unreachable: no answer within {timeout_s:g} s, but not known to be dead"
@@ -202,6 +203,8 @@ async def status(
                     _show_node(printer, answer)
             for node, why in lost.items():
                 printer.event("lost", {"node": node, "why": why}, f"{node}: dead: {why}")
+            for node, why in waiting.items():
+                printer.event("waiting", {"node": node, "why": why}, f"{node}: {why}")
             for node in absent:
                 printer.event("absent", {"node": node}, f"{node}: has not joined")
             if dormant := len(client.nodes) - len(nodes):

@@ -61,6 +61,8 @@ class RunOverview(msgspec.Struct, frozen=True):
     mains: dict[str, str] = {}
     absent: list[str] = []
     """The nodes that have not joined; known at a conductor's address."""
+    waiting: dict[str, str] = {}
+    """The nodes that are linked but cannot join yet, and what each waits for."""
 
 
 class Client:

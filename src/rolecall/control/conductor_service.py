@@ -78,7 +78,7 @@ class ConductorService(ControlService):
 
     def _list_absent(self) -> list[str]:
         handle = self._handle()
-        known = {*handle.names, *handle.lost}
+        known = {*handle.names, *handle.lost, *handle.waiting}
         return list(islice((name for name in handle.expected if name not in known), _ABSENT_NAMED))
 
     def _read_records(self, arguments: str) -> RecordPieces:

@@ -204,12 +204,13 @@ class ControlService(proto.AdminBase):
 
 
 def _describe(handle: ControlHandle) -> dict[str, Any]:
-    """Return the lost nodes with the reasons, and the node of each role that has a start call or a main routine."""
+    """Return the fields of a `RunOverview`."""
     if handle.app is None or handle.places is None:
         return {"lost": {}, "started": {}, "mains": {}}
     called = {call.role for call in calls(handle.app)}
     started = {role: node for node, roles in handle.places.roles.items() for role in roles if role in called}
-    return {"lost": dict(handle.lost), "started": started, "mains": dict(handle.places.mains)}
+    lost = {node: why for node, why in handle.lost.items() if node not in handle.waiting}  # those have come back
+    return {"lost": lost, "started": started, "mains": dict(handle.places.mains), "waiting": dict(handle.waiting)}
 
 
 class _ProposedMove(msgspec.Struct, forbid_unknown_fields=True):

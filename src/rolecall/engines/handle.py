@@ -64,6 +64,7 @@ class ControlHandle:
         places: the placement of a run's roles; None for a node.
         workers: for each node in a worker process or container, that worker.
         lost: the nodes that are lost, and why.
+        waiting: the nodes that are linked but cannot join yet, and what each waits for.
         dormant: the nodes that have not been opened yet.
         targets: the rule for the nodes that may receive roles automatically; None for a node.
     """
@@ -88,9 +89,11 @@ class ControlHandle:
         lost: Mapping[str, str] | None = None,
         targets: TargetRule | None = None,
         dormant: Collection[str] = (),
+        waiting: Mapping[str, str] | None = None,
     ) -> None:
         self.targets, self.dormant = targets, dormant
         self.lost: Mapping[str, str] = {} if lost is None else lost
+        self.waiting: Mapping[str, str] = {} if waiting is None else waiting
         self.tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.app = app
         self.places = places
