@@ -67,6 +67,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_late: bool = False
     """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""
     was_lost: bool = False
+    run_name: str = ""
+    """The name of the conductor's directory of checkpoints, which a private node puts in that of its models."""
 
 
 @encodable.register
