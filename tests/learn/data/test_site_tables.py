@@ -196,3 +196,42 @@ def test_missing_values_in_a_regression():
 def test_mistakes_are_named(make, message):
     with pytest.raises(RolecallError, match=message):
         rc.run_sync(make())
+
+
+def fit_column(name, *cells, **changes):
+    for number, values in enumerate(cells, 1):
+        write_rows(f"client{number}.csv", [{**row, name: values[at % len(values)]} for at, row in enumerate(ROWS[0])])
+    return rc.run_sync(build(declare(**changes), clients=len(cells), test=None)).preprocessing
+
+
+@pytest.mark.parametrize("other", ["0.5", "unknown"])
+def test_a_category_does_not_depend_on_the_others_of_its_file(other):
+    fitted = fit_column("ward", ["1.0", "2.0"], ["1.0", "2.0", other], numeric=[])
+    assert sorted(fitted.categorical["ward"]) == sorted(["1", "2", other])
+    for rows in [{"ward": 1}], "client1.csv", "client2.csv":
+        assert fitted.transform(rows)[0, fitted.features.index("ward=1")] == 1
+
+
+def test_codes_that_differ_only_in_zeros_must_be_listed():
+    codes = ["250", "250.0", "250.00", "V10"]
+    with pytest.raises(ConfigError, match="differ only in"):
+        fit_column("ward", codes, codes)
+    fitted = fit_column("ward", codes, codes, numeric=[], categorical={"ward": codes})
+    assert (fitted.transform("client1.csv")[:4] == np.eye(4)).all()
+
+
+def test_a_constant_that_one_site_has_rounded_is_not_scaled():
+    assert fit_column("age", [14.62], [float(np.float32(14.62))]).numeric["age"][1] == 1
+
+
+async def test_an_empty_column_of_a_late_site_is_reported():
+    write_rows("client3.csv", [{**row, "age": ""} for row in make_rows(1)])
+    _, _, log = await run_with_late_client(build(rounds=10_000))
+    assert "['age'] do not fit the preprocessing" in log
+
+
+def test_a_private_site_does_not_train_on_a_few_rows(monkeypatch):
+    write_rows("client1.csv", ROWS[0][:9])
+    monkeypatch.setattr(site_policy, "_policy", SitePolicy(is_private=True))
+    with pytest.raises(RolecallError, match="fewer than 10 usable rows"):
+        rc.run_sync(build(declare(**FIXED)))

@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 
 from rolecall.core.data_layout import PREPROCESSING_FILE
+from rolecall.core.disclosure import disclose
 from rolecall.core.errors import DataError
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensor_buffers import Array
@@ -27,6 +28,7 @@ __all__ = ("Preprocessing",)
 
 _LIMIT_BYTES: Final = 64 << 20
 _FAR_DEVIATIONS: Final = 4
+_MOSTLY_EMPTY: Final = 0.95
 
 logger = logging.getLogger(__name__)
 
@@ -137,6 +139,9 @@ def _encode_files(fitted: Preprocessing, place: Path, options: Mapping[str, Any]
         ys.append(y[~dropped])
         unusual += odd
     data = ArrayDataset(np.concatenate(xs), np.concatenate(ys), len(fitted.classes), name="table")
+    if get_site_policy().is_private and len(data) < MIN_COUNT:
+        problem = f"this private site has fewer than {MIN_COUNT} usable rows, which an update would reveal"
+        raise disclose(DataError("SiteTable", problem, "Add rows, or run without this site"))
     named = {"feature": fitted.features, "class": fitted.classes}
     if unusual and not get_site_policy().requires_protection:
         named["unusual"] = unusual
@@ -160,6 +165,9 @@ def _encode_features(fitted: Preprocessing, columns: TableColumns) -> tuple[Arra
             text = "%s: the column %r has categories that the preprocessing lacks; they are encoded as zeros."
             logger.warning(text, columns.table.path, name)
     unusual = [name for name, count in odd.items() if count >= MIN_COUNT and 2 * count > (~gaps[name]).sum()]
+    for name in [name for name, gap in gaps.items() if gap.sum() >= MIN_COUNT and gap.mean() > _MOSTLY_EMPTY]:
+        logger.warning("%s: the column %r is empty, or nearly so.", columns.table.path, name)
+        unusual.append(name)
     return np.concatenate(parts, axis=1, dtype=np.float32), gaps, unusual
 
 

@@ -15,11 +15,9 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.access import quote
 from rolecall.learn.data.table_checks import remove_totals
 from rolecall.learn.data.table_files import MISSING, TableFile, make_table, read_file
-from rolecall.learn.data.table_names import fold_value
+from rolecall.learn.data.table_names import WHOLE, fold_category
 from rolecall.learn.data.table_options import make_file_options
 from rolecall.learn.data.table_values import find_decimal, parse_names, require_numbers
-
-_WHOLE: Final = re.compile(r"(-?\d+)([.,]0{1,2})?")
 
 
 class TableColumns:
@@ -61,14 +59,14 @@ class TableColumns:
         positions = {value: at for names in (_normalize(known), known) for at, value in enumerate(names)}
         alike: dict[str, set[int]] = {}
         for value, at in positions.items():
-            alike.setdefault(fold_value(value), set()).add(at)
+            alike.setdefault(fold_category(value), set()).add(at)
         found = []
         for code, value in enumerate(values):
             if value in positions:
                 found.append(positions[value])
             elif _is_missing(value):
                 found.append(self.absent)
-            elif len(similar := alike.get(fold_value(_normalize([value])[0]), set())) == 1:
+            elif len(similar := alike.get(fold_category(value), set())) == 1:
                 found.extend(similar)
             else:
                 self._check_spelling(name, value, codes, code)
@@ -93,9 +91,11 @@ def _is_missing(value: str) -> bool:
 
 
 def _normalize(values: Sequence[str]) -> list[str]:
-    """Spell alike what exports spell differently: true and TRUE, and 1 and 1.0 in a column of whole numbers."""
-    if all(_WHOLE.fullmatch(value) or _is_missing(value) for value in values):
-        return [_WHOLE.sub(r"\1", value) for value in values]
+    """Spell alike what exports spell differently: true and TRUE, and 1 and 1.0, unless both may be codes."""
+    if all(WHOLE.fullmatch(value) or _is_missing(value) for value in values):
+        return [WHOLE.sub(r"\1", value) for value in values]
+    given = set(values)
+    values = [each[:-2] if re.fullmatch(r"-?\d+[.,]0", each) and each[:-2] not in given else each for each in values]
     return [
         each.lower() if each.lower() in ("true", "false") else unicodedata.normalize("NFC", each) for each in values
     ]

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final
 
+WHOLE: Final = re.compile(r"(-?\d+)([.,]0{1,2})?")
 MIN_COUNT: Final = 10
 """The fewest rows behind a value or a statistic that leaves a private site, and the default elsewhere."""
 MAX_CATEGORIES: Final = 50
@@ -17,6 +18,11 @@ _IDENTIFYING: Final = re.compile(
     r"(.* )?((patient|subject|user|record|case|u|uu)?id|(sur|first|last|full|user|patient)?name"
     r"|identifier|mrn|ssn|e?mail|phone|address)|id .*|(patient|subject|person)( (no|nr|nbr|num|number|key|code))?"
 )
+
+
+def fold_category(value: str) -> str:
+    """Return what all spellings of a category have in common, those of a whole number too."""
+    return fold_value(whole[1] if (whole := WHOLE.fullmatch(value)) else value)
 
 
 def list_frequent(column: str, counts: Mapping[str, int], min_count: int) -> list[str]:

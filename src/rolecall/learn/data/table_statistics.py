@@ -18,7 +18,7 @@ from rolecall.core.site_policy import get_site_policy
 from rolecall.learn.data.access import hiding_causes
 from rolecall.learn.data.preprocessing import Preprocessing
 from rolecall.learn.data.site_tables import SiteTable
-from rolecall.learn.data.table_names import MAX_CATEGORIES, MIN_COUNT, fold_value, list_frequent, list_names
+from rolecall.learn.data.table_names import MAX_CATEGORIES, MIN_COUNT, fold_category, list_frequent, list_names
 from rolecall.learn.data.tables import find_tables
 
 GIVE_FIXED: Final = (
@@ -111,7 +111,9 @@ def _pool(table: SiteTable, name: str, sites: _Sites, warn: _Warn) -> tuple[floa
     deviation = math.sqrt(
         math.fsum(part.count * (part.variance + (part.mean - mean) ** 2) for part, _ in parts) / count
     )
-    return mean, deviation if deviation > 1e-14 * abs(mean) else 1.0
+    varies_within = max(part.variance for part, _ in parts) > (1e-14 * mean) ** 2
+    rounding = 1e-14 if varies_within else 1e-7  # one site may export a constant as float32
+    return mean, deviation if deviation > rounding * abs(mean) else 1.0
 
 
 def _unite(table: SiteTable, name: str, sites: _Sites, warn: _Warn) -> list[str]:
@@ -122,7 +124,7 @@ def _unite(table: SiteTable, name: str, sites: _Sites, warn: _Warn) -> list[str]
     if not values:
         hint = f"List them in {option}" + (", or set regression=True" if name == table.label else "")
         raise ConfigError(table.where, f"no site lists the values of the column {name!r}: {why}", hint=hint)
-    if len(set(map(fold_value, values))) < len(values):
+    if len(set(map(fold_category, values))) < len(values):
         hint = f"List them in {option}: one spelling to merge them, or each to keep them apart"
         problem = f"values of the column {name!r} differ only in case, spacing, punctuation or zeros"
         raise ConfigError(table.where, problem, hint=hint)
