@@ -30,6 +30,7 @@ from rolecall.core.elements import factories
 from rolecall.core.errors import ConfigError, nearest, summary_of
 from rolecall.core.files import script_name
 from rolecall.core.import_guard import check_import, set_import_guard
+from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tracebacks import is_runtime, is_users
 from rolecall.runtime.hosting.contents import SCRATCH
 from rolecall.wire.serialization.objects import names_in
@@ -301,6 +302,8 @@ def _similar(name: str, search: Sequence[str]) -> str:
         return close.replace("'", f"'{parent}.", 1) if parent else close
     if parent:
         return f"Modules in {parent}: {', '.join(sorted(siblings)[:12]) or 'no modules'}"
+    if get_site_policy().is_site:
+        return "Install it for this node, add its directory to the node's PYTHONPATH, or use --accept-code"
     return "Is it installed, or beside the application's file?"
 
 

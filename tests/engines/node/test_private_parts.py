@@ -54,13 +54,14 @@ def test_error_leaves_as_its_type_and_an_id_that_the_log_explains(private, caplo
     assert re.search(f"{re.search('error [0-9a-f]{12}', str(arrived))[0]}: .*{NAME}", caplog.text)
 
 
-def test_disclosed_cause_does_not_disclose_the_error_around_it(private):
+def test_disclosed_cause_does_not_disclose_the_error_around_it(private, caplog):
     error = errors.ElementError(ROLE, "data", NAME)
     error.__cause__ = disclose(errors.ConfigError("data", "there is no such name"))
     error.__cause__.args = (NAME,)
     sent = to_wire(error, "setup")
     assert "there is no such name" in sent.message
     assert NAME not in repr(sent)
+    assert re.search(f"{re.search('error [0-9a-f]{12}', sent.message)[0]}: .*{NAME}", caplog.text)
 
 
 def test_allowed_services_exist():

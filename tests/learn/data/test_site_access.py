@@ -7,11 +7,15 @@ import traceback
 from pathlib import Path
 
 import pytest
+import torch
 
+import rolecall as rc
+from rolecall.architectures import fedavg
 from rolecall.core import site_policy
 from rolecall.core.site_policy import SitePolicy
 from rolecall.errors import DataError, RolecallError
 from rolecall.learn import Preprocessing, data_path, load, read_leaf, read_movielens, read_tables, table_shard
+from rolecall.runtime.messaging.failures import to_wire
 
 FITTED = Preprocessing(label="y", numeric={"x": (0, 1)}, categorical={}, classes=["a"])
 READERS = {
@@ -119,3 +123,41 @@ def test_private_site_takes_no_names_from_its_records(be_site):
     with pytest.raises(DataError, match="may be a record"):
         read_tables("b.csv", "b", header=True, classes=["a"])
     assert [*map(len, read_tables("*.csv", "y", classes=["a", "b"], columns=["x", "y"]))] == [12, 2]
+
+
+class OwnRows(torch.utils.data.Dataset):
+    cells = ("1", "2", "r4711")
+
+    def __len__(self):
+        return len(self.cells)
+
+    def __getitem__(self, index):
+        return torch.tensor([float(self.cells[index])]), index % 2
+
+
+def read_all(index):
+    return list(OwnRows())
+
+
+def read_lazily(index):
+    return OwnRows()
+
+
+@pytest.mark.parametrize("read", [read_all, read_lazily])
+def test_the_error_of_an_own_reader_stays_in_the_log(be_site, caplog, read):
+    app = fedavg.app(torch.nn.Linear(1, 2), read, clients=1, rounds=1)
+    be_site()
+    with pytest.raises(RolecallError, match=r"ValueError: error \w{12}") as raised:
+        rc.run_sync(app)
+    assert "4711" not in "".join(traceback.format_exception(raised.value))
+    assert {record.name for record in caplog.records if "4711" in record.getMessage()} == {"rolecall.private"}
+
+
+def test_private_site_names_a_missing_column_but_not_its_file(be_site):
+    Path("r4711.csv").write_text("x,z\n1,a\n")
+    be_site(is_private=True)
+    with pytest.raises(DataError) as raised:
+        FITTED.read("r4711.csv")
+    sent = to_wire(raised.value, "setup")
+    assert "has no column 'y'" in sent.message
+    assert "4711" not in repr(sent)

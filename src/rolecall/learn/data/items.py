@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
+from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensor_buffers import Array
@@ -121,11 +122,11 @@ class ItemDataset:
     def fetcher(self) -> Callable[[Indices], list[Any]]:
         """Return a function that reads the raw items at given indices."""
         fetch = self._items.opened() if isinstance(self._items, SampleStream) else partial(_fetched, self._items)
-        return lambda at: fetch(self._indices[at].tolist())
+        return guard_reader(lambda at: fetch(self._indices[at].tolist()))
 
     def batch(self, rows: list[Any]) -> Any:
         """Collate items into a batch; without a collate function, dict items become a dict of columns."""
-        return self._collate(rows) if self._collate else _collated(rows)
+        return guard_reader(self._collate)(rows) if self._collate else _collated(rows)
 
     def _parted(self, found: Any) -> tuple[Any, Any]:
         """Return a batch as samples and labels."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from rolecall.core.decoding import decode_unicode
+from rolecall.core.disclosure import disclose
 from rolecall.core.errors import DataError, nearest
 from rolecall.core.imports import require_package
 from rolecall.learn.data.access import hiding_causes, quote, reveal
@@ -29,6 +30,7 @@ with require_package("pyarrow", needed_for="reading CSV and Parquet files", extr
 _LIMIT_BYTES: Final = 2**31 - 1  # what an array of Arrow's strings holds
 _SEPARATORS: Final = ",;\t|"
 _TITLE_LINES: Final = 100
+_LACKS_COLUMN: Final = "the site's table has no column {!r}. Check its header."
 _NO_HEADER: Final = "header=False to give columns by position, from 0"
 _PADDING: Final = ' \t\r\n\xa0\u200b\ufeff"'
 _ROW_NUMBERS: Final = re.compile(r"Unnamed: \d+|__index_level_\d+__")  # what pandas calls its index
@@ -71,11 +73,14 @@ class TableFile:
 
     def show(self, column: str) -> str:
         """Return a column for a message. On a node, a name that only the file has may be a cell of a first row."""
-        options = self.options
-        asked = () if options is None else (options.label, options.client or "", *(options.features or ()))
-        if options is None or self.is_numbered or column not in self.columns or find_name(column, asked):
+        if self.options is None or self.is_numbered or column not in self.columns or self._is_requested(column):
             return repr(column)
         return reveal(repr(column), str(list(self.columns).index(column) + 1 + len(self.row_names)))
+
+    def _is_requested(self, column: str) -> bool:
+        options = self.options
+        asked = () if options is None else (options.label, options.client or "", *(options.features or ()))
+        return bool(find_name(column, asked))
 
     def advise(self, hint: str, option: str) -> str:
         """Return a hint, with the option that helps too if the caller has options."""
@@ -86,7 +91,10 @@ class TableFile:
         if (found := self.find(name)) is None:
             suggestion = _suggest_column(name, list(self.columns), has_header=not self.is_numbered)
             hint = f"{suggestion} Its columns are {list_names(self.columns)}"
-            raise DataError(self.path, f"it has no column {name!r}", reveal(hint.strip(), "Check its header"))
+            error = DataError(self.path, f"it has no column {name!r}", reveal(hint.strip(), "Check its header"))
+            if self._is_requested(name):
+                disclose(error, _LACKS_COLUMN.format(name))
+            raise error
         return found
 
     def error(self, row: int, column: str, problem: str, hint: str) -> DataError:
@@ -207,7 +215,8 @@ def _find_header(table: TableFile, text: str, label: str) -> list[str]:
     hint = reveal(f"{_suggest_column(label, widest, has_header)} Found {list_names(widest)}. ")
     others = f"separator= or {_NO_HEADER}" if table.options and table.options.caller == "read_tables" else "separator="
     hint += table.advise("Add a header", f"label=, {others}, or columns= to name the columns")
-    raise DataError(table.path, f"no line is a header with the column {label!r} and a feature", hint.strip())
+    problem = f"no line is a header with the column {label!r} and a feature"
+    raise disclose(DataError(table.path, problem, hint.strip()), _LACKS_COLUMN.format(label))
 
 
 def _has_header(text: str, options: TableOptions) -> bool:

@@ -18,6 +18,7 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.context import Computation
 from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.elements import ElementDeclaration, check_element
+from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
 from rolecall.core.on_use import OnUse
 from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
@@ -514,6 +515,8 @@ class _Builder:
 
     def _called(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
         name = getattr(function, "__qualname__", repr(function))
+        if self._declared.name.rpartition("_")[2] == "data":
+            function = guard_reader(function)
         try:
             value = contained(function, name)(*args, **options)
         except Exception as error:
