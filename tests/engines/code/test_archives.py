@@ -7,6 +7,7 @@ import json
 import shutil
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -132,6 +133,21 @@ def test_only_needed_sources_are_sent(write):
     assert code.pack(without=["trial_util"]).keys() == needed.keys() - {"trial_util.py"}
     assert code.uses("numpy")
     assert not code.uses("trial_plot")
+
+
+def test_edits_before_the_first_site_comes_are_neither_sent_nor_compared(write, tmp_path):
+    files = ARCHIVE | {"trial/app.py": b"import trial_util\ndef read():\n    import trial_lazy\n"}
+    write(files | {"trial_lazy.py": b""})
+    importlib.import_module("trial.app")
+    hashes = hash_modules("trial.parts")
+    code = ApplicationCode({"roles": {"north": {"site": {"class": "trial.app:Site"}}}})
+    began = time.time()
+    while (tmp_path / "trial_lazy.py").stat().st_ctime <= began:  # the clock of a file system is coarse
+        write(dict.fromkeys([*files, "trial/added.py", "trial_lazy.py"], b"# edited"))
+    assert code.pack(without=["trial_lazy"]) == files
+    assert code.hash_modules("trial.parts") == hashes
+    with pytest.raises(ConfigError, match=r"trial_lazy\.py has changed since the run started"):
+        code.pack(without=())
 
 
 def test_comparison_names_what_differs(write, tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import anyio
@@ -10,7 +11,10 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures import fedavg
-from rolecall.learn import ArrayDataset, Dataset, Gradient, Score, Update
+from rolecall.learn import ArrayDataset, Dataset, Gradient, Score, Update, read_tables
+
+if Path("dies-on-import").exists():
+    os._exit(1)
 
 
 class Mean:
@@ -64,6 +68,12 @@ class HeldCoordinator(fedavg.Coordinator):
             await gate.write_text("reached")
             await anyio.sleep_forever()
         return params
+
+
+def read_table(index):
+    if Path("dies-in-setup").exists():
+        os._exit(1)
+    return read_tables("rows.csv", label="y")[0]
 
 
 def read_rows():

@@ -16,8 +16,10 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
+from rolecall.app.resolution import deployment
 from rolecall.architectures import dpsgd, fedavg, fedbuff
-from rolecall.core.records import LogLine, Metric
+from rolecall.core.records import Audited, LogLine, Metric
+from rolecall.engines.conductor.admission import PatternAdmission
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.learn import SiteTable
 from rolecall.observe.failures import exit_code_of
@@ -39,6 +41,7 @@ class Federation:
         self.root, self._stack = root, stack
         self.address = f"127.0.0.1:{choose_port()}"
         self.lines, self.metrics = [], []
+        self.joined = set()
         create_authority(root / "certs")
         issue(root / "certs", "conductor")
 
@@ -47,13 +50,13 @@ class Federation:
         self._stack.callback(process.kill)
         return process
 
-    def start(self, *names, listen=None, flags=()):
+    def start(self, *names, listen=None, flags=(), allow="member_roles"):
         for name in names:
             if not (self.root / "certs" / f"{name}.pem").exists():
                 issue(self.root / "certs", name)
         (home := self.root / names[0]).mkdir(exist_ok=True)
         way = ("--listen", listen) if listen else ("--join", self.address)
-        return self.spawn("node", *names, *way, "--allow", "member_roles", *flags, cwd=home)
+        return self.spawn("node", *names, *way, "--allow", allow, *flags, cwd=home)
 
     def run(self, app, *steps, **options):
         """Call each of the steps until it returns something true, and stop the run after the last."""
@@ -65,6 +68,8 @@ class Federation:
                 self.lines.append(record.text)
             elif isinstance(record, Metric):
                 self.metrics.append(record)
+            elif isinstance(record, Audited) and record.what == "join":
+                self.joined.add(record.facts["who"])
             while todo and todo[0]():
                 del todo[0]
             if not todo:
@@ -208,6 +213,112 @@ def test_a_server_that_the_run_starts_admits_sites_by_pattern(federation, study,
     )
     history = federation.run(app, *steps, wait_for_nodes_s=0, checkpoints=tmp_path / "saved")
     assert "site-b/trainer" in repr(history.states["server/coordinator"])
+
+
+def test_a_pattern_admits_no_administrator():
+    app = rc.App(name="study", nodes={"*r": rc.NodeSpec()}, roles={"*r": {"idle": rc.RoleSpec(rc.Role)}})
+    admission = PatternAdmission(deployment(rc.expand(app)))
+    assert list(filter(admission.admit, ["conductor", "manager", "harbour"])) == ["harbour"]
+
+
+def write_rows(home, header="a,b,y"):
+    home.mkdir(exist_ok=True)
+    (home / "rows.csv").write_text(f"{header}\n" + "".join(f"{i},{i % 7},{i % 2}\n" for i in range(30)))
+
+
+@pytest.mark.parametrize(
+    ("fault", "error"),
+    [
+        ("misspelt", "'b'"),
+        soak("dies-on-import", "lost"),
+        soak("dies-in-setup", "lost"),
+        soak("swapped", "the column 'a' is number 0"),
+        soak("policy", "requires a local noise"),
+        soak("import", "--allow"),
+    ],
+)
+def test_a_faulty_site_is_absent_until_its_node_is_restarted(federation, study, tmp_path, fault, error):
+    table = SiteTable("rows", label="y", numeric=["a", "b"], path="rows.csv")
+    data = table if fault == "misspelt" else study.read_table
+    app = fedavg.app(study.Mean, data, clients=SITES, trainer=study.CountingTrainer, rounds=ENDLESS)
+    write_rows(tmp_path / "server")
+    write_rows(home := tmp_path / "east", {"misspelt": "a,c,y", "swapped": "b,a,y"}.get(fault, "a,b,y"))
+    (home / fault).touch()
+    federation.start("server", *SITES[:3])
+
+    def start_faulty():
+        flags = ["--min-noise", "1"] if fault == "policy" else []
+        return federation.start("east", flags=flags, allow="other" if fault == "import" else "member_roles")
+
+    def repair():
+        end(east)
+        write_rows(home)
+        (home / fault).unlink()
+        return federation.start("east")
+
+    east = start_faulty()
+    with pytest.raises(rc.errors.RolecallError, match=f"(?s)node east.*{error}"):
+        federation.run(app, lambda: False, min_nodes=5)
+    if fault.startswith("dies"):
+        east = start_faulty()
+    steps = federation.logs("north", "jobs"), repair, federation.logs("east", "jobs")
+    history = federation.run(app, *steps, min_nodes=4, wait_for_nodes_s=3600)
+    assert any(error in line for line in federation.lines)
+    assert (federation.values("server", "clients")[0], history.last("clients")) == (3, 4)
+
+
+def test_a_site_without_its_snapshot_keeps_its_place_in_the_checkpoint(federation, study, tmp_path):
+    app = fedavg.app(study.Mean, study.read, clients=SITES, trainer=study.CountingTrainer, rounds=ENDLESS)
+    given = {"checkpoints": tmp_path / "saved", "resume": "last", "min_nodes": 4, "wait_for_nodes_s": 3600}
+    federation.start("server", *SITES[:3])
+    jobs = []
+    for directory, working in [("right", "east"), ("wrong", "north"), ("right", "east")]:
+        (tmp_path / directory).mkdir(exist_ok=True)
+        east = federation.start("east", flags=["--private", "--save-dir", str(tmp_path / directory)])
+        federation.run(app, federation.logs(working, "jobs"), **given)
+        assert any(line.startswith("could not join") for line in federation.lines) == (directory == "wrong")
+        jobs += federation.values("east", "jobs")
+        end(east)
+    assert jobs == list(range(1, len(jobs) + 1))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", ["peers", "pattern"])
+def test_peers_and_patterns_start_without_a_faulty_site(federation, study, tmp_path, kind):
+    if kind == "peers":
+        app = dpsgd.app(
+            study.Mean,
+            study.read_table,
+            clients=SITES,
+            topology="ring",
+            test=study.read(9),
+            test_every=1,
+            rounds=ENDLESS,
+        )
+    else:
+        table = SiteTable("rows", label="y", numeric=["a", "b"], path="rows.csv")
+        app = fedavg.app(study.Mean, table, clients="*t*", trainer=study.CountingTrainer, rounds=ENDLESS)
+    write_rows(tmp_path / "server")
+    east, metric = federation.start("east"), "loss" if kind == "peers" else "jobs"
+    steps = (
+        lambda: "east" in federation.joined and federation.start("server", *SITES[:3]),
+        federation.logs("north", metric),
+        lambda: end(east) and not write_rows(tmp_path / "east") and federation.start("east"),
+        federation.logs("east", metric),
+    )
+    federation.run(app, *steps, min_nodes=3, wait_for_nodes_s=5, checkpoints=tmp_path / "saved")
+    assert any(line.startswith("could not join") and "rows.csv" in line for line in federation.lines)
+
+
+@pytest.mark.parametrize(("least", "fraction"), [(4, 1.0), soak(3, 0.7)])
+def test_the_start_waits_for_the_secure_sum_that_a_site_requires(federation, study, monkeypatch, least, fraction):
+    monkeypatch.setattr("rolecall.engines.conductor.membership.PATIENCE_S", 0.1)
+    app = fedavg.app(study.Mean, study.read, clients=[*SITES, "far"], secure="secagg", fraction=fraction, rounds=2)
+    federation.start("server")
+    federation.start(*SITES[:3], flags=["--min-secure-sum", str(least)])
+    steps = lambda: "needs 4 sites, and 3 have joined" in "".join(federation.lines), lambda: federation.start("east")
+    federation.run(app, *steps, lambda: False, min_nodes=2, wait_for_nodes_s=0)
+    assert federation.values("server", "clients") == [least, least]
 
 
 def write_study(root, more=""):

@@ -15,11 +15,12 @@ _hashes: Final[dict[str, dict[str, str]]] = {}
 
 
 class SiteCode(msgspec.Struct, frozen=True):
-    """A site's release of rolecall, the packages that it allows, and whether it has `--accept-code`."""
+    """A site's release of rolecall, the packages that it allows, and its `--accept-code` and `--min-secure-sum`."""
 
     release: str
     packages: tuple[str, ...]
     accepts_code: bool
+    min_secure_sum: int = 0
 
 
 def compare_package(package: str, expected: dict[str, str]) -> str | None:

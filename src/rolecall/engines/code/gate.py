@@ -15,7 +15,7 @@ from rolecall.core.ids import RoleId
 from rolecall.engines.code.archive import SHORT_HASH, Archive, check_archive, hash_archive
 from rolecall.engines.code.comparison import SiteCode
 from rolecall.engines.code.services import CodeApi
-from rolecall.engines.code.sources import ApplicationCode, hash_modules
+from rolecall.engines.code.sources import ApplicationCode
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
 
@@ -33,7 +33,7 @@ _WAITS: Final = {
 
 class _Run(Protocol):
     app: App
-    application: dict[str, Any]
+    min_secure_sums: dict[str, int]
 
     def log(self, level: str, source: str, text: str, /) -> None: ...
 
@@ -49,6 +49,7 @@ class CodeGate:
     def __init__(
         self,
         run: _Run,
+        code: ApplicationCode,
         caller: RoleInstance,
         links: NodeNetwork,
         is_site: Callable[[str], bool],
@@ -61,8 +62,7 @@ class CodeGate:
         self._passed: dict[str, object] = {}
         """The link over which each site has passed."""
         self._reading = anyio.CapacityLimiter(1)  # so that sites that come together find the caches filled
-        self._read_code = cache(lambda: ApplicationCode(run.application))
-        self._hash_modules = cache(hash_modules)
+        self._code, self._hash_modules = code, cache(code.hash_modules)
         self._is_closed = False
 
     def holds(self, peer: str) -> bool:
@@ -117,6 +117,7 @@ class CodeGate:
             problem = f"its code cannot be compared; its release of rolecall is probably older than {__version__}"
             self._run.log("warning", peer, f"{problem} ({type(error).__name__})")
             return
+        self._run.min_secure_sums[peer] = site.min_secure_sum
         hashes = await anyio.to_thread.run_sync(self._hash_packages, site, limiter=self._reading)
         for difference in await agent.compare_code(__version__, hashes):
             self._run.log("warning", peer, difference)
@@ -128,12 +129,12 @@ class CodeGate:
         return {
             package: self._hash_modules(package)
             for package in site.packages
-            if self._read_code().uses(top := package.partition(".")[0])
+            if self._code.uses(top := package.partition(".")[0])
             if top != "rolecall" or site.release == __version__
         }
 
     def _pack(self, site: SiteCode) -> Archive:
-        archive = self._read_code().pack(without={package.partition(".")[0] for package in site.packages})
+        archive = self._code.pack(without={package.partition(".")[0] for package in site.packages})
         check_archive(archive)
         return archive
 

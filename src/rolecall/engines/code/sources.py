@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import hashlib
 import importlib.util
+import sys
+import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -51,7 +53,11 @@ def find_sources(package: str) -> dict[str, Path]:
             found |= list_sources(place, f"{top}/")
         elif place.suffix == ".py":
             found[f"{top}.py"] = place
-    return {path: file for path, file in found.items() if f"{module_of(path)}.".startswith(f"{package}.")}
+    return {path: file for path, file in found.items() if _is_in_package(path, package)}
+
+
+def _is_in_package(path: str, package: str) -> bool:
+    return f"{module_of(path)}.".startswith(f"{package}.")
 
 
 def hash_modules(package: str) -> dict[str, str]:
@@ -66,19 +72,29 @@ def hash_modules(package: str) -> dict[str, str]:
 class ApplicationCode:
     """The user's packages that an application names, and those beside them that they import.
 
-    They are read once, so that a site that joins late gets what the others run. Unlike containers, sites belong to
-    other people: they get no unrelated scripts and no data files, which would also change the hash.
+    Those that this process has imported are read at once, so that a late site gets what the run started with. Parsing
+    is slow, and waits until a site needs it; a package that only parsing finds is refused if it has changed meanwhile.
+    Unlike containers, sites belong to other people: they get no unrelated scripts and no data files.
     """
 
     def __init__(self, application: dict[str, Any]) -> None:
         self._roots = find_roots(application)
         self._named = {name.partition(".")[0] for name in modules(application)}
-        self._archives: dict[str, Archive | ConfigError] = {}
+        self._began = time.time()
+        loaded = self._named | {name.partition(".")[0] for name in list(sys.modules)}
+        self._archives = {top: _read_package(top) for top in loaded if self._roots and self._is_own(top)}
         self._imports: dict[str, set[str]] = {}
 
     def uses(self, top: str) -> bool:
         """Return whether the application names or imports a top-level package, which may be an installed one."""
         return top == "rolecall" or top in self._named or top in self._find_needed(())
+
+    def hash_modules(self, package: str) -> dict[str, str]:
+        """Return the hash of each module of a package; of the user's own, as they were at the start."""
+        if not isinstance(archive := self._archives.get(package.partition(".")[0]), dict):
+            return hash_modules(package)
+        paths = (path for path in archive if _is_in_package(path, package))
+        return {module_of(path): hashlib.sha256(archive[path]).hexdigest() for path in paths}
 
     def pack(self, without: Collection[str]) -> Archive:
         """Return the archive for a site that has some top-level packages itself; raise `ConfigError`."""
@@ -95,7 +111,7 @@ class ApplicationCode:
         while pending := pending.difference(needed, without):
             needed.add(top := pending.pop())
             if top not in self._imports:
-                self._imports[top] = self._read(top) if self._is_own(top) else set()
+                self._imports[top] = self._find_imports(top)
             pending |= self._imports[top]
         return needed
 
@@ -103,16 +119,26 @@ class ApplicationCode:
         places = [] if top in ("rolecall", "__main__") else locate(top)
         return any(not is_installed(place) and not self._roots.isdisjoint(place.parents) for place in places)
 
-    def _read(self, top: str) -> set[str]:
-        """Read a package, and return what it imports. An error is kept for the sites that need the package."""
-        archive: Archive = {}
-        try:
-            archive = self._archives[top] = read_archive(find_sources(top))
-        except ConfigError as error:
-            self._archives[top] = error
-        except OSError as error:
-            self._archives[top] = refuse(f"{error.filename} cannot be read ({error.strerror})", "Check the file")
-        return {name.partition(".")[0] for source in archive.values() for name in _list_imports(source)}
+    def _find_imports(self, top: str) -> set[str]:
+        if top not in self._archives and self._is_own(top):
+            self._archives[top] = _read_package(top, unchanged_since=self._began)
+        sources = archive.values() if isinstance(archive := self._archives.get(top), dict) else ()
+        return {name.partition(".")[0] for source in sources for name in _list_imports(source)}
+
+
+def _read_package(top: str, unchanged_since: float | None = None) -> Archive | ConfigError:
+    """Return the files of a package, or the error for the sites that need it."""
+    try:
+        archive = read_archive(files := find_sources(top))
+        for file in files.values():
+            # A time in the future comes from another machine's clock, and is no sign of an edit.
+            if unchanged_since is not None and unchanged_since < file.stat().st_ctime <= time.time():
+                return refuse(f"{file} has changed since the run started", "Start or resume the run again")
+    except ConfigError as error:
+        return error
+    except OSError as error:
+        return refuse(f"{error.filename} cannot be read ({error.strerror})", "Check the file")
+    return archive
 
 
 def _list_imports(source: bytes) -> Iterator[str]:

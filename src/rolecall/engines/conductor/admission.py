@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from msgspec import structs
 
@@ -12,10 +12,7 @@ from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.spec import with_fields
 from rolecall.core.errors import InvalidName
 from rolecall.core.ids import RoleId, matches
-from rolecall.engines.handle import CONDUCTOR
-
-_RESERVED: Final = (CONDUCTOR.home, "manager")
-"""The names of certificates that are not those of nodes."""
+from rolecall.wire.transport.identity import ADMINISTRATORS
 
 
 class PatternAdmission:
@@ -49,7 +46,7 @@ class PatternAdmission:
         return template
 
     def _match(self, node: str) -> str | None:
-        if node in _RESERVED or node in self.patterns:
+        if node in ADMINISTRATORS or node in self.patterns:
             return None
         try:
             RoleId.of(node, "role")

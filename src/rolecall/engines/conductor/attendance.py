@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from rolecall.app.structure import calls, first_nodes
@@ -13,12 +13,11 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.models import round_of
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.pinning import is_pinned
+from rolecall.runtime.hosting.role_host import ResolvedRole
 from rolecall.runtime.hosting.snapshot import snapshot_type
 from rolecall.runtime.hosting.waits import list_some
 
 WAIT_S: Final = 30.0
-_MINIMUMS: Final = {"secure": "min_clients", "client_minimum": "clients"}
-"""The elements that need a least number of sites in a round, and their attributes that say how many."""
 
 
 class StartRule:
@@ -36,15 +35,25 @@ class StartRule:
         self._has_data = any(is_pinned(each.role_class) for each in run.deployed.samples())
         self._least = run.min_nodes or len(self.named) + bool(self.patterns)
         reasons = {n: self._why_required(n) if n in standing else "the run starts it itself" for n in self.named}
-        self._required = [node for node, why in reasons.items() if why or run.min_nodes is None]
+        self._required = dict.fromkeys(node for node, why in reasons.items() if why or run.min_nodes is None)
         if not self.patterns and self._least > len(self.named):
             problem = f"it is {self._least}, and the application starts with {len(self.named)} nodes"
             raise ConfigError("min_nodes", problem, hint=f"Give at most {len(self.named)}")
         if not self.patterns and self._least < len(self._required) == len(self.named):
             problem = f"{run.app.name} needs all of its nodes, such as {self.named[-1]}: {reasons[self.named[-1]]}"
             raise ConfigError("min_nodes", problem, hint="Remove it, or use an architecture such as fedavg or dpsgd")
-        most = math.inf if self.patterns else sum(map(self._is_site, self.named))
-        self._least_sites = min(most, self._count_needed_sites())
+        self._most_sites = math.inf if self.patterns else sum(map(self._is_site, self.named))
+        roles = {each.role_class: each for each in run.deployed.samples()}.values()
+        secure = _read_counts(roles, "secure", "min_clients")
+        quorums = [each for role in roles if isinstance(each := role.options.get("quorum"), int)]  # not the fractions
+        fractions = [each for role in roles if isinstance(each := role.options.get("fraction"), float) and each > 0]
+        self._is_secure, self._fraction = bool(secure), min([1.0, *fractions])
+        needed = map(self._count_sites_to_select, [1, *secure, *quorums])
+        self._least_sites = max([*needed, *_read_counts(roles, "client_minimum", "clients")])
+
+    def requires(self, node: str) -> bool:
+        """Return whether the run cannot start without a node, however many others there are."""
+        return node in self._required
 
     def describe_lack(self, present: Collection[str]) -> str:
         """Return what the run still needs in order to start, or an empty string."""
@@ -54,8 +63,14 @@ class StartRule:
             return f"it cannot start without {list_some(missing)}"
         if len(counted) < self._least:
             return f"{len(counted)} of at least {self._least} have joined"
-        if (sites := sum(map(self._is_site, counted))) < self._least_sites:
-            return f"a round needs {self._least_sites} sites, and {sites} have joined"
+        sites = list(filter(self._is_site, counted))
+        needs = {"a round": self._least_sites}
+        for site in sorted(sites) if self._is_secure else ():
+            least = self._run.min_secure_sums.get(site, 0)
+            needs[f"--min-secure-sum {least} at {site}"] = self._count_sites_to_select(least)
+        what = max(needs, key=needs.__getitem__)
+        if len(sites) < min(needs[what], self._most_sites):
+            return f"{what} needs {needs[what]} sites, and {len(sites)} have joined"
         return ""
 
     def _is_site(self, node: str) -> bool:
@@ -74,13 +89,17 @@ class StartRule:
                 return f"{role} cannot catch up with its peers"
         return "it serves the nodes that hold data" if roles and not self._is_site(node) else ""
 
-    def _count_needed_sites(self) -> int:
-        needed: list[object] = [1]
-        for role in {each.role_class: each for each in self._run.deployed.samples()}.values():
-            slots = _MINIMUMS.keys() & role.elements.keys()
-            needed += [getattr(built(role.elements[slot], 0), _MINIMUMS[slot], None) for slot in slots]
-            needed.append(role.options.get("quorum"))  # a float is a fraction of those that are there
-        return max(count for count in needed if isinstance(count, int))
+    def _count_sites_to_select(self, count: int) -> int:
+        """Return the fewest sites of which a round selects so many. Selectors round halves up."""
+        if count <= 1:
+            return 1
+        sites = int((count - 0.5) / self._fraction)
+        return sites if int(self._fraction * sites + 0.5) >= count else sites + 1
+
+
+def _read_counts(roles: Iterable[ResolvedRole], element: str, attribute: str) -> list[int]:
+    found = (getattr(built(role.elements[element], 0), attribute, None) for role in roles if element in role.elements)
+    return [count for count in found if isinstance(count, int)]
 
 
 def can_catch_up(run: RunState, role: RoleId) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Final, TypeAlias
 
 import anyio
@@ -132,6 +133,7 @@ class Conductor:
 
     async def _deploy(self) -> None:
         """Deploy to the nodes. Peers that are behind the checkpoint join once the others work, and so catch up."""
+        self._deployer.dropouts.begin(chain(self._nodes, self.dormant))
         self._run.may_lag |= (behind := find_lagging_roles(self._run))
         self._lagging = sorted({role.home for role in behind if role.home in self._nodes})
         for node in self._lagging:
@@ -145,6 +147,7 @@ class Conductor:
             await self.supervisor.inspect_roles(self.places.roles)
         if self._checkpointer is not None:
             await self._checkpointer.prepare()
+        await self._deployer.dropouts.finish()
 
     async def _work(self) -> None:
         """Start the routines of the application, wait for the end that it asks for, and keep the final states."""
@@ -384,6 +387,6 @@ class Conductor:
             lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
             stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=nodes,
             home=self.places.home, begun=self._at_work, app=run.app, places=self.places, workers=run.process_of,
-            lost=self._lost, targets=self.places.targets, dormant=self.dormant,
+            lost=self._lost, targets=self.places.targets, dormant=self.dormant, waiting=self._members.waiting,
         )  # fmt: skip
         return self._handle

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 from rolecall.core.data_layout import NEEDS_FITTED, DataLayout
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
+from rolecall.engines.conductor.dropouts import Dropouts
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, not_deployed
 from rolecall.engines.node.agent import Agent
@@ -26,8 +28,8 @@ _MAX_LAYOUTS: Final = 100
 class DataAgreement:
     """What the sites of a run have agreed on; `fitted` is the preprocessing as JSON, if the run has a `SiteTable`."""
 
-    def __init__(self, run: RunState, members: Membership) -> None:
-        self._run, self._members = run, members
+    def __init__(self, run: RunState, members: Membership, dropouts: Dropouts) -> None:
+        self._run, self._members, self._dropouts = run, members, dropouts
         self.fitted: str | None = None
         self._known: dict[DataLayout, tuple[RoleId, DataLayout]] = {}
         self._tested: dict[RoleId, DataLayout] = {}
@@ -57,7 +59,7 @@ class DataAgreement:
         if checkpoints is not None:
             checkpoints.preprocessing = self.fitted
         _, failures = await self._members.call(Agent.expect_data, self.fitted, [], nodes=list(roles))
-        for node, error in failures.items():
+        for node, error in (await self._dropouts.excuse(failures)).items():
             if node not in self._members.lost:
                 raise not_deployed(node, error) from error
 
@@ -72,7 +74,7 @@ class DataAgreement:
         if has_protection(self._run.app, "secure"):
             self._warn(f"{table.where}: each site's statistics are sent without the masks of secure=. {GIVE_FIXED}.")
         answers, failures = await self._members.call(Agent.summarize_tables, nodes=list(roles))
-        for node, error in failures.items():
+        for node, error in (await self._dropouts.excuse(failures)).items():
             may_fail = all(map(self._run.policies.tolerates_failed_setup, roles.get(node, ())))
             if node not in self._members.lost and not may_fail:
                 raise not_deployed(node, error) from error
@@ -94,13 +96,29 @@ class DataAgreement:
 
     # ------------------------------------------------------------------------------------------ layouts
 
+    async def compare_nodes(self, found: Mapping[str, Mapping[str, Sequence[DataLayout]]]) -> None:
+        """Compare the nodes that the run starts with. In a conflict, required nodes prevail, and then the majority."""
+        optional = {
+            node: frozenset((each.features, each.classes) for layouts in roles.values() for each in layouts)
+            for node, roles in found.items()
+            if self._dropouts.is_optional(node)
+        }
+        self.compare({role: each for node in found if node not in optional for role, each in found[node].items()})
+        votes, conflicts = Counter(optional.values()), dict[str, Exception]()
+        for node in sorted(optional, key=lambda node: (-votes[optional[node]], node)):
+            try:
+                self.compare(found[node])
+            except ConfigError as error:
+                conflicts[node] = error
+        await self._dropouts.excuse(conflicts)
+
     def compare(self, found: Mapping[str, Sequence[DataLayout]]) -> None:
         """Raise `ConfigError` if the data of these roles conflict with those seen so far; warn of other differences."""
         for role in map(RoleId, sorted(found)):
             for layout in found[role]:
                 if layout.unusual and not layout.element.endswith(".held_out"):
                     text = f"most values in the columns {list(layout.unusual)} do not fit the preprocessing"
-                    self._warn(f"{role} ({layout.element}): {text}. Check their units and spelling.")
+                    self._warn(f"{role} ({layout.element}): {text}. Check their units, spelling and gaps.")
                 if layout.fingerprint is not None:
                     self._tested[role] = layout
                 self._add(role, replace(layout, unusual=(), fingerprint=None))

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
 import anyio.to_thread
 from msgspec.structs import replace
 
+from rolecall.core.channels import Unbound
 from rolecall.core.errors import ApplicationFailed, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
 from rolecall.engines.conductor.connections import AgentFailed
 from rolecall.engines.conductor.data_agreement import DataAgreement
+from rolecall.engines.conductor.dropouts import Dropouts
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, failure_of, not_deployed
 from rolecall.engines.conductor.snapshots import SnapshotKeeper
@@ -25,6 +27,8 @@ from rolecall.engines.recovery.migration import RolePlaces
 
 if TYPE_CHECKING:
     from anyio.abc import TaskGroup
+
+T = TypeVar("T")
 
 PROGRESS_S: Final = 1.0  # how often the progress of a deployment is logged
 
@@ -48,7 +52,8 @@ class Deployer:
         self._connections, self._roles = members.connections, places.roles
         self.progress = StartProgress(run)
         self.not_set_up: dict[RoleId, Exception] = {}
-        self.data = DataAgreement(run, members)
+        self.dropouts = Dropouts(run, members, self._undo_first)
+        self.data = DataAgreement(run, members, self.dropouts)
         self._admissions: dict[str, asyncio.Future[None]] = {}
         """The deployments to nodes that joined while others were at work."""
         self._tasks: TaskGroup | None = None
@@ -66,9 +71,9 @@ class Deployer:
         began_s = logged_s = anyio.current_time()
         total, nodes = len(self._members.nodes), list(self._members.nodes)
         try:
-            await self._connections.prepare(nodes)
+            await self._tell_all(self._connections.prepare, nodes)
             plan = {node: (self._run.request(node),) for node in nodes}
-            async for node, hosted in self._connections.call(Agent.deploy, plan):
+            async for node, hosted in self._call_all(Agent.deploy, plan):
                 self._places.mains.update(dict.fromkeys(self._places.deployed(node, hosted), node))
                 if anyio.current_time() - logged_s >= PROGRESS_S and len(self._roles) < total:
                     logged_s = anyio.current_time()
@@ -78,15 +83,43 @@ class Deployer:
             self._log(f"{failed.node} could not set up its roles{others}")
             raise not_deployed(failed.node, failed.error) from failed.error
         if (took_s := anyio.current_time() - began_s) >= PROGRESS_S / 10:  # nobody has waited otherwise
-            self._log(f"{total} nodes have their {sum(map(len, self._roles.values()))} roles, after {took_s:.2f} s")
-        await self._connections.bind(nodes, self._roles)
+            count = sum(map(len, self._roles.values()))
+            self._log(f"{len(self._roles)} nodes have their {count} roles, after {took_s:.2f} s")
+        await self._tell_all(lambda remaining: self._connections.bind(remaining, self._roles), nodes)
         if self._run.checkpoints is not None and (resumed := self._run.checkpoints.resumed) is not None:
             saved = {n: {r: resumed.roles[r] for r in self._roles.get(n, ()) if r in resumed.roles} for n in nodes}
             try:
-                async for _ in self._connections.call(Agent.restore_roles, {n: (of,) for n, of in saved.items() if of}):
+                async for _ in self._call_all(Agent.restore_roles, {n: (of,) for n, of in saved.items() if of}):
                     pass
             except AgentFailed as failed:
                 raise not_deployed(failed.node, failed.error) from failed.error
+
+    async def _tell_all(self, tell: Callable[[list[str]], Awaitable[None]], nodes: list[str]) -> None:
+        """Do a step that stops at the first failure, and repeat it without each node that drops out."""
+        while True:
+            remaining = [node for node in nodes if node not in self.dropouts]
+            try:
+                return await tell(remaining)
+            except AgentFailed as failed:
+                if failed.node not in remaining or await self.dropouts.excuse({failed.node: failed.error}):
+                    raise
+
+    async def _call_all(
+        self, channel: Unbound[Agent, ..., T], plan: Mapping[str, tuple[Any, ...]]
+    ) -> AsyncIterator[tuple[str, T]]:
+        """Yield the answers of the nodes that do not drop out; raise `AgentFailed` if a required one fails."""
+        failures: dict[str, Exception] | None = None if self._members.rule is None else {}
+        plan = {node: args for node, args in plan.items() if node not in self.dropouts}
+        async for node, answer in self._connections.call(channel, plan, failures):
+            if node not in self.dropouts:
+                yield node, answer
+        for node, error in (await self.dropouts.excuse(failures or {})).items():
+            raise AgentFailed(node, error)
+
+    async def _undo_first(self, node: str) -> None:
+        for role in [role for role, home in self._places.mains.items() if home == node]:
+            del self._places.mains[role]
+        await self._undo(node)
 
     def _log(self, text: str) -> None:
         self._run.log("info", DEPLOYMENT, text)
@@ -100,14 +133,17 @@ class Deployer:
             answers, failures = await self._members.call(Agent.set_up, nodes=list(self._roles))
         finally:
             self._run.observers.remove(self.progress)
+        of_roles = {role.home: failure_of(role, "setup", error) for role, error in reversed(self.not_set_up.items())}
+        await self.dropouts.excuse(failures | of_roles)
         for node, error in failures.items():
-            if node not in self._members.lost:
+            if node not in self._members.lost and node not in self.dropouts:
                 raise ApplicationFailed(f"node {node}", "setup", error)
         for role, error in self.not_set_up.items():
-            self._run.not_set_up(role, error)
-            self._places.mains.pop(role, None)
+            if role.home not in self.dropouts:
+                self._run.not_set_up(role, error)
+                self._places.mains.pop(role, None)
         self.not_set_up.clear()
-        self.data.compare({role: found for of_node in answers.values() for role, found in of_node.items()})
+        await self.data.compare_nodes({node: found for node, found in answers.items() if node not in self.dropouts})
 
     # ------------------------------------------------------------------------------------------ later
 
@@ -150,7 +186,7 @@ class Deployer:
             await self._deploy_late(node)
         except Exception as error:
             problem = error.error if isinstance(error, AgentFailed) else error
-            self._run.log("error", node, f"could not join: {problem}")
+            self._run.log("error", node, self.dropouts.describe_failure(node, problem))
             if self._admissions[node] is admission:  # else a later incarnation has joined meanwhile
                 await self._undo(node)
             admission.set_exception(problem)

@@ -35,6 +35,8 @@ class Membership:
         """The nodes that are gone, and why."""
         self.waiting: dict[str, str] = {}
         """The nodes that are linked but cannot join yet, and what each waits for."""
+        self.rule: StartRule | None = None
+        """When the run starts, unless it needs all nodes."""
         self._news = anyio.Event()
 
     def add(self, node: str) -> None:
@@ -87,6 +89,7 @@ class Membership:
 
     async def gather(self, rule: StartRule, dormant: Collection[str]) -> None:
         """Wait until all nodes have joined, or enough of them have been there for the rule's waiting time."""
+        self.rule = rule
         due_s: float | None = None
         while True:
             present = {*self.nodes, *dormant}

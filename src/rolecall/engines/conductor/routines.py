@@ -203,7 +203,9 @@ class Routines:
         roles = self._places.lose(node)
         if roles is None and node in self._run.lost_nodes:  # it has died again before it had them back
             roles = {}
-        failure = failure_of(f"node {node}", "the run", errors.NodeLost(RoleId.of(node, NATIVE), why, "unknown"))
+        loss = errors.NodeLost(RoleId.of(node, NATIVE), why, "unknown")
+        self.deployer.dropouts.note_loss(node, loss)
+        failure = failure_of(f"node {node}", "the run", loss)
         others = None if roles is None else self.supervisor.take_over(node, roles, "lost", why, failure)
         self._run.lose(node, why, failure, others, level)
         for role in [role for role, home in self._mains.items() if home == node]:

@@ -120,6 +120,8 @@ class RunState:
         self.policies, self.repeats = FailurePolicies(deployed), RepeatedMetrics()
         self.lost_nodes: dict[str, str] = {}
         """Each node that has been lost, also if it has come back, and why."""
+        self.min_secure_sums: dict[str, int] = {}
+        """The `--min-secure-sum` that each site has reported, or 0."""
         self.may_lag: set[RoleId] = set()
         """The roles in lockstep that a checkpoint may hold at an earlier round, since they catch up after a resume."""
         self.failures: list[RoleFailure] = []
@@ -199,6 +201,7 @@ class RunState:
             script=self._script,
             arguments=sys.argv,
             hold_at=self.hold_at,
+            run_name="" if self.checkpoints is None else self.checkpoints.directory.name,
             is_asynchronous=self.is_asynchronous,
             may_work_ahead=self.may_work_ahead and not self.policies.any_restarts,
             snapshot_every=self.app.recovery.snapshot_every if self.policies.any_restarts else None,

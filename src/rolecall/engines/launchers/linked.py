@@ -28,6 +28,7 @@ from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.records import Metric, StatusChange
 from rolecall.core.relationships import many
 from rolecall.engines.code.gate import CodeGate
+from rolecall.engines.code.sources import ApplicationCode
 from rolecall.engines.conductor.conductor import Conductor
 from rolecall.engines.conductor.connections import AgentFailed, EveryNode
 from rolecall.engines.conductor.run_state import RunResult, RunState
@@ -152,9 +153,12 @@ class LinkedNodes(ConductorApi):
         """See `Connections`."""
         return self._links.manager.heartbeat_timeout_s
 
-    def check_code(self, is_site: Callable[[str], bool]) -> None:
+    async def check_code(self, is_site: Callable[[str], bool]) -> None:
         """Let the peers that are sites join only when their code is compared, and approved if they ask for that."""
-        self._gate = CodeGate(self._run, self._instance, self._links, is_site, self.joined, self.conductor.set_waiting)
+        code = await anyio.to_thread.run_sync(ApplicationCode, self._run.application)
+        self._gate = CodeGate(
+            self._run, code, self._instance, self._links, is_site, self.joined, self.conductor.set_waiting
+        )
 
     def joined(self, peer: str) -> None:
         """Add the nodes of a peer that there is a link to, unless it is none of the run."""

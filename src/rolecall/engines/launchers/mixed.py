@@ -76,7 +76,7 @@ class MixedEngine(WorkerEngine):
     async def _listen(self) -> tuple[str, int]:
         if self._standing is not None:
             # A node that a pattern admits has no place.
-            self._linked.check_code(
+            await self._linked.check_code(
                 lambda peer: self._places.get(peer) == "nodes" or peer in self._run.admission.admitted
             )
             await offer_control(self._links.manager, self._conductor.control(self._join))

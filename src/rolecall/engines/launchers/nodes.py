@@ -109,7 +109,7 @@ class NodesEngine(LinkedEngine):
 
     async def _start(self) -> None:
         """Dial the nodes that listen, and wait for the others."""
-        self._linked.check_code(lambda peer: True)
+        await self._linked.check_code(lambda peer: True)
         self._links.manager.require_links(len(first_nodes(self._app)), "nodes")
         if (listen := self._standing.access.listen) is not None:
             await offer_control(self._links.manager, self._conductor.control(None))

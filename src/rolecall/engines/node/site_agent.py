@@ -17,6 +17,7 @@ from rolecall.app.resolution import Deployment
 from rolecall.core.channels import service
 from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.ids import RoleId
+from rolecall.core.site_policy import get_site_policy
 from rolecall.engines.code.archive import SHORT_HASH, Archive, check_archive, packages_of, refuse
 from rolecall.engines.code.comparison import SiteCode, compare_package
 from rolecall.engines.code.importer import ArchiveImporter
@@ -57,7 +58,8 @@ class SiteAgent(Agent, CodeApi):
     @service(allow="manager")
     async def describe_code(self) -> SiteCode:
         self.is_wanted = True
-        return SiteCode(__version__, self._policy.packages, self._code_store is not None)
+        least = get_site_policy().min_secure_sum or 0
+        return SiteCode(__version__, self._policy.packages, self._code_store is not None, least)
 
     @service(allow="manager")
     async def compare_code(self, release: str, packages: dict[str, dict[str, str]]) -> list[str]:
