@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -30,6 +33,14 @@ def run(rolecall, surrounding):
         return {**done.events[-1], "tested": tested}
 
     return call
+
+
+def edit(text):
+    """Change the study, and unload it, since these commands share a process."""
+    (file := Path("study.py").resolve()).write_text(text)
+    shutil.rmtree("__pycache__", ignore_errors=True)
+    for name in [name for name, module in sys.modules.items() if "study" in name and module.__file__ == str(file)]:
+        del sys.modules[name]
 
 
 def forget_progress(summary):
@@ -68,3 +79,45 @@ def test_it_finds_the_run_of_a_moved_project_and_refuses_one_that_is_running(run
         done = rolecall("run", "moved/study.py", "--resume", "last", "--runs-dir", "moved/runs")
     assert done.code == 2
     assert "is still running" in done.err
+
+
+def test_a_trial_and_a_run_on_nodes_do_not_continue_each_other(run, capsys):
+    first = Path(run()["run_dir"])
+    assert find_last_run(Path("study.py"), Path("runs"), "processes").directory == first
+    assert find_last_run(Path("study.py"), Path("runs"), "nodes") is None
+    assert f"ignoring {first}, which ran with --engine local" in capsys.readouterr().err
+    options = first / "run.json"
+    saved = json.loads(options.read_text())
+    saved["options"]["engine"] = "nodes"
+    options.write_text(json.dumps(saved))
+    assert run()["tested"] == [1, 2]
+    assert find_last_run(Path("study.py"), Path("runs"), "nodes").directory == first
+
+
+@pytest.mark.parametrize("changed", ["clients=3", "clients=['north', 'south']", "clients=2, lr=0.5"])
+def test_a_finished_run_is_not_the_result_of_a_changed_application(run, rolecall, changed):
+    first = run()
+    edit(STUDY.replace("clients=2", changed))
+    done = rolecall("run", "study.py", "--resume", "last")
+    assert done.code == 2 and "the application differs" in done.err
+    edit(f"{STUDY}# only a comment\n")
+    assert run() == {**first, "tested": []}
+
+
+def test_a_directory_named_last_can_be_resumed(run, rolecall):
+    Path("study.py").write_text(STUDY.replace(", test=read(9)", ""))  # app.yaml cannot hold a data set
+    first = run()
+    shutil.move(first["run_dir"], "last")
+    for arguments in ("study.py", "--resume", "./last"), ("--resume", "./last"), ("--resume", "last"):
+        done = rolecall("run", *arguments, "--format", "jsonl")
+        assert done.code == 0, done.err
+        assert done.events[-1]["seed"] == first["seed"]
+    assert run()["run_dir"] == done.events[-1]["run_dir"]
+
+
+def test_only_the_earlier_run_is_named_when_it_has_no_checkpoint(run, rolecall, caplog):
+    forget_progress(killed := run())
+    done = rolecall("run", "study.py", "--resume", "last")
+    said = "\n".join(line for line in [*done.err.splitlines(), *caplog.messages] if "resume last" in line)
+    assert "no checkpoint yet" in said
+    assert re.findall(r"runs/[\w-]+", said) == [killed["run_dir"]]

@@ -9,20 +9,22 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from tempfile import TemporaryDirectory
 
 import msgspec
 
+from rolecall.app.files import save
+from rolecall.app.population import compact
 from rolecall.app.spec import App
+from rolecall.cli.options import notify
 from rolecall.control import registry
 from rolecall.core.errors import ConfigError
 from rolecall.core.files import write_whole
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, describe_parameters
+from rolecall.engines.recovery.checkpoints import ANY_CHECKPOINT, LAST_CHECKPOINT
 from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE
 from rolecall.observe.events import Summary
 from rolecall.observe.run_directory import RESUMED, RunOptions, read_options
-
-_LAST: Final = "last-checkpoint.safetensors"
 
 
 @dataclass(frozen=True)
@@ -45,41 +47,60 @@ class LastRun:
             write_whole(directory / ACCOUNT_FILE, [file.read_bytes()])
 
     def read_final_summary(self, app: App, saved: Checkpoint) -> Summary | None:
-        """Return the summary of the run if it has finished, and the application asks for the same rounds."""
-        is_same = (saved.application, saved.seed) == (app.name, app.seed)
-        is_same = is_same and describe_parameters(app.parameters).items() <= saved.parameters.items()
-        if is_same and "rounds" in app.parameters and app.until == "all-returned":
-            with suppress(FileNotFoundError, msgspec.DecodeError):  # then a resume finds out what is left to do
-                summary = msgspec.json.decode((self.directory / "summary.json").read_bytes(), type=Summary)
-                return summary if summary.status == "ok" else None
-        return None
+        """Return the summary of the run if it has finished, and the application asks for the same rounds.
+
+        Raises:
+            ConfigError: the application has changed otherwise, so a resume would succeed without having trained it.
+        """
+        rounds = describe_parameters(app.parameters).get("rounds")
+        if rounds is None or rounds != saved.parameters.get("rounds") or app.until != "all-returned":
+            return None
+        try:
+            summary = msgspec.json.decode((self.directory / "summary.json").read_bytes(), type=Summary)
+            before = (self.directory / "app.yaml").read_bytes()
+        except (FileNotFoundError, msgspec.DecodeError):  # then a resume finds out what is left to do
+            return None
+        if summary.status != "ok":
+            return None
+        with TemporaryDirectory() as scratch:
+            save(compact(app), file := Path(scratch, "app.yaml"))
+            if file.read_bytes() == before:
+                return summary
+        problem = f"{self.directory} has finished, and the application differs from the app.yaml there"
+        hint = "To start a new run, omit --resume; to continue that one with the changes, raise its rounds"
+        raise ConfigError("--resume last", problem, hint=hint)
 
 
-def find_last_run(application: Path, runs_dir: Path) -> LastRun | None:
+def find_last_run(application: Path, runs_dir: Path, engine: str = "local") -> LastRun | None:
     """Return the run of an application file that was started or checkpointed last, if there is one.
+
+    Standing nodes have their own data, so their runs and the trials on other engines do not continue each other.
 
     Raises:
         ConfigError: it is still running.
         DataError: a run that may be the one is damaged.
     """
-    runs = _list_runs(application, runs_dir)
-    if (newest := next(runs, None)) is None:
+    for index, (directory, options) in enumerate(_list_runs(application, runs_dir)):
+        if (options.engine == "nodes") == (engine == "nodes"):
+            break
+        if index == 0:
+            notify(f"resume last: ignoring {directory}, which ran with --engine {options.engine}, not {engine}")
+    else:
         return None
-    directory, options = newest
     _require_ended(directory)
-    if (directory / _LAST).exists():
-        return LastRun(directory, options, directory / _LAST)
+    if (directory / LAST_CHECKPOINT).exists():
+        return LastRun(directory, options, directory / LAST_CHECKPOINT)
     if not (copy := directory / RESUMED).exists():
         return LastRun(directory, options, None)
     # Unlike the copy, the original has the best checkpoint and the frozen weights beside it.
-    originals = (file for file in runs_dir.glob("*/*-checkpoint.safetensors") if file.name != RESUMED)
-    ordered = sorted(originals, key=lambda file: (file.name != _LAST, file))
+    originals = (file for file in runs_dir.glob(f"*/{ANY_CHECKPOINT}") if file.name != RESUMED)
+    ordered = sorted(originals, key=lambda file: (file.name != LAST_CHECKPOINT, file))
     return LastRun(directory, options, next((file for file in ordered if filecmp.cmp(file, copy, False)), copy))
 
 
 def _list_runs(application: Path, runs_dir: Path) -> Iterator[tuple[Path, RunOptions]]:
     def find_activity(directory: Path) -> tuple[int, str]:
-        files = [file for name in ("run.json", _LAST) if (file := directory / name).exists()]
+        files = [file for name in ("run.json", LAST_CHECKPOINT) if (file := directory / name).exists()]
         return max((file.stat().st_mtime_ns for file in files), default=0), directory.name
 
     for directory in sorted((file.parent for file in runs_dir.glob("*/run.json")), key=find_activity, reverse=True):

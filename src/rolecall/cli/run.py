@@ -87,7 +87,7 @@ OnFailure: TypeAlias = Annotated[
     ),
 ]
 Resume: TypeAlias = Annotated[
-    Path | None,
+    str | None,  # a Path cannot tell ./last from last
     typer.Option(
         "--resume",
         metavar="RUN",
@@ -188,7 +188,7 @@ def run(
     from rolecall.cli.session import RunSettings, run_application
     from rolecall.observe.run_directory import RunOptions
 
-    is_last = str(resume) == "last"
+    is_last = resume == "last" and (application is not None or not Path("last").exists())
     if application is None and (resume is None or is_last):
         context.fail("Missing argument 'APP'.")
     if detached:
@@ -219,13 +219,14 @@ def run(
         wait_for_nodes_s=wait_for_nodes_s,
     )
     file, last = application or Path(), None
-    if resume is not None:
+    if (source := _path(resume)) is not None:
         with shared.report_errors(debug, *([EventStream(sys.stdout).failed] if format is Format.JSONL else [])):
             if is_last:
                 last, options = _resume_last(file, options, _given(context))
-                resume = None if last is None else last.checkpoint
+                source = None if last is None else last.checkpoint
             else:
-                file, options = _resumed(resume, options, _given(context))
+                source = source.absolute() if source == Path("last") else source  # a keyword for the engines
+                file, options = _resumed(source, options, _given(context))
 
     def loaded() -> App:
         from rolecall.app.files import load
@@ -246,7 +247,7 @@ def run(
         on_failure=options.on_failure,
         workers=int(options.workers) if options.workers and options.workers.isdecimal() else options.workers,
         checkpoint_every=options.checkpoint_every,
-        resume=resume,
+        resume=source,
         resumes_last=is_last,
         last_run=last,
         min_nodes=options.min_nodes,
@@ -292,8 +293,8 @@ def _resume_last(file: Path, options: RunOptions, given: set[str]) -> tuple[Last
     from rolecall.cli.last_run import find_last_run
     from rolecall.cli.resuming import carry_over
 
-    if (last := find_last_run(file, Path(options.runs_dir))) is None:
-        shared.notify(f"resume last: {options.runs_dir} has no run of {file}, so a new one starts")
+    if (last := find_last_run(file, Path(options.runs_dir), options.engine)) is None:
+        shared.notify(f"resume last: {options.runs_dir} has no run of {file} to resume, so a new one starts")
         return None, options
     shared.notify(f"resume last: the newest run of {file} is {last.directory}")
     return last, carry_over(last.options, options, {*given, "runs_dir"})

@@ -52,6 +52,7 @@ from rolecall.runtime.hosting.role_host import snapshot_type
 
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
 _FILES = (*_MODEL.values(), PREPROCESSING_FILE, *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
+LAST_CHECKPOINT, ANY_CHECKPOINT = _CHECKPOINT.format("last"), _CHECKPOINT.format("*")
 _RELEASED_BYTES = 1 << 20
 
 logger = logging.getLogger(__name__)
@@ -317,7 +318,8 @@ def to_resume(resume: str | Path | None, directory: str | Path | None) -> str | 
     """Return `resume`, or None where it is "last" and there is no checkpoint yet: a script can always pass it."""
     if str(resume) != "last" or directory is None or Path(directory, _CHECKPOINT.format("last")).exists():
         return resume
-    logger.warning("resume last: %s has no checkpoint yet, so the run starts from the beginning", directory)
+    # It names no directory: on the command line, each attempt has a new one.
+    logger.warning("resume last: the run to resume has no checkpoint yet, so the run starts from the beginning")
     return None
 
 
