@@ -147,13 +147,18 @@ class UnmaskingServer:
     Args:
         keys: the public keys of the clients that take part.
         like: vectors with the types and sizes of those that are summed.
+        hint: replaces the advice in the error for too many drop-outs.
     """
 
-    def __init__(self, settings: SecureSum, keys: Mapping[str, PublicKeys], like: Sequence[Array]) -> None:
+    def __init__(
+        self, settings: SecureSum, keys: Mapping[str, PublicKeys], like: Sequence[Array], hint: str = ""
+    ) -> None:
         if len(keys) < settings.min_clients:
             problem = f"A secure sum needs {settings.min_clients} clients, and {len(keys)} took part."
             raise SecureSumFailed(f"{problem} Select more clients for a round.")
         degree, self.threshold = settings.plan_graph(len(keys))
+        remedy = "`dropouts`" if settings.threshold is None else "lower `threshold`"
+        self._hint = hint or f"Raise `deadline_s`, or {remedy} of SecureSum."
         self._keys = dict(keys)
         self._holders = _build_ring(list(keys), degree)
         self._encrypted: dict[str, Mapping[str, bytes]] = {}
@@ -241,8 +246,7 @@ class UnmaskingServer:
         if (fewest := min(counts, default=0)) < self.threshold:
             raise SecureSumFailed(
                 f"Too many clients dropped out of a secure sum: {len(remaining)} of {len(self._keys)} {what}, and in "
-                f"one neighbourhood {fewest}, below the threshold of {self.threshold}. Raise `deadline_s`, or "
-                "`dropouts` of SecureSum."
+                f"one neighbourhood {fewest}, below the threshold of {self.threshold}. {self._hint}"
             )
 
     def _is_connected(self) -> bool:

@@ -330,6 +330,11 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         # With central noise, one client would then decide whether the others count.
         return super()._may_skip_rounds() and not isinstance(self.privacy, CentralDP)
 
+    def _may_repeat_round(self, round: int) -> bool:
+        # Two sums of the same updates expose a client by their difference. With central noise, one client would
+        # decide whether a sample counts, which the accounting does not cover.
+        return self._revealed_round != round and not isinstance(self.privacy, CentralDP)
+
     async def _sum_clipped(
         self, bound: float, chosen: list[rc.RoleId], round: int, params: Tensors
     ) -> tuple[np.ndarray[Any, Any], float, int]:

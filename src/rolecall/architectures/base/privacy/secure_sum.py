@@ -143,6 +143,8 @@ class SecureSummation(Tolerant):
     """Base of coordinators that learn only the sum of their trainers' updates."""
 
     secure_trainers: rc.Group[SecureTraining] = rc.many("trainers")
+    _revealed_round: int | None = None
+    """The last round in which clients were asked for their shares, whether or not any has arrived."""
 
     async def sum_securely(
         self, chosen: list[rc.RoleId], round: int, params: Tensors, settings: SecureSum, format: SummandFormat
@@ -169,10 +171,16 @@ class SecureSummation(Tolerant):
                 raise
             self._close_round(dict.fromkeys(stages.clients, Update(params, 1)), stages.failures, round)
             stages.failures = {}
-            await stages.reveal(server, token)
+            await self._reveal(stages, round, token, server)
         for who, error in stages.failures.items():
             self.logger.info("%s dropped out of round %d after its upload, which counts: %s", who, round, error)
         return await self.compute(lambda: format.decode(server.unmask(), metrics), cost=0)
+
+    async def _reveal(self, stages: _Stages, round: int, token: bytes, server: UnmaskingServer) -> None:
+        """Run the last stage of a sum, after which the server can remove the masks."""
+        orders = {name: SecureOrder(token, uploaded=names) for name, names in server.list_uploaded().items()}
+        self._revealed_round = round
+        await stages.run(orders, lambda who, reply: server.add_revealed(who, reply.shares))
 
     async def _check_noise(self, added: Mapping[rc.RoleId, float], round: int) -> None:
         """Check the multipliers of the noise that clients have added themselves."""
@@ -182,7 +190,7 @@ class SecureSummation(Tolerant):
     ) -> dict[str, SecureOrder]:
         """Sum the magnitudes of the weights; return the orders that start the sum of the updates at that scale."""
         server, _ = await self._collect_masked(stages, round, token, settings, lambda _: format.encode_magnitude(), {})
-        await stages.reveal(server, token)
+        await self._reveal(stages, round, token, server)
         scale = format.decode_scale(await self.compute(server.unmask, cost=0))
         return dict.fromkeys(stages.clients, SecureOrder(token, weight_scale=scale))
 
@@ -224,7 +232,8 @@ class SecureSummation(Tolerant):
         metrics = sorted(names)[:MOST_METRICS]
         if required:
             settings = await self.compute(_raise_threshold, settings, required, len(keys), cost=0)
-        server = await self.compute(UnmaskingServer, settings, keys, layout(metrics), cost=0)
+        hint = _explain_requirement(required, len(keys)) if settings.threshold in required.values() else ""
+        server = await self.compute(UnmaskingServer, settings, keys, layout(metrics), hint, cost=0)
 
         orders = {name: SecureOrder(token, neighbourhood=own) for name, own in server.get_neighbourhoods().items()}
         await stages.run(orders, lambda who, reply: server.add_shares(str(who), reply.shares))
@@ -236,11 +245,17 @@ class SecureSummation(Tolerant):
 
 def _raise_threshold(settings: SecureSum, required: Mapping[rc.RoleId, int], clients: int) -> SecureSum:
     """Return settings with which no sum can be unmasked that is smaller than a client's site requires."""
-    least, who = max((count, who) for who, count in required.items())
-    if clients < least:
-        problem = f"The site of {who} requires a secure sum of {least} clients, and {clients} took part."
-        raise SecureSumFailed(f"{problem} Select more clients for a round, or wait for more with --min-nodes.")
+    if clients < (least := max(required.values())):
+        raise SecureSumFailed(_explain_requirement(required, clients))
     return settings if settings.plan_graph(clients)[1] >= least else dataclasses.replace(settings, threshold=least)
+
+
+def _explain_requirement(required: Mapping[rc.RoleId, int], clients: int) -> str:
+    least, who = max((count, who) for who, count in required.items())
+    return (
+        f"The site of {who} requires a secure sum of {least} clients, and {clients} took part at its start. Select "
+        f"more clients for a round, or wait for missing ones with min_clients={least} and min_clients_wait_s."
+    )
 
 
 class _Stages:
@@ -275,11 +290,6 @@ class _Stages:
                     tasks.start_soon(ask, who)
         self.failures |= {who: errors[who] for who in self.clients if who in errors}
         self.clients = {who: client for who, client in self.clients.items() if who not in errors}
-
-    async def reveal(self, server: UnmaskingServer, token: bytes) -> None:
-        """Run the last stage of a sum, after which the server can remove the masks."""
-        orders = {name: SecureOrder(token, uploaded=names) for name, names in server.list_uploaded().items()}
-        await self.run(orders, lambda who, reply: server.add_revealed(who, reply.shares))
 
     async def _receive(self, who: rc.RoleId, order: SecureOrder | None) -> SecureReply:
         with anyio.move_on_after(self._role.deadline_s):

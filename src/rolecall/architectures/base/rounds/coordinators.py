@@ -72,6 +72,10 @@ class RoundCoordinator(RoundHooks):
         """Run a round; packaged extensions wrap this to act outside of all overrides of `round`."""
         return await self.round(round, params)
 
+    def _may_repeat_round(self, round: int) -> bool:
+        """Return whether a round whose secure sum has failed can run again without exposing a client."""
+        return False
+
     def _is_packaged(self) -> bool:
         """Return whether the role has no class of the user's, and none that reads what it logs."""
         bases = [base for base in type(self).__mro__ if issubclass(base, rc.Role)]

@@ -16,9 +16,12 @@ from rolecall.core.errors import ConfigError, TooFewClients
 from rolecall.core.groups import Within
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
+from rolecall.learn.privacy import SecureSumFailed
 from rolecall.runtime.hosting.waits import list_some
 
 _WAIT_S = rc.option(0.0, "how long such a round first waits for clients to return or join", minimum=0)
+_PAUSES_S = (2.0, 4.0, 8.0, 16.0)
+"""The pause before each repetition of a round: a call can fail before its client is known to be lost."""
 
 
 class ClientMinimum(msgspec.Struct, frozen=True):
@@ -50,9 +53,21 @@ class MinimumGuard(rc.Extension, RoundCoordinator):
     _last_counted: tuple[rc.RoleId, ...] = ()
 
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
-        if self.client_minimum is not None:
-            await self._require_clients(self.client_minimum, round)
-        return await super()._run_round(round, params)
+        if (minimum := self.client_minimum) is None:
+            return await super()._run_round(round, params)
+        pauses_s = list(_PAUSES_S)
+        while True:
+            await self._require_clients(minimum, round)
+            try:
+                return await super()._run_round(round, params)
+            except SecureSumFailed:
+                if not minimum.wait_s or not pauses_s:
+                    raise
+                if not self._may_repeat_round(round):
+                    self.logger.warning("round %d is not repeated: that could expose a client (manual: Privacy)", round)
+                    raise
+            self.logger.warning("round %d will be repeated: too few clients were left in its secure sum", round)
+            await anyio.sleep(min(pauses_s.pop(0), minimum.wait_s))
 
     async def _require_clients(self, minimum: ClientMinimum, round: int) -> None:
         if self.counted_clients.ids is not self._last_counted:
