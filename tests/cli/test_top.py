@@ -77,7 +77,8 @@ def test_the_commands_reach_a_run_that_a_script_started(rolecall, script):
         assert "c2: hung or unreachable" in rolecall("status", "c2", "--timeout", "0.3").out
         [wait] = until(lambda: ask("status", "server").of("node")[0]["waits"])
         assert "c2/helper" in wait["members"]
-        assert f"server/leader: round {wait['round']} (" in rolecall("status", "server").out
+        assert f"server/leader: round {wait['round']} (" in (text := rolecall("status", "server").out)
+        assert "hung or slow" not in text  # the wait has only just begun
     finally:
         os.kill(pid, signal.SIGKILL)
     until(lambda: rounds() > wait["round"])

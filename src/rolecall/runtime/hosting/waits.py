@@ -43,9 +43,10 @@ class RoleWait(msgspec.Struct, frozen=True):
     waited_s: float
     members: dict[RoleId, Condition]
 
-    def describe(self) -> str:
+    def describe(self, *, is_overdue: bool = False) -> str:
         """Return a sentence for the log and for `status`; it names five members at most."""
-        named = list_some([f"{who} ({_EXPLAINED[condition]})" for who, condition in self.members.items()])
+        explained = _EXPLAINED if is_overdue else {**_EXPLAINED, "alive": "its node is alive"}
+        named = list_some([f"{who} ({explained[condition]})" for who, condition in self.members.items()])
         subject = self.what if self.round is None else f"round {self.round} ({self.what})"
         return f"{subject} has waited {self.waited_s:.0f} s for {named}"
 
@@ -134,7 +135,7 @@ class NodeWaits:
             waited_s = wait.host.node.time_s - wait.began_s
             if waited_s >= max(patience_s, UNUSUAL * wait.warned_s) and (report := wait.report()).members:
                 wait.warned_s = waited_s
-                wait.host.node.log("warning", wait.host.id, report.describe())
+                wait.host.node.log("warning", wait.host.id, report.describe(is_overdue=True))
 
 
 def find_condition(node: Any, role: RoleId) -> Condition:
