@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import zlib
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from itertools import islice
@@ -26,6 +27,9 @@ from rolecall.wire.transport.identity import ADMINISTRATORS, certified_name
 READ_RECORDS: Final = "read_records"
 RECORD_FILES: Final = ("run.json", "app.yaml", TRACE_FILE, "metrics.jsonl", "log.txt", "load.jsonl")
 """What the dashboard shows. Models and checkpoints are not served."""
+TRACE_VERSION: Final = "trace_version"
+"""The argument of `READ_RECORDS` that says which version of the trace its offset refers to."""
+_VERSION_BYTES: Final = 64  # the start of a trace's header, which has its generation
 _PIECE_BYTES: Final = 256 << 10  # of each file, so that a reply stays below the 4 MiB of gRPC
 _ABSENT_NAMED: Final = 1_000
 
@@ -35,6 +39,8 @@ class RecordPieces(msgspec.Struct):
 
     run: str
     files: dict[str, bytes]
+    trace_version: int = 0
+    """Changes when the trace is rewritten; its piece then starts at the beginning."""
 
 
 class ConductorAdmission(Admission):
@@ -89,11 +95,16 @@ class ConductorService(ControlService):
             offsets = msgspec.json.decode(arguments or "{}", type=dict[str, Annotated[int, msgspec.Meta(ge=0)]])
         except msgspec.DecodeError as error:
             raise GRPCError(Status.INVALID_ARGUMENT, f"{READ_RECORDS} takes offsets by file name: {error}.") from None
-        files = {}
+        files, version = {}, 0
         for name in RECORD_FILES:
             path, offset = Path(self._run_dir, name), offsets.get(name, 0)
-            if path.is_file() and path.stat().st_size > offset:
-                with path.open("rb") as file:
+            if not path.is_file():
+                continue
+            with path.open("rb") as file:
+                if name == TRACE_FILE:
+                    version = zlib.crc32(file.read(_VERSION_BYTES))
+                    offset = offset if offsets.get(TRACE_VERSION, version) == version else 0
+                if file.seek(0, os.SEEK_END) > offset:
                     file.seek(offset)
                     files[name] = file.read(_PIECE_BYTES)
-        return RecordPieces(os.path.basename(self._run_dir), files)
+        return RecordPieces(os.path.basename(self._run_dir), files, version)

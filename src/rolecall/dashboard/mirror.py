@@ -11,8 +11,9 @@ from typing import Final
 import msgspec
 
 from rolecall.control.client import Client
-from rolecall.control.conductor_service import READ_RECORDS, RECORD_FILES, RecordPieces
+from rolecall.control.conductor_service import READ_RECORDS, RECORD_FILES, TRACE_VERSION, RecordPieces
 from rolecall.core.errors import ConfigError, RolecallError
+from rolecall.observe.trace_format import TRACE_FILE
 
 _POLL_S: Final = 0.5
 _RETRY_S: Final = 3.0
@@ -30,6 +31,7 @@ class RunMirror:
         self.run = ""
         """The name of its directory."""
         self._sizes: dict[str, int] = {}
+        self._trace_version = 0
 
     async def start(self) -> None:
         """Copy the first records; raise `RolecallError` if there is no run to follow."""
@@ -59,9 +61,13 @@ class RunMirror:
 
     async def _copy(self, client: Client) -> bool:
         """Copy a piece of each file; return whether the copy is far enough behind to continue at once."""
-        pieces = msgspec.convert(await client.call("", READ_RECORDS, self._sizes, timeout_s=_ANSWER_S), RecordPieces)
+        answer = await client.call("", READ_RECORDS, self._describe_copy(), timeout_s=_ANSWER_S)
+        pieces = msgspec.convert(answer, RecordPieces)
         await asyncio.to_thread(self._write, pieces)
         return sum(map(len, pieces.files.values())) > 32 << 10
+
+    def _describe_copy(self) -> dict[str, int]:
+        return {**self._sizes, TRACE_VERSION: self._trace_version}
 
     def _write(self, pieces: RecordPieces) -> None:
         before, self.run = self.run, pieces.run
@@ -69,6 +75,10 @@ class RunMirror:
             while self._sizes:
                 (self.path / self._sizes.popitem()[0]).unlink(missing_ok=True)
             return
+        if pieces.trace_version != self._trace_version:
+            self._trace_version = pieces.trace_version
+            self._sizes.pop(TRACE_FILE, None)
+            (self.path / TRACE_FILE).unlink(missing_ok=True)
         if sum(self._sizes.values()) > _MAX_BYTES:
             raise ConfigError(self.address, "its records exceed 4 GiB", hint="Open the dashboard on that machine")
         for name in RECORD_FILES:

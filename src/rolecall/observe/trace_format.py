@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -26,7 +27,7 @@ _FINEST_S: Final = 2.0**-20
 
 
 class TraceHeader(msgspec.Struct, kw_only=True):
-    """The first line of the file. `generation` grows each time the file is rewritten in a shorter form.
+    """The first line of the file. `generation` grows each time the file is rewritten, shorter or with new nodes.
 
     `begin_s` is the time at which the run was resumed; the trace has nothing from before.
     """
@@ -41,13 +42,23 @@ class TraceHeader(msgspec.Struct, kw_only=True):
     edges: list[tuple[str, str, str]] = []
 
 
-def describe_graph(app: App) -> tuple[dict[str, list[str]], list[tuple[str, str, str]]]:
-    """Return the roles of each node of an expanded application, and its relationships as (node, node, name)."""
+def describe_graph(
+    app: App, admitted: Mapping[str, str] | None = None
+) -> tuple[dict[str, list[str]], list[tuple[str, str, str]]]:
+    """Return the roles of each node of an expanded application, and its relationships as (node, node, name).
+
+    The template of a name pattern is replaced by its nodes; `admitted` has the template of each of them.
+    """
+    from rolecall.app.name_patterns import list_templates
     from rolecall.app.population import samples_of  # slow to import, and a reader of traces does not need them
     from rolecall.app.structure import Relationships, role_ids
 
     roles = role_ids(app)
     nodes: dict[str, list[str]] = {node: [] for node in (*app.nodes, *samples_of(app))}
+    if templates := list_templates(app):
+        copies = [f"{node}/{role}" for node, like in (admitted or {}).items() for role in app.roles.get(like, ())]
+        roles = [role for role in roles if role.partition("/")[0] not in templates] + copies
+        nodes = {node: [] for node in (*nodes, *(admitted or ())) if node not in templates}
     for role in roles:
         nodes[role.partition("/")[0]].append(role)
     relationships = Relationships(app)

@@ -15,10 +15,12 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from rolecall.app.name_patterns import list_templates
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError
 from rolecall.core.files import into_place
+from rolecall.core.ids import matches
 from rolecall.core.trace import Incident, Span, TraceBatch
 from rolecall.observe.trace_format import MAX_SENT_POINTS, TRACE_FILE, Trace, TraceHeader, describe_graph, merge_points
 from rolecall.runtime.messaging.tracing import TraceBuffer, drain
@@ -75,6 +77,8 @@ class TraceRecorder:
         self._header = TraceHeader(
             name=app.name, engine=engine, begin_s=earlier_s, labels_withheld=withheld, nodes=nodes, edges=edges
         )
+        self._app, self._patterns = app, list_templates(app)
+        self._admitted: dict[str, str] = {}
         self._path = directory / TRACE_FILE
         self._earlier_s = earlier_s
         self._trace = Trace()
@@ -115,11 +119,12 @@ class TraceRecorder:
             with suppress(OSError):
                 os.utime(self._path)  # tells readers that a silent run is alive
             return
+        has_new_nodes = self._add_pattern_nodes(batches)
         for batch in batches:
             self._prepare(batch)
             self._trace.add(batch)
         try:
-            if self._trace.is_too_large or self._appended > APPENDED_BYTES:
+            if has_new_nodes or self._trace.is_too_large or self._appended > APPENDED_BYTES:
                 self._trace.shrink()
                 self._rewrite()
             else:
@@ -128,6 +133,21 @@ class TraceRecorder:
         except OSError as error:
             self._has_failed = True
             logger.warning("%s cannot be written (%s). The run continues without a trace.", self._path, error.strerror)
+
+    def _add_pattern_nodes(self, batches: list[TraceBatch]) -> bool:
+        """Add the nodes that name patterns have admitted to the header; return whether there are new ones."""
+        header, new = self._header, dict[str, str]()
+        for template, pattern in self._patterns.items():
+            for node in (incident.node for batch in batches for incident in batch.incidents):
+                if node not in header.nodes and matches(pattern, node):
+                    new.setdefault(node, template)
+        if new:
+            self._admitted |= new
+            header.nodes, header.edges = describe_graph(self._app, self._admitted)
+            roles = {role for node in new for role in header.nodes[node]}
+            self._unstarted |= roles
+            self._known |= roles
+        return bool(new)
 
     def _rewrite(self) -> None:
         self._header.generation += 1
