@@ -10,6 +10,7 @@ import typer
 
 from rolecall.cli.options import Debug, FormatOption, command
 from rolecall.core.errors import ConfigError
+from rolecall.core.files import find_state_home
 from rolecall.observe.events import Format
 
 if TYPE_CHECKING:
@@ -108,15 +109,6 @@ def withdraw(hash: Hash, code_dir: CodeDir = None, format: FormatOption = Format
         store = _open_store(code_dir)
         store.withdraw(digest := store.find(hash))
         printer.event("withdrawn", {"hash": digest}, f"{digest} is no longer approved.")
-
-
-def find_state_home() -> Path:
-    """Return the directory for the files of nodes that are kept when the machine restarts."""
-    from rolecall.control.registry import STATE, private_directory
-
-    if given := os.environ.get(STATE):
-        return private_directory(Path(given))
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "rolecall"
 
 
 def _open_store(code_dir: Path | None) -> CodeStore:

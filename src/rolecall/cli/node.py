@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from rolecall.cli.code import CodeDir, find_state_home, prepare_code_dir
+from rolecall.cli.code import CodeDir, prepare_code_dir
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import Certs, DataDir, Debug, FormatOption, HeartbeatTimeout, SecretFile, command, notify
 from rolecall.cli.site_options import MinNoise, MinSecureSum, NamedData, Private, make_site_policy
 from rolecall.core.errors import ConfigError
+from rolecall.core.files import find_state_home
 from rolecall.core.ids import RoleId, expand_range
 from rolecall.core.import_guard import set_import_guard
 from rolecall.core.site_policy import SitePolicy, get_site_policy, set_site_policy

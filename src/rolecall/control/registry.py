@@ -10,7 +10,6 @@ import hashlib
 import os
 import platform
 import re
-import stat
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
@@ -21,11 +20,9 @@ from typing import Final, Literal
 import msgspec
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.files import write_whole
+from rolecall.core.files import STATE, private_directory, write_whole
 from rolecall.wire.transport.identity import NAMESPACE, birth, is_alive
 
-STATE: Final = "ROLECALL_STATE"
-"""The environment variable that names the directory of the files."""
 _MACHINE: Final = NAMESPACE or platform.node()
 _BYTES_MAX: Final = 64 << 20  # an entry names every node, of which there may be millions
 _SAFE = re.compile(r"[^A-Za-z0-9_.-]+")
@@ -123,22 +120,6 @@ def entries() -> list[RunEntry]:
         elif path == _path(entry):  # a copy has another name
             path.unlink(missing_ok=True)
     return sorted(found, key=lambda entry: entry.began_s)
-
-
-def private_directory(directory: Path) -> Path:
-    """Return a directory, created if missing; raise `ConfigError` if other users can read it or write to it."""
-    try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        status = directory.lstat()
-    except OSError as error:
-        raise ConfigError(str(directory), f"it cannot be used ({error.strerror})", hint=f"Set {STATE}") from None
-    if not hasattr(os, "getuid"):  # on Windows, owner and mode say nothing: access lists are inherited
-        return directory
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid():
-        raise ConfigError(str(directory), "it belongs to another user", hint=f"Set {STATE} to a directory of yours")
-    if status.st_mode & 0o077:
-        raise ConfigError(str(directory), "other users can read it or write to it", hint=f"chmod 700 {directory}")
-    return directory
 
 
 def _path(entry: RunEntry) -> Path:

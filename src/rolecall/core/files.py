@@ -1,7 +1,8 @@
-"""Files written atomically; the script and the standard streams of this process."""
+"""Files written atomically; the state directory; the script and the standard streams of this process."""
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -10,11 +11,15 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from rolecall.core.errors import ConfigError
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
+STATE: Final = "ROLECALL_STATE"
+"""The environment variable that names the directory of the registry and of the files of nodes."""
 _OF_ONE_NAME = 1000
 
 
@@ -84,6 +89,42 @@ def new_directory(parent: Path, name: str) -> Path:
             continue
         return path
     raise OSError(f"{parent} already has {_OF_ONE_NAME - 1} directories named {name}")
+
+
+def sync_directory(directory: Path) -> None:
+    """Put the names in a directory on the disk, if the platform and the file system can do that."""
+    try:
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EBADF, errno.EINVAL, errno.ENOTSUP):
+            raise
+
+
+def find_state_home() -> Path:
+    """Return the directory for the files of nodes that are kept when the machine restarts."""
+    if given := os.environ.get(STATE):
+        return private_directory(Path(given))
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "rolecall"
+
+
+def private_directory(directory: Path) -> Path:
+    """Return a directory, created if missing; raise `ConfigError` if other users can read it or write to it."""
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        status = directory.lstat()
+    except OSError as error:
+        raise ConfigError(str(directory), f"it cannot be used ({error.strerror})", hint=f"Set {STATE}") from None
+    if not hasattr(os, "getuid"):  # on Windows, owner and mode say nothing: access lists are inherited
+        return directory
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid():
+        raise ConfigError(str(directory), "it belongs to another user", hint=f"Set {STATE} to a directory of yours")
+    if status.st_mode & 0o077:
+        raise ConfigError(str(directory), "other users can read it or write to it", hint=f"chmod 700 {directory}")
+    return directory
 
 
 def _mode_of(path: Path) -> int | None:

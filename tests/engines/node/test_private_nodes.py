@@ -139,6 +139,20 @@ def test_marked_values_stay_after_a_failure_a_checkpoint_and_a_resume(private, t
     assert layers["head"].tolist() == [CELL, 4]
 
 
+def test_models_are_named_after_their_run_and_round(private, tmp_path):
+    app = replace(study.federated(4, quorum=2), name="named")
+    (private.site / "fail-3").touch()
+    with pytest.raises(rc.errors.ApplicationFailed):
+        private.run(app, checkpoints=tmp_path / "first", checkpoint_every=1)
+    private.run(app, checkpoints=tmp_path / "second", resume=tmp_path / "first")
+    private.run(app, checkpoints=tmp_path / "idle", resume=tmp_path / "second")  # no round is left
+    for site in ("client1", "client2"):
+        files = private.list_kept(f"{site}/named/models/*/trainer.personal")
+        trained = {file.parent.name.partition("_")[2]: int(rc.Tensors.load(file)["head"][1]) for file in files}
+        before = min(trained.values())
+        assert trained == {f"first_round-{before}_failed": before, "second_round-4": 4, "idle_round-4": 4}
+
+
 def test_marked_values_leave_without_the_flag(tmp_path, monkeypatch):
     with closing(Federation(tmp_path)) as federation:
         in_frames, in_files, has_labels, _ = find_leaks(federation.listen(), tmp_path / "run", monkeypatch)

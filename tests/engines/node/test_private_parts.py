@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import re
 
 import pytest
@@ -12,6 +14,7 @@ from rolecall.core import errors, site_policy
 from rolecall.core.declarations import declarations
 from rolecall.core.disclosure import disclose
 from rolecall.core.error_summary import summarize_for_others
+from rolecall.core.files import sync_directory
 from rolecall.core.records import DeadLetter
 from rolecall.engines.node.private_agent import PrivateAgent
 from rolecall.engines.node.private_rules import SERVICES, filter_record
@@ -71,6 +74,30 @@ def test_allowed_services_exist():
 def test_only_the_dead_letter_of_a_failed_save_leaves_and_without_its_text():
     assert filter_record(DeadLetter(0.0, "event", ROLE, "news", NAME)) is None
     assert NAME not in filter_record(DeadLetter(0.0, "element", ROLE, "model", NAME)).reason
+
+
+def test_state_directory_that_others_can_read_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("ROLECALL_STATE", str(tmp_path))
+    tmp_path.chmod(0o755)
+    with pytest.raises(errors.ConfigError, match="chmod 700"):
+        PrivateStore(None, "north", "study")
+
+
+def test_directory_sync_may_be_unsupported_but_must_not_fail(tmp_path, monkeypatch):
+    def fail(descriptor):
+        raise OSError(codes.pop(0), "no sync")
+
+    codes = [errno.EINVAL, errno.EIO]
+    monkeypatch.setattr(os, "fsync", fail)
+    sync_directory(tmp_path)
+    with pytest.raises(OSError, match="no sync"):
+        sync_directory(tmp_path)
+
+
+def test_name_of_a_run_cannot_lead_out_of_the_models(tmp_path):
+    PrivateStore(str(tmp_path), "north", "study").write_models({"m": rc.Tensors({})}, "/../../x" * 99, 10**300, False)
+    [file] = tmp_path.rglob("m.safetensors")
+    assert file.parents[1] == tmp_path / "rolecall-private/north/study/models"
 
 
 def write(store, content=b"x", run=0, purpose="checkpoint", needed=()):

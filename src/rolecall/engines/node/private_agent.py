@@ -20,6 +20,7 @@ from rolecall.core.data_layout import DataLayout
 from rolecall.core.disclosure import disclose
 from rolecall.core.errors import ConfigError, NotAllowed
 from rolecall.core.ids import RoleId
+from rolecall.core.records import Metric
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestRound
@@ -43,6 +44,9 @@ class PrivateAgent(SiteAgent):
     _store: PrivateStore
     _frozen: dict[RoleId, dict[str, int]]
     """The checksums of each model's frozen weights, once they have been computed or restored."""
+    _run_name = ""
+    _round: int | None = None
+    """The last round that a role has logged; the state of a client has none."""
 
     @cached_property
     def _disk(self) -> anyio.CapacityLimiter:
@@ -70,6 +74,7 @@ class PrivateAgent(SiteAgent):
             if RoleId(call.role).name == NATIVE:
                 require_command(self._node.name, self.id, call.channel)
         self._store, self._frozen = PrivateStore(self._policy.files, self._node.name, deployed.app.name), {}
+        self._run_name, self._round = request.run_name, None
         super()._host_roles(deployed, request)
 
     async def _admit(self, app: App, role: RoleId, spec: RoleSpec) -> None:
@@ -78,6 +83,8 @@ class PrivateAgent(SiteAgent):
         await super()._admit(app, role, spec)
 
     def report(self, record: Reported) -> None:
+        if isinstance(record, Metric) and isinstance(round := record.values.get("round"), int):
+            self._round = round
         if (allowed := filter_record(record)) is not None:
             super().report(allowed)
 
@@ -98,13 +105,13 @@ class PrivateAgent(SiteAgent):
             raise refuse(self._node.name, "to send snapshots")
         states = {role: self._instance(role).state_value() for role in found}
         summaries = {role: (StateSummary.of(state), round_of(state)) for role, state in states.items()}
-        best = self._states.best.list_models()
+        best, round = self._states.best.list_models(), self._round
         for role, state in states.items():
             if role not in self._frozen and (held := HeldModel.of(state)) is not None:
                 own = personal(held.params, held.memory)
                 whole = await self._states.whole_model(role, held) or own
                 self._frozen[role] = await anyio.to_thread.run_sync(compute_frozen_checksums, whole, own)
-        snapshot = SiteSnapshot(found, best, dict(self._frozen))
+        snapshot = SiteSnapshot(found, best, dict(self._frozen), round)
         key = await anyio.to_thread.run_sync(self._store.write, snapshot, request, limiter=self._disk)
         return {role: TypedValue(kept=SnapshotReference(self._node.name, key, *summaries[role])) for role in found}
 
@@ -118,6 +125,7 @@ class PrivateAgent(SiteAgent):
             raise disclose(error) from None
         self._states.best.restore(found.best)
         self._frozen |= found.frozen
+        self._round = found.round
         return found.roles[role]
 
     @service(allow="manager", concurrent=True)
@@ -138,7 +146,9 @@ class PrivateAgent(SiteAgent):
     async def summarize_states(self, with_failed: bool) -> dict[RoleId, RoleState]:
         """Write the final models, which the conductor cannot collect, and summarize the states."""
         if models := await self._collect_models(with_failed):
-            await anyio.to_thread.run_sync(self._store.write_models, models, limiter=self._disk)
+            rounds = (round_of(state.value) for state in self._states.declared(with_failed).values())
+            origin = self._run_name, max(filter(None, rounds), default=self._round), with_failed
+            await anyio.to_thread.run_sync(self._store.write_models, models, *origin, limiter=self._disk)
         # A hash would confirm a guess at an update without its masks or noise.
         has_digests = not get_site_policy().requires_protection
         return {

@@ -16,6 +16,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import DeadLetter, Metric, StatusChange
 from rolecall.core.trace import TraceBatch
 from rolecall.engines.node.reports import ClassesFound, Reported, RoleEnded, RoutineEnded, RoutineWaits
+from rolecall.runtime.hosting.lifecycle import WHY_STOPPED
 from rolecall.runtime.messaging.directory import NATIVE
 
 COMMANDS: Final = frozenset({
@@ -41,7 +42,6 @@ SERVICES: Final = COMMANDS | {
 """For the conductor and other nodes."""
 
 _MOVES: Final = ("move", "prepare_move", "expect_role")
-_STOPPED: Final = "it has stopped"
 
 
 def refuse(node: str, what: str) -> NotAllowed:
@@ -85,4 +85,4 @@ def filter_record(record: Reported) -> Reported | None:
 
 def withhold_reason(why: str) -> str:
     """Return what others may read of why a role has ended."""
-    return why if why in ("", _STOPPED) else withhold_text(why, is_routine=True)
+    return why if why in ("", WHY_STOPPED) else withhold_text(why, is_routine=True)

@@ -1,7 +1,7 @@
 """The files in which a private node keeps snapshots and final models. All methods block.
 
     rolecall-private/NODE/APPLICATION/snapshots/RUN/PURPOSE-NUMBER-RANDOM.safetensors
-    rolecall-private/NODE/APPLICATION/models/TIME/ROLE.safetensors
+    rolecall-private/NODE/APPLICATION/models/TIME_RUN_round-N[_failed]/ROLE.safetensors
 
 A snapshot is never overwritten, and outlives the checkpoints that refer to it, so the conductor may die at any moment.
 """
@@ -23,7 +23,7 @@ import msgspec
 
 from rolecall.core.disclosure import disclose, withhold_message
 from rolecall.core.errors import DataError, RolecallError
-from rolecall.core.files import new_directory, remove_unfinished
+from rolecall.core.files import find_state_home, new_directory, remove_unfinished, sync_directory
 from rolecall.core.ids import RoleId
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
@@ -52,6 +52,8 @@ class SiteSnapshot(msgspec.Struct, frozen=True):
     roles: dict[RoleId, TypedValue]
     best: dict[RoleId, BestModel] = {}
     frozen: dict[RoleId, dict[str, int]] = {}
+    round: int | None = None
+    """The last round that the node had logged."""
 
 
 class PrivateStore:
@@ -59,10 +61,10 @@ class PrivateStore:
 
     def __init__(self, save_dir: str | None, node: str, application: str) -> None:
         self._node = node
-        self._root = Path(save_dir or _find_state_directory(), PRIVATE_DIRECTORY)
+        self._root = Path(save_dir or find_state_home(), PRIVATE_DIRECTORY)
         self._directory = self._root / _file_name(node) / _file_name(application)
         self._snapshots = self._directory / "snapshots"
-        self._models: Path | None = None
+        self._models: dict[str, Path] = {}
 
     def write(self, snapshot: SiteSnapshot, request: KeepRequest) -> str:
         """Write a snapshot durably, delete those that are no longer needed, and return its key."""
@@ -76,7 +78,7 @@ class PrivateStore:
             key = f"{request.run}/{request.purpose}-{number:010}-{secrets.token_hex(8)}"
             segments = encode(snapshot, where="a snapshot")
             write_segments(self._locate(key), {SEGMENTS: str(len(segments))}, segments)
-            _sync(run)
+            sync_directory(run)
             self._prune(run, [*earlier, key], request.needed)
         except OSError as error:
             raise self._describe_failed_write("snapshot", error) from error
@@ -96,17 +98,19 @@ class PrivateStore:
         logger.error("%s: its snapshot %.100r is missing in %s", role, key, self._snapshots)
         raise disclose(DataError(role, f"its snapshot is missing on the private node {self._node!r}", hint))
 
-    def write_models(self, models: Mapping[str, Tensors]) -> None:
+    def write_models(self, models: Mapping[str, Tensors], run: str, round: int | None, has_failed: bool) -> None:
         """Write the final models of this run, which are never deleted."""
+        parts = run, "" if round is None else f"round-{round}", "failed" if has_failed else ""
+        label = "".join(f"_{_file_name(part)}" for part in parts if part)
         try:
-            if self._models is None:
+            if label not in self._models:
                 self._create(self._directory / "models")
-                self._models = new_directory(self._directory / "models", time.strftime("%Y%m%d-%H%M%S"))
+                self._models[label] = new_directory(self._directory / "models", time.strftime("%Y%m%d-%H%M%S") + label)
             for name, model in models.items():
-                model.save(self._models / f"{name}{_SUFFIX}")
+                model.save(self._models[label] / f"{name}{_SUFFIX}")
         except OSError as error:
             raise self._describe_failed_write("models", error) from error
-        logger.info("%s: its models are in %s", self._node, self._models)
+        logger.info("%s: its models are in %s", self._node, self._models[label])
 
     def _describe_failed_write(self, what: str, error: OSError) -> DataError:
         logger.error("%s: its %s cannot be written: %s", self._node, what, error)
@@ -118,7 +122,7 @@ class PrivateStore:
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
             directory.mkdir(parents=True, exist_ok=True)
             for parent in directory.relative_to(self._root.parent).parents:
-                _sync(self._root.parent / parent)
+                sync_directory(self._root.parent / parent)
 
     def _locate(self, key: str) -> Path:
         return self._snapshots / f"{key}{_SUFFIX}"
@@ -141,21 +145,7 @@ class PrivateStore:
                 shutil.rmtree(old)
 
 
-def _find_state_directory() -> Path:
-    home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    return Path(os.environ.get("ROLECALL_STATE") or Path(home, "rolecall"))
-
-
 def _file_name(text: str) -> str:
     """Return a name for any text that is one short part of a path."""
     name = re.sub(r"[^A-Za-z0-9_-]", "_", text)[:64]
     return name if text and name == text else f"{name}-{zlib.crc32(text.encode(errors='replace')):08x}"
-
-
-def _sync(directory: Path) -> None:
-    """Put the names in a directory on the disk."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

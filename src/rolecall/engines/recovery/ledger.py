@@ -25,6 +25,7 @@ import msgspec
 import numpy as np
 
 from rolecall.core.errors import DataError
+from rolecall.core.files import sync_directory
 from rolecall.core.privacy_account import PrivacyAccount, PrivacyRelease, Spending
 from rolecall.core.tensor_buffers import Array
 
@@ -207,11 +208,7 @@ def _append(file: Path, lines: bytes) -> None:
         os.fsync(opened.fileno())
     if is_new:
         with suppress(OSError):  # nor can every one synchronize a directory
-            descriptor = os.open(file.parent, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            sync_directory(file.parent)
 
 
 def _drop_torn_line(opened: BinaryIO) -> int:

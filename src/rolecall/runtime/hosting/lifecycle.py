@@ -29,6 +29,8 @@ from rolecall.runtime.messaging.mailbox import Mailbox
 
 # -------------------------------------------------------------------------------------------------------------- life
 
+WHY_STOPPED = "it has stopped"
+"""The reason of a role that has ended without an error."""
 TEARDOWN_S = 10.0
 ABANDON_S = 20.0
 """How long a role that stops waits for a thread that ignores its cancellation."""
@@ -107,7 +109,7 @@ class RoleLifecycle(ABC):
         self._main_ended = False
         self._main_over: Callable[[Exception | None], None] | None = None
         self.node_lost = False
-        self.why_lost = "it has stopped"
+        self.why_lost = WHY_STOPPED
         self._tasks: TaskGroup | None = None
         self._keeper: asyncio.Task[Any] | None = None
         self._begun = False
@@ -417,10 +419,10 @@ class RoleLifecycle(ABC):
         was_set_up = self.status not in (Status.DECLARED, Status.STARTING)
         self._enter(Status.STOPPING)
         if self.has_nothing_to_end:
-            self._close("it has stopped", RoleLost)
+            self._close(WHY_STOPPED, RoleLost)
         else:
             with anyio.CancelScope(shield=True):  # begun, it is done: who asked may have gone
-                await self._end_tasks("it has stopped")
+                await self._end_tasks(WHY_STOPPED)
                 if was_set_up:
                     await self._tear_down()
         if not self.status.over:
