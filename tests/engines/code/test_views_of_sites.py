@@ -49,7 +49,7 @@ def test_site_is_shown_while_it_waits_for_approval_and_the_template_never(sites,
     assert digest not in status
     assert "site-a" in ask("top", "--interval", "0.2")
     ask("stop", "conductor")
-    run.expect_exit()
+    run.expect_exit(5)  # stopped
     [directory] = (run.home / "runs").iterdir()
     (reader := RunReader(directory)).refresh()
     assert (reader.nodes, reader.incidents) == ({"site-a": ["site-a/site"]}, [])

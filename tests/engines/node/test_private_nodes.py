@@ -156,7 +156,7 @@ def test_models_are_named_after_their_run_and_round(private, tmp_path):
 def test_marked_values_leave_without_the_flag(tmp_path, monkeypatch):
     with closing(Federation(tmp_path)) as federation:
         in_frames, in_files, has_labels, _ = find_leaks(federation.listen(), tmp_path / "run", monkeypatch)
-    assert in_frames == set(MARKS)
+    assert in_frames == set(MARKS) - {"unreadable"}  # the error of a reader stays at every site
     assert in_files >= set(study.KEPT)
     assert has_labels
 
