@@ -7,7 +7,7 @@ import anyio
 import pytest
 
 from rolecall.core.errors import Aborted
-from rolecall.runtime.hosting.event_loop import Interrupts
+from rolecall.runtime.hosting.event_loop import Interrupts, run_on_loop
 
 NEVER = 1000.0
 
@@ -116,3 +116,16 @@ def test_outside_the_main_thread_signals_are_left_alone() -> None:
     thread.start()
     thread.join()
     assert found == [before]
+
+
+def test_the_notice_of_a_signal_may_need_a_lock_that_the_interrupted_code_holds():
+    lock, acquired = threading.Lock(), []
+
+    async def print_a_line(stop):
+        with lock:
+            signal.raise_signal(signal.SIGTERM)
+        await stop.wait()
+
+    with Interrupts(lambda text: acquired.append(lock.acquire(timeout=5))) as interrupts:
+        run_on_loop(interrupts.run, print_a_line)
+    assert acquired == [True]

@@ -233,6 +233,7 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         self._stopping = False
         self._signal: int | None = None
         self._timer: threading.Timer | None = None
+        self._announcer = threading.Thread(target=self._announce, name="rolecall-signal", daemon=True)
 
     def __enter__(self) -> Interrupts:
         self._handled.__enter__()
@@ -242,6 +243,8 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         self._handled.__exit__(None, None, None)
         if self._timer is not None:
             self._timer.cancel()
+        if self._announcer.is_alive():
+            self._announcer.join(_ABORT_S)
 
     async def run(self, body: Callable[[anyio.Event], Awaitable[T]]) -> T:
         """Await `body(stop)`, where `stop` is set by the first signal; raise `Aborted` after the second."""
@@ -269,12 +272,15 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         first, self._signal = self._signal is None, number
         if first:
             self.stop()
-            with suppress(OSError):  # the same signal may have ended the reader of a pipe
-                self._notice("Stopping gracefully; interrupt again to abort.")
+            self._announcer.start()  # the interrupted code may hold a lock that printing needs
         elif self._last_words is None and self._scope is not None and self._scope.cancel_called:
             raise KeyboardInterrupt
         else:
             self._abort(self._loop, Aborted(number).exit_code)
+
+    def _announce(self) -> None:
+        with suppress(OSError):  # the same signal may have ended the reader of a pipe
+            self._notice("Stopping gracefully; interrupt again to abort.")
 
     def _abort(self, loop: asyncio.AbstractEventLoop, exit_code: int) -> None:
         if self._last_words is not None and self._timer is None:
