@@ -404,13 +404,13 @@ def gone(pids: list[int]) -> bool:
     return not alive
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGHUP])
-def test_nothing_outlives_a_parent_that_is_ended(running: Any, number: int) -> None:
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -signal.SIGKILL), (signal.SIGHUP, 5)])
+def test_nothing_outlives_a_parent_that_is_ended(running: Any, number: int, code: int) -> None:
     process, children = running(toy(waits=True))
     assert len(children) == 1 + len(NAMES)
     process.send_signal(number)
     process.wait()
-    assert process.returncode == -number
+    assert process.returncode == code
     assert gone(children)
 
 

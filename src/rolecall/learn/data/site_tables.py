@@ -81,7 +81,7 @@ class SiteTable:
         is_valid = 1 < len(used) == len(set(map(fold_name, used)))
         self._require("the list of columns", used, is_valid, "numeric= or categorical= columns, and each column once")
         names = make_file_options(self.where, used, options).columns
-        self.options = options if names is None else {**options, "columns": list(names)}
+        self.options: dict[str, Any] = options if names is None else {**options, "columns": list(names)}
 
     def with_source(self, name: str, *, path: _Path = None, **options: Any) -> SiteTable:
         """Return a table with the same columns and preprocessing under another name, such as the test data."""
