@@ -66,7 +66,7 @@ async def test_the_wait_is_limited():
         (1, {"times": 100}, 5),
         (3, {}, 1),
         (5, {"rule": WeightedMean("loss")}, 1),  # the sum of the losses has been unmasked
-        (1, {"privacy": CentralDP(1.0)}, 1),
+        (1, {"privacy": CentralDP(1.0, noise_seed=1)}, 1),
         (1, {"min_clients_wait_s": 0}, 1),
     ],
 )
@@ -79,7 +79,8 @@ async def test_attempts_are_limited_and_none_follows_revealed_shares_or_central_
 
 async def test_local_noise_is_charged_for_each_attempt():
     pytest.importorskip("dp_accounting")
-    repeated, longer = await run(2, privacy=LocalDP(2.0)), await run(rounds=4, privacy=LocalDP(2.0))
+    privacy = LocalDP(2.0, noise_seed=1)
+    repeated, longer = await run(2, privacy=privacy), await run(rounds=4, privacy=privacy)
     assert repeated.last("epsilon") == pytest.approx(longer.last("epsilon"))
 
 
