@@ -17,7 +17,7 @@ import pytest
 SOAK = os.environ.get("ROLECALL_SOAK", "") not in ("", "0")
 """Whether to take counts that need many minutes."""
 ENGINES_OF_PROCESSES = ("processes", "containers", "swarm")
-FIXTURES_WITH_PROCESSES = {"docker_engine", "adding"}
+FIXTURES_WITH_PROCESSES = {"docker_engine", "adding", "cluster_and_image"}
 """Shared fixtures, which start their processes in whichever test comes first."""
 PROGRAMS = Path(sys.executable).parent
 
@@ -76,6 +76,8 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.timeout(3_600), append=False)  # before its own
         elif item.get_closest_marker("soak"):
             item.add_marker(pytest.mark.skip(reason="runs in soak"))
+        elif "cluster_and_image" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.timeout(400))  # the first one waits for the cluster
 
 
 @pytest.hookimpl(tryfirst=True)
