@@ -1,5 +1,7 @@
 """A real Kubernetes cluster with two nodes, and a namespace in it for one test or benchmark."""
 
+from __future__ import annotations
+
 import compileall
 import fcntl
 import hashlib

@@ -1,5 +1,7 @@
 """The fixture `cluster`. With ROLECALL_TEST_CLUSTER, it uses the cluster that runs in that directory already."""
 
+from __future__ import annotations
+
 import os
 import secrets
 from contextlib import ExitStack
