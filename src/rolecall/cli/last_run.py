@@ -20,8 +20,9 @@ from rolecall.cli.options import notify
 from rolecall.control import registry
 from rolecall.core.errors import ConfigError
 from rolecall.core.files import write_whole
+from rolecall.engines.launchers.slurm.requeuing import JOB_FILE, count_restarts, identify_command
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, describe_parameters
-from rolecall.engines.recovery.checkpoints import ANY_CHECKPOINT, LAST_CHECKPOINT
+from rolecall.engines.recovery.checkpoints import ANY_CHECKPOINT, LAST_CHECKPOINT, find_checkpoint
 from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE
 from rolecall.observe.events import Summary
 from rolecall.observe.run_directory import RESUMED, RunOptions, read_options
@@ -80,6 +81,8 @@ def find_last_run(application: Path, runs_dir: Path, engine: str = "local") -> L
         ConfigError: it is still running.
         DataError: a run that may be the one is damaged.
     """
+    if (own := _find_requeued_run(runs_dir)) is not None:
+        return own
     for index, (directory, options) in enumerate(_list_runs(application, runs_dir)):
         if (options.engine == "nodes") == (engine == "nodes"):
             break
@@ -88,6 +91,33 @@ def find_last_run(application: Path, runs_dir: Path, engine: str = "local") -> L
     else:
         return None
     _require_ended(directory)
+    return _with_checkpoint(directory, options, runs_dir)
+
+
+def choose_resume(resume: str | None, application: Path | None, runs_dir: Path) -> str | None:
+    """Return the value of `--resume`: in a requeued Slurm job, the run that this command began takes precedence."""
+    if not count_restarts():
+        return resume
+    own = _find_requeued_run(runs_dir)
+    if own is not None and application is not None:
+        return "last"
+    if own is None and resume not in (None, "last"):  # a resumed run keeps the --runs-dir of the earlier one
+        earlier = read_options(find_checkpoint(str(resume)).parent)
+        own = None if earlier is None else _find_requeued_run(Path(earlier.runs_dir))
+    return resume if own is None or own.checkpoint is None else str(own.checkpoint)
+
+
+def _find_requeued_run(runs_dir: Path) -> LastRun | None:
+    files = runs_dir.glob(f"*/{JOB_FILE}") if count_restarts() else ()
+    key = identify_command().encode()
+    own = [file for file in files if os.access(file, os.R_OK) and file.read_bytes() == key]
+    newest = max(own, key=lambda file: file.stat().st_mtime_ns, default=None)
+    if newest is None or (options := read_options(newest.parent)) is None:
+        return None
+    return _with_checkpoint(newest.parent, options, runs_dir)
+
+
+def _with_checkpoint(directory: Path, options: RunOptions, runs_dir: Path) -> LastRun:
     if (directory / LAST_CHECKPOINT).exists():
         return LastRun(directory, options, directory / LAST_CHECKPOINT)
     if not (copy := directory / RESUMED).exists():

@@ -40,6 +40,8 @@ PERIOD_S: Final = 60.0
 """How often there is a checkpoint, about, where nobody has said after how many rounds."""
 PATIENCE_S: Final = 60.0
 """How long routines wait for the others, besides three times as long as since the last checkpoint."""
+_JOB_END_S: Final = 5.0
+"""How much earlier than the conductor the hosts of a Slurm job may learn of its end."""
 
 logger = logging.getLogger(__name__)
 
@@ -260,6 +262,7 @@ class Checkpointer:
 
         Where it is stopped, its routines come to the end of the same round first, if they have safe points.
         """
+        stopped_s = self._run.elapsed_s
         async with self._taking:
             self._running.cancel()
             done = max((await self._hold_at(0)).values(), default=0)
@@ -268,13 +271,18 @@ class Checkpointer:
             await self._hold_at(done)
             if self._run.routines:
                 await self._call(Agent.end_pauses)
-            with anyio.move_on_after(DRAIN_S) as scope:
+            with anyio.move_on_after(self._run.last_round_s or DRAIN_S) as scope:
                 await self._all_wait()
             self._round += done
             if scope.cancelled_caught:
                 self._warn("not all roles finished the round in time")
+                return
+            taken = await self._taken()
+            if self._run.job and self._run.stopped and self._run.last_loss_s > stopped_s - _JOB_END_S:
+                # Slurm ends the hosts and this process together. A requeued job must repeat the round with all nodes.
+                self._warn("nodes were lost while the job was ending")
             else:
-                await self._write(await self._taken())
+                await self._write(taken)
 
     async def rescue(self) -> None:
         """Save the roles of a run that has failed as they are, beside the last checkpoint between two rounds.
@@ -357,6 +365,7 @@ class Checkpointer:
             best_model=self._run.best,
             legends=self._legends,
             criterion=self._criterion,
+            job=self._run.job,
         )
         held = HeldModel.of(states[holder]) if holder in states else None
         return _Taken(checkpoint, metrics, model, best_model, holder, counters, held)
@@ -412,6 +421,7 @@ class Checkpointer:
     def _write_now(self, taken: _Taken) -> None:
         self._note_frozen(taken)
         self._checkpoints.write(self._add_metrics(taken.checkpoint, taken.metrics), taken.model, taken.best_model)
+        self._run.saved_round = taken.checkpoint.round
 
     def _write_failed(self, taken: _Taken) -> None:
         self._note_frozen(taken)

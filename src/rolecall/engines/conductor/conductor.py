@@ -296,6 +296,7 @@ class Conductor:
         if node in self._lost:
             return
         self._members.remove(node, why)
+        self._run.last_loss_s = self._run.elapsed_s
         if self._closing:
             return
         if self._run.cache.trace is not None:

@@ -98,6 +98,14 @@ class RunState:
         self.checkpoints, self.is_script = checkpoints, is_script
         self.hold_at = None if checkpoints is None else checkpoints.every or 1
         """After how many rounds the routines of a node that gets its roles now wait for a checkpoint."""
+        self.saved_round: int = 0
+        """The round of the last checkpoint that this run has written."""
+        self.last_round_s: float | None = None
+        """How long the last checkpoint of a stopped run waits for the end of the round, if not `DRAIN_S`."""
+        self.job: str | None = None
+        """See `Checkpoint.job`."""
+        self.last_loss_s: float = float("-inf")
+        """The value of `elapsed_s` when a node was last lost."""
         self.application: dict[str, Any] = {}
         self.addresses: Mapping[str, str] = {}
         self._script = script_name()

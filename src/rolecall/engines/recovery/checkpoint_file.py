@@ -65,6 +65,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         criterion: what the scores are of, see `EarlyStopping.criterion`; None without early stopping.
         preprocessing: that of the run's `SiteTable`, as JSON.
         ledger: the privacy ledger, see `Ledger.pack`; None without one, and before version 0.4.
+        job: identifies the run within its Slurm job, which resumes it after a requeue.
     """
 
     application: str
@@ -82,6 +83,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     criterion: str | None = None
     ledger: Array | None = None
     preprocessing: str | None = None
+    job: str | None = None
 
     def metrics(self) -> list[Metric]:
         """Return what was logged up to this checkpoint, by time."""

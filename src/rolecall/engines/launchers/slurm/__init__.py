@@ -1,0 +1,1 @@
+"""The engine `slurm`: one host for each task of a Slurm job."""
