@@ -1,0 +1,52 @@
+"""What the conductor's pod and its clients agree on.
+
+The pod listens on its loopback interface, which clients reach by port forwarding, and admits those that know the
+run's secret.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final, Literal, TypeAlias
+
+import msgspec
+
+from rolecall.core.records import Record
+
+CONTROL_PORT: Final = 4000
+"""The control service, from when the workers have joined until the run ends."""
+TRANSFER_PORT: Final = 4001
+"""The HTTP server for inputs, records and results, as long as the pod lives."""
+SECRET_DIR: Final = "/etc/rolecall"
+SECRET_KEY: Final = "secret"
+RUNS_DIR: Final = "/runs"
+
+REQUEST_FILE: Final = "request.safetensors"
+"""The last input to be uploaded; it starts the run."""
+OUTCOME_FILE: Final = "outcome.safetensors"
+FILE_NAME: Final = re.compile(r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,199}\Z")
+CHUNK_BYTES: Final = 1 << 20
+
+JobPhase: TypeAlias = Literal["waiting", "starting", "running", "ended"]
+
+
+class RemoteFile(msgspec.Struct, frozen=True):
+    """A file in the pod's run directory. `identity` changes when it is replaced, but not when it grows."""
+
+    name: Annotated[str, msgspec.Meta(pattern=FILE_NAME.pattern)]
+    size: Annotated[int, msgspec.Meta(ge=0)]
+    identity: str
+
+
+class LoadEvent(msgspec.Struct, frozen=True, tag="load"):
+    """A `NodeLoad` as JSON."""
+
+    load: bytes
+
+
+class JobEvents(msgspec.Struct, frozen=True):
+    """The pod's next events, and the position after them. The phase is "ended" only if none follow."""
+
+    phase: JobPhase
+    events: list[Record | LoadEvent]
+    position: int
