@@ -33,7 +33,7 @@ Engine: TypeAlias = Annotated[
         metavar="NAME",
         help="Where the nodes run. local: in this process; sim: in virtual time; "
         "processes: in worker processes; containers, swarm: in Docker containers; "
-        "nodes: on nodes started with rolecall node.",
+        "kubernetes: in pods; slurm: in the tasks of a Slurm allocation; nodes: on nodes started with rolecall node.",
     ),
 ]
 Workers: TypeAlias = Annotated[
@@ -41,7 +41,7 @@ Workers: TypeAlias = Annotated[
     typer.Option(
         "--workers",
         metavar="N|each",
-        help="Number of worker processes or containers; by default one for each core. each: one for each node.",
+        help="Number of worker processes, containers or pods; by default one for each core. each: one for each node.",
     ),
 ]
 Overrides: TypeAlias = Annotated[

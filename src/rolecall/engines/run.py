@@ -50,15 +50,20 @@ if TYPE_CHECKING:
     from rolecall.engines.handle import OnControl
     from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 
-_WITH_WORKERS = ("processes", "containers", "swarm", "mixed")
+_WITH_WORKERS = ("processes", "containers", "swarm", "kubernetes", "slurm", "mixed")
 ENGINES = {
     "local": "LocalEngine", "sim": "SimulatedEngine", "processes": "ProcessEngine", "containers": "ContainerEngine",
-    "swarm": "SwarmEngine", "nodes": "NodesEngine",
+    "swarm": "SwarmEngine", "kubernetes": "PodEngine", "slurm": "SlurmEngine", "nodes": "NodesEngine",
 }  # fmt: skip
-"""The class of each engine, in the module of its name; only that which runs is imported."""
+"""The class of each engine, in the module of its name or of `_MODULES`; only that which runs is imported."""
 _OBSERVER_ERRORS = 10
 
-_IN_DOCKER = ("containers", "swarm")
+_MODULES = {
+    "containers": "docker.containers",
+    "swarm": "docker.swarm",
+    "kubernetes": "kubernetes.launcher",
+    "slurm": "slurm.engine",
+}
 
 logger = logging.getLogger(__name__)
 
@@ -95,8 +100,9 @@ async def run(
         app: the application, the path of its file, or what `prepare` made of either.
         engine: where it runs: `local`, all nodes in this process; `sim`, all in virtual time, over a modelled network;
             `processes`, in worker processes on this machine; `containers`, in Docker containers; `swarm`, in
-            a Docker swarm; `nodes`, on nodes started with `rolecall node`. A node of the application may name any
-            engine but `sim` for itself.
+            a Docker swarm; `kubernetes`, in pods, conducted by a Job; `slurm`, in the tasks of a Slurm allocation;
+            `nodes`, on nodes started with `rolecall node`. A node of the application may name its own engine, except
+            for `sim`, `kubernetes` and `slurm`.
         seed: replaces the seed of the application, or of the resumed run.
         overrides: parameters to override, such as `"rounds=3"`, or limits, such as `"limits.message_bytes=8e9"`.
             Give them again when you resume.
@@ -262,9 +268,7 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
 
     state.observers.insert(0, collect)
     try:
-        found = importlib.import_module(
-            f"rolecall.engines.launchers.{'docker.' if engine in _IN_DOCKER else ''}{engine}"
-        )
+        found = importlib.import_module(f"rolecall.engines.launchers.{_MODULES.get(engine, engine)}")
         engine_class = getattr(found, ENGINES.get(engine, "MixedEngine"))
         ended = await engine_class(state, on_control, **options).run()
         if unsaved:
