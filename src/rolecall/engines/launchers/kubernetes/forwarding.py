@@ -13,6 +13,7 @@ import aiohttp
 import anyio
 
 from rolecall.core.errors import ConfigError
+from rolecall.engines.launchers.kubernetes.api import KubernetesApi
 from rolecall.wire.transport.sockets import format_address
 
 logger = logging.getLogger(__name__)
@@ -28,7 +29,7 @@ _BROKEN: Final = (aiohttp.ClientError, OSError)
 
 
 @asynccontextmanager
-async def forward(api: Any, pod: str, port: int) -> AsyncIterator[str]:
+async def forward(api: KubernetesApi, pod: str, port: int) -> AsyncIterator[str]:
     """Yield an address on this machine's loopback whose connections reach `port` on the loopback of a pod.
 
     A connection is closed if the pod is gone or does not listen. The protocol has no half-closed connections.
@@ -62,19 +63,21 @@ async def forward(api: Any, pod: str, port: int) -> AsyncIterator[str]:
         await _cancel(relays)
 
 
-async def _open_stream(api: Any, pod: str, port: int) -> aiohttp.ClientWebSocketResponse:
+async def _open_stream(api: KubernetesApi, pod: str, port: int) -> aiohttp.ClientWebSocketResponse:
+    if await api.get("Pod", pod) is None:  # this also renews expired credentials
+        raise ConnectionError("the pod is gone")
     # The library's WsApiClient would need a second session, and ignores the kubeconfig's proxy and server name.
-    headers: dict[str, str] = {}
-    await api.client.update_params_for_auth(headers, [], ["BearerToken"])
-    rest = api.client.rest_client
+    client: Any = api.client
+    token = await client.configuration.get_api_key_with_prefix("BearerToken")
+    rest, host = client.rest_client, client.configuration.host.rstrip("/")
     session: aiohttp.ClientSession = rest.pool_manager
     try:
         async with asyncio.timeout(_CONNECT_S):
             return await session.ws_connect(
-                f"{api.client.configuration.host}/api/v1/namespaces/{api.namespace}/pods/{pod}/portforward",
+                f"{host}/api/v1/namespaces/{api.namespace}/pods/{pod}/portforward",
                 params={"ports": port},
                 protocols=[_PROTOCOL],
-                headers=headers,
+                headers={"Authorization": token.strip()} if token else {},
                 proxy=rest.proxy,
                 proxy_headers=rest.proxy_headers,
                 server_hostname=rest.server_hostname,

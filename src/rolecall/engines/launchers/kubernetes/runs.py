@@ -1,0 +1,180 @@
+"""The ids and states of the runs in a namespace.
+
+A finished Job is soon deleted, so each run is also recorded in an annotation of the volume claim that has its results.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, Literal
+
+import msgspec
+
+from rolecall.core.errors import ConfigError
+from rolecall.engines.launchers.kubernetes.api import KubernetesApi, KubernetesError, Resource
+from rolecall.engines.launchers.kubernetes.diagnosis import (
+    _condition,
+    _current_warning,
+    describe_end,
+    find_obstacle,
+    has_started,
+)
+from rolecall.engines.launchers.kubernetes.protocol import RUNS_DIR
+
+logger = logging.getLogger(__name__)
+
+_NAME: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+_ID: Final = re.compile(rf"k8s:(?P<namespace>{_NAME})?(?:/(?P<name>{_NAME}))?(?:@(?P<context>.+))?")
+_CLAIM: Final = "PersistentVolumeClaim"
+_ANNOTATION: Final = "rolecall.run/"
+_ANNOTATION_BYTES: Final = 128 << 10  # half of what Kubernetes allows for an object
+_RUN_LABEL: Final = "rolecall.run"
+POD_FIELDS: Final = ("imagePullSecrets", "nodeSelector", "tolerations", "securityContext")
+CONTAINER_FIELDS: Final = ("image", "imagePullPolicy")
+
+
+@dataclass(frozen=True)
+class ClusterRunId:
+    """`k8s:NAMESPACE/NAME@CONTEXT`. Without a name, it stands for all runs; the other parts default as in kubectl."""
+
+    namespace: str | None
+    name: str
+    context: str | None = None
+
+    def __str__(self) -> str:
+        name, context = f"/{self.name}" if self.name else "", f"@{self.context}" if self.context else ""
+        return f"k8s:{self.namespace or ''}{name}{context}"
+
+    @classmethod
+    def parse(cls, text: str, *, needs_name: bool = True) -> ClusterRunId:
+        """Return the id in a text, or raise `ConfigError`."""
+        found = _ID.fullmatch(text)
+        if found is None or (needs_name and not found["name"]):
+            form = "k8s:NAMESPACE/NAME" if needs_name else "k8s:NAMESPACE"
+            hint = "`rolecall ps k8s:` lists the runs of your current namespace"
+            raise ConfigError(repr(text), f"expected {form} or {form}@CONTEXT", hint=hint)
+        return cls(found["namespace"], found["name"] or "", found["context"])
+
+
+class StoredRun(msgspec.Struct, frozen=True):
+    """The claim with a run's results, and the settings of a pod that can read them."""
+
+    claim: str
+    began_s: int = 0
+    pod: dict[str, Any] = {}
+    container: dict[str, Any] = {}
+
+
+@dataclass(frozen=True)
+class ClusterRunState:
+    """What the cluster knows about a run. `pod` is set while the conductor runs."""
+
+    phase: Literal["pending", "running", "restarting", "ended"]
+    why: str
+    began_s: float
+    stored: StoredRun | None
+    pod: str | None = None
+
+
+async def remember_run(api: KubernetesApi, job: Resource) -> None:
+    """Record a Job on its claim, if it has one. The oldest records make room; their files stay."""
+    if (stored := _find_storage(job, time.time())) is None:
+        return
+    try:
+        if (claim := await api.get(_CLAIM, stored.claim)) is None:
+            return
+        changes: dict[str, str | None] = {_ANNOTATION + job["metadata"]["name"]: msgspec.json.encode(stored).decode()}
+        size = 0
+        for name, earlier in sorted(_read_records(claim).items(), key=lambda item: -item[1].began_s):
+            size += len(_ANNOTATION + name) + len(msgspec.json.encode(earlier))
+            if size > _ANNOTATION_BYTES:
+                changes[_ANNOTATION + name] = None
+        await api.patch(_CLAIM, stored.claim, {"metadata": {"annotations": changes}})
+    except KubernetesError as error:
+        logger.warning("`rolecall fetch` will need --claim and --image for this run. %s", error)
+
+
+async def find_run(api: KubernetesApi, name: str) -> ClusterRunState | None:
+    """Return the state of a run, or None if it has neither a Job nor a record."""
+    job = await api.get("Job", name)
+    if job is not None and _is_conductor(job):
+        return await _examine(api, job)
+    return (await _list_recorded(api)).get(name)
+
+
+async def list_runs(api: KubernetesApi) -> dict[str, ClusterRunState]:
+    """Return the runs of the namespace by name, the oldest first."""
+    jobs = filter(_is_conductor, await api.list("Job", _RUN_LABEL))
+    runs = await _list_recorded(api) | {job["metadata"]["name"]: await _examine(api, job) for job in jobs}
+    return dict(sorted(runs.items(), key=lambda item: item[1].began_s))
+
+
+def _is_conductor(job: Resource) -> bool:
+    return bool(job["metadata"].get("labels", {}).get(_RUN_LABEL) == job["metadata"]["name"])
+
+
+async def _examine(api: KubernetesApi, job: Resource) -> ClusterRunState:
+    began_s = datetime.fromisoformat(job["metadata"]["creationTimestamp"]).timestamp()
+    stored = _find_storage(job, began_s)
+    pods = await api.list("Pod", job["spec"]["selector"]["matchLabels"])
+    pod = max(pods, key=lambda pod: pod["metadata"]["creationTimestamp"], default=None)
+    end = pod and describe_end(pod, is_deleted="deletionTimestamp" in pod["metadata"])
+    why = f"its conductor {end}" if end else ""
+    if _condition(job, "Complete", "True") or (pod and pod["status"].get("phase") == "Succeeded"):
+        return ClusterRunState("ended", "", began_s, stored)
+    if failed := _condition(job, "Failed", "True") or _condition(job, "FailureTarget", "True"):
+        return ClusterRunState("ended", why or failed.get("message", ""), began_s, stored)
+    if "deletionTimestamp" in job["metadata"]:
+        return ClusterRunState("ended", "its Job was deleted", began_s, stored)
+    if end:
+        return ClusterRunState("restarting" if stored else "ended", why, began_s, stored)
+    if pod is not None and has_started(pod):
+        return ClusterRunState("running", "", began_s, stored, pod["metadata"]["name"])
+    if job["spec"].get("suspend"):
+        why = "its Job is suspended"
+    elif pod is None:
+        why = await _current_warning(api, job) or "its conductor has no pod yet"
+    else:
+        why = f"the conductor's pod: {await find_obstacle(api, pod) or 'it is starting'}"
+    return ClusterRunState("restarting" if job.get("status", {}).get("failed") else "pending", why, began_s, stored)
+
+
+def _find_storage(job: Resource, began_s: float) -> StoredRun | None:
+    spec = job["spec"]["template"]["spec"]
+    claims = {each["name"]: each.get("persistentVolumeClaim") for each in spec.get("volumes", ())}
+    for container in spec["containers"]:
+        for mount in container.get("volumeMounts", ()):
+            if mount["mountPath"] == RUNS_DIR and (claim := claims.get(mount["name"])):
+                pod = {key: spec[key] for key in POD_FIELDS if key in spec}
+                own = {key: container[key] for key in CONTAINER_FIELDS if key in container}
+                return StoredRun(claim["claimName"], int(began_s), pod, own)
+    return None
+
+
+async def _list_recorded(api: KubernetesApi) -> dict[str, ClusterRunState]:
+    try:
+        claims = await api.list(_CLAIM)
+    except KubernetesError as error:
+        if error.status != 403:  # rights on claims are optional
+            raise
+        return {}
+    return {
+        name: ClusterRunState("ended", "", stored.began_s, stored)
+        for claim in claims
+        for name, stored in _read_records(claim).items()
+    }
+
+
+def _read_records(claim: Resource) -> dict[str, StoredRun]:
+    found = {}
+    for key, value in claim["metadata"].get("annotations", {}).items():
+        if key.startswith(_ANNOTATION):
+            with suppress(msgspec.DecodeError):
+                stored = msgspec.json.decode(value, type=StoredRun)
+                found[key.removeprefix(_ANNOTATION)] = msgspec.structs.replace(stored, claim=claim["metadata"]["name"])
+    return found
