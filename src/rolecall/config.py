@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from rolecall.app.spec import Alias, Containers, Later, Limits, LinkSpec, Preset, Recovery, StopAfter
+from rolecall.app.spec import Alias, Containers, Later, Limits, LinkSpec, PodSettings, Preset, Recovery, StopAfter
 
-__all__ = ("Alias", "Containers", "Later", "Limits", "LinkSpec", "Preset", "Recovery", "StopAfter")
+__all__ = ("Alias", "Containers", "Later", "Limits", "LinkSpec", "PodSettings", "Preset", "Recovery", "StopAfter")

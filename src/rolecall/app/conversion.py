@@ -240,6 +240,7 @@ _STRUCTS = {
     spec.LinkSpec: "a path between nodes",
     spec.Limits: "the limits",
     spec.Containers: "the containers",
+    spec.PodSettings: "the settings of a pod",
     spec.Recovery: "the recovery settings",
 }
 _DEPRECATED = ("host", "shape")
@@ -276,7 +277,7 @@ def tree_of(value: Any) -> Any:
 
 def _is_default(field: msgspec.structs.FieldInfo, value: Any) -> bool:
     if field.default_factory is not NODEFAULT:
-        kinds = (dict, list, spec.Limits, spec.Containers, spec.Recovery)
+        kinds = (dict, list, spec.Limits, spec.Containers, spec.PodSettings, spec.Recovery)
         return isinstance(value, kinds) and value == field.default_factory()
     return value is field.default or (type(value) is type(field.default) and value == field.default)
 

@@ -12,12 +12,13 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import UNSET
 
 from rolecall.app import importing, structure
+from rolecall.app.containers import override_containers
 from rolecall.app.conversion import app_of, is_form, is_numbers, is_packed, shown, tree_of
 from rolecall.app.files import merged
 from rolecall.app.name_patterns import name_template, require_unnumbered
@@ -31,6 +32,7 @@ from rolecall.app.spec import (
     Limits,
     Members,
     NodeSpec,
+    PodSettings,
     RoleSpec,
     SourceMap,
     Topology,
@@ -42,6 +44,8 @@ from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern, matches, order_as_listed
 from rolecall.runtime.messaging.directory import NATIVE
+
+_Settings = TypeVar("_Settings", Containers, PodSettings)
 
 SEED_LIMIT = 2**63
 LEAST_MESSAGE_BYTES = 1 << 20
@@ -55,7 +59,8 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
     is only checked again, since its file may have been edited.
 
     Args:
-        overrides: parameters with new values, such as `"rounds=3"`, or limits: `"limits.message_bytes=8e9"`.
+        overrides: parameters with new values, such as `"rounds=3"`, or keys of `limits` and `containers`:
+            `"limits.message_bytes=8e9"`.
         seed: replaces the application's seed; if neither is set, a random one is chosen.
 
     Raises:
@@ -85,13 +90,17 @@ def unfold_population(app: App) -> App:
 
 
 def override_limits(app: App, overrides: Iterable[str]) -> tuple[App, list[str]]:
-    """Apply the overrides of `limits` that name no parameter; return the application and the other overrides."""
-    others, own = [], app.parameters.get("limits")
+    """Apply the overrides of `limits` and `containers` that name no parameter; return the result and the others."""
+    others = []
     for text in overrides:
         name, _, value = (part.strip() for part in text.partition("="))
         group, _, key = name.partition(".")
-        if group != "limits" or not key or (isinstance(own, dict) and key.partition(".")[0] in own):
+        own = app.parameters.get(group)
+        if group not in ("limits", "containers") or not key or (isinstance(own, dict) and key.partition(".")[0] in own):
             others.append(text)
+            continue
+        if group == "containers":
+            app = override_containers(app, text)
             continue
         if key not in (known := Limits.__struct_fields__):
             problem = f"there is no limit {key!r}.{nearest(key, known)}"
@@ -193,17 +202,26 @@ class _Expansion:
 
     def containers(self) -> Containers:
         """Return the containers with the whole paths of their wheels and mounts: `/from:/to:ro`."""
-        written, mounts = self.written.containers, []
-        for index, mount in enumerate(written.mounts):
+        written = self.written.containers
+        return msgspec.structs.replace(
+            self.resolve_mounts(written),
+            wheels=written.wheels and self.absolute(written.wheels),
+            nodes={key: self.resolve_mounts(own, "nodes", key) for key, own in written.nodes.items()},
+            conductor=self.resolve_mounts(written.conductor, "conductor"),
+        )
+
+    def resolve_mounts(self, written: _Settings, *path: str) -> _Settings:
+        """Return the settings at a path below `containers` with their mounts written in full."""
+        mounts = []
+        for index, mount in enumerate(written.mounts or ()):
             *paths, mode = mount.split(":") if mount.endswith((":ro", ":rw")) else [*mount.split(":"), "ro"]
             source = os.path.abspath(Path(self.source.directory or ".", paths[0]))  # links stay: their names are meant
             target = paths[1] if len(paths) == 2 else source
             if len(paths) > 2 or not target.startswith("/"):
                 hint = "Write /data, /data:/there or /data:/there:rw"
-                raise self.source.error(("containers", "mounts", index), f"found {shown(mount)}", hint)
+                raise self.source.error(("containers", *path, "mounts", index), f"found {shown(mount)}", hint)
             mounts.append(f"{source}:{target}:{mode}")
-        wheels = written.wheels and self.absolute(written.wheels)
-        return msgspec.structs.replace(written, mounts=mounts, wheels=wheels)
+        return msgspec.structs.replace(written, mounts=mounts) if mounts else written
 
     # ------------------------------------------------------------------------------------------------------------ nodes
 

@@ -197,6 +197,8 @@ def apart(tree: dict[str, Any]) -> tuple[dict[str, Any], dict[int, Packed]]:
     start = tree.get("start") or []
     calls = start if isinstance(start, list) else [start]
     calls = [numbered(call, call["call"].partition("/")[0]) if isinstance(call, dict) else call for call in calls]
+    # Only launchers read `containers`, and nodes of earlier releases would reject its newer keys.
+    tree = {key: part for key, part in tree.items() if key != "containers"}
     return {**tree, "roles": roles, "start": calls}, objects
 
 

@@ -38,8 +38,8 @@ class NodeSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     - `device`, `network`: profiles that the engine `sim` models; `network` also serves `App.emulate_network`.
       A device may have a speed, as in `phone*0.5`.
     - `address`: `host:port` at which the engine `nodes` finds the node.
-    - `engine`: the engine of this node, if not that of the run: `processes`, `containers`, `swarm`, `nodes` or
-      `local`. The engine `sim` simulates it regardless.
+    - `engine`: the engine of this node, if not that of the run: `processes`, `containers`, `swarm`, `kubernetes`,
+      `slurm`, `nodes` or `local`. The engine `sim` simulates it regardless.
     - `join`: with "later" the application starts without the node, which gets its roles when it joins.
     - `pattern`: set by `expand` on the one node that stands for all those of a key such as `site-*`.
     """
@@ -236,8 +236,30 @@ class Recovery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         return [self.targets] if isinstance(self.targets, str) else self.targets
 
 
+class PodSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Settings of some nodes or of the conductor on Kubernetes; see `Containers` for their meaning.
+
+    `env`, `resources` and `pod_template` are merged into the common settings, and the others replace them.
+    """
+
+    image: str | None = None
+    env: Mapping[str, str] | None = None
+    mounts: Sequence[str] | None = None
+    memory_mb: int | None = None
+    cpus: float | None = None
+    gpus: int | None = None
+    constraints: Sequence[str] | None = None
+    user: str | None = None
+    resources: Mapping[str, Options] | None = None
+    node_selector: Mapping[str, str] | None = None
+    tolerations: Sequence[Options] | None = None
+    claims: Sequence[str] | None = None
+    pull_secrets: Sequence[str] | None = None
+    pod_template: Mapping[str, Options] | None = None
+
+
 class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The containers of the engines `containers` and `swarm`.
+    """The containers of the engines `containers`, `swarm` and `kubernetes`.
 
     - `image`: an image with rolecall in it. Without one, an image is built from `base`, by default the official image
       of this Python's version, with the `extras` of rolecall and further `packages`, and kept; `wheels` is a directory
@@ -245,9 +267,22 @@ class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     - `env`: environment variables of the containers.
     - `mounts`: host directories to mount: `/data`, `/data:/there` or `/data:/there:rw`.
     - `memory_mb`, `cpus`, `gpus`: the limits of each container, and the number of its GPUs.
-    - `constraints`: placement constraints in a swarm: `node.labels.gpu==true`.
+    - `constraints`: placement constraints in a swarm or on Kubernetes: `node.labels.gpu==true`.
     - `user`: the user and group that the nodes run as.
     - `engine`: the address of the Docker Engine; by default that of the `docker` command.
+    - `project_dir`: the directory of the project in the image or on a volume. Nodes run there, and no modules are sent.
+
+    Only for Kubernetes:
+
+    - `namespace`, `context`: by default those that `kubectl` uses.
+    - `runs_claim`: the volume claim for run directories, with which a run can detach and survives an eviction.
+    - `start_timeout_s`: how long a pod may take to start.
+    - `resources`, `node_selector`, `tolerations`: as in a Kubernetes manifest.
+    - `claims`: volume claims to mount: `name:/data`, `name:/data:rw` or `name/subdirectory:/data`.
+    - `pull_secrets`: the names of Secrets with credentials for the image's registry.
+    - `pod_template`: `metadata` and `spec` to merge into each pod, whose container is named `rolecall`.
+    - `nodes`: other settings for some nodes, by name or pattern.
+    - `conductor`: other settings for the conductor, which inherits the common ones except for GPUs and other devices.
     """
 
     image: str | None = None
@@ -263,6 +298,19 @@ class Containers(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     constraints: Sequence[str] = field(default_factory=list)
     user: str = "10001:10001"
     engine: str | None = None
+    project_dir: str | None = None
+    namespace: str | None = None
+    context: str | None = None
+    runs_claim: str | None = None
+    start_timeout_s: float = 600.0
+    resources: Mapping[str, Options] = field(default_factory=dict)
+    node_selector: Mapping[str, str] = field(default_factory=dict)
+    tolerations: Sequence[Options] = field(default_factory=list)
+    claims: Sequence[str] = field(default_factory=list)
+    pull_secrets: Sequence[str] = field(default_factory=list)
+    pod_template: Mapping[str, Options] = field(default_factory=dict)
+    nodes: Mapping[str, PodSettings] = field(default_factory=dict)
+    conductor: PodSettings = field(default_factory=PodSettings)
 
 
 RoleName: TypeAlias = Annotated[str, "a role, a pattern of roles, or a list of them"]
@@ -305,7 +353,7 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     - `on_failure`: the policy for a role that fails or is lost: "fail", "resign" (or "continue"), "rerun" or
       "reassign"; `None` leaves that to each role's class (`Role.on_failure`).
     - `recovery`: the limit, the back-off and other settings of these policies.
-    - `containers`: the settings of the engine `containers`.
+    - `containers`: the settings of the engines `containers`, `swarm` and `kubernetes`.
     - `paths`: links in the network model; the first that matches two nodes applies.
     - `emulate_network`: slow real links down to the network model.
     - `import_from`: directories in which modules of roles are looked up, besides the file's own.

@@ -13,6 +13,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from rolecall.app.containers import check_containers
 from rolecall.app.population import Population, RolesByName
 from rolecall.app.spec import (
     Alias,
@@ -197,7 +198,7 @@ def device_of(app: App, node: str) -> Device | None:
 
 # -------------------------------------------------------------------------------------------------------------- checks
 
-PLACES = ("local", "processes", "containers", "swarm", "nodes")
+PLACES = ("local", "processes", "containers", "swarm", "kubernetes", "slurm", "nodes")
 _APP_NAME = re.compile(r"\w[\w. \-]{0,99}")
 _CALL = re.compile(r"[^/\s]+/[^/\s]+\.[A-Za-z_]\w*")
 
@@ -214,7 +215,6 @@ def check(app: App) -> None:
     if timeout_s is not None and not 1 <= timeout_s < float("inf"):
         raise app.source.error(("heartbeat_timeout_s",), f"found {timeout_s}, expected at least 1 second")
     least: dict[tuple[str, str], float] = {("limits", name): 1 for name in Limits.__struct_fields__}
-    least |= {("containers", "memory_mb"): 6, ("containers", "cpus"): 0.01, ("containers", "gpus"): 0}
     least |= {("recovery", name): 0 for name in ("max_restarts", "backoff_s", "max_backoff_s", "rejoin_s")}
     least |= {("recovery", "snapshot_every"): 1, ("recovery", "hung_after_s"): 0.01}
     least |= {("recovery", "setup_timeout_s"): 0.01}
@@ -223,6 +223,9 @@ def check(app: App) -> None:
         if value is not None and not value >= at_least:
             raise app.source.error((part, name), f"found {value}, expected at least {at_least:g}")
     _check_nodes(app)
+    check_containers(app)
+    for pattern in app.containers.nodes:
+        matching(pattern, app.nodes, "node", app.source, ("containers", "nodes", pattern))
     for pattern in app.recovery.target_patterns or ():
         matching(pattern, app.nodes, "node", app.source, ("recovery", "targets"))
     for index, link in enumerate(app.paths):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 _LIST_GPUS_S: Final = 60.0
 """How long a container may take to list the GPUs; broken drivers do not answer."""
 
+logger = logging.getLogger(__name__)
+
 
 class ContainerEngine(WorkerEngine):
     """Runs one application in containers, and removes them when the run ends."""
@@ -41,6 +44,8 @@ class ContainerLauncher(DockerLauncher):
         self._network = f"rolecall-{self._id}"
         self._gpus: dict[str, list[WorkerHost]] = {}
         """The workers that each GPU has been given to; empty if the application asks for none."""
+        if self._spec.constraints and all(node.engine != "swarm" for node in run.app.nodes.values()):
+            logger.warning("containers.constraints does not apply to the engine `containers`, which has one machine.")
 
     async def _prepare_network(self) -> str:
         what = "network of the containers"

@@ -8,12 +8,10 @@ import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
-from pathlib import Path
 from typing import Any, Final, Self
 
 import anyio
 import anyio.to_thread
-import msgspec
 
 from rolecall.core.errors import ConfigError
 from rolecall.engines.conductor.run_state import RunState
@@ -27,8 +25,8 @@ from rolecall.engines.launchers.docker.client import (
     runs_on,
 )
 from rolecall.engines.launchers.docker.images import image_of
-from rolecall.engines.launchers.docker.modules import own_modules
-from rolecall.engines.launchers.docker.settings import ContainerSettings, mounted
+from rolecall.engines.launchers.docker.modules import WorkerFiles
+from rolecall.engines.launchers.docker.settings import ContainerSettings, refuse_kubernetes_keys
 from rolecall.engines.launchers.docker.statistics import read_usage
 from rolecall.engines.launchers.workers import WorkerHost
 from rolecall.engines.node.process import WorkerConfig
@@ -37,7 +35,6 @@ from rolecall.engines.placement.usage import ContainerUsage
 KILL_S: Final = 10.0
 _REMOVE_S: Final = 60.0
 _STATISTICS_S: Final = 5.0
-_CERTS: Final = ".rolecall-certs"
 _AT_ONCE: Final = 8
 """How many containers start at a time: an engine with hundreds of requests answers none in time."""
 _HINTS: Final = {
@@ -54,6 +51,7 @@ class DockerLauncher(ABC):
     host: str
 
     def __init__(self, run: RunState) -> None:
+        refuse_kubernetes_keys(run.app)
         self._run = run
         self._spec = run.app.containers
         self._id = secrets.token_hex(6)
@@ -68,9 +66,7 @@ class DockerLauncher(ABC):
         try:
             self._docker = await self._stack.enter_async_context(docker_engine(self._spec.engine))
             self._stack.push_async_callback(self._remove_all)
-            self._links = await anyio.to_thread.run_sync(self._find_relative_mounts)
-            # Read once: a container that starts later runs the same code, whatever has been edited meanwhile.
-            self._modules = await anyio.to_thread.run_sync(own_modules, self._run.application, self._links)
+            self._files = await anyio.to_thread.run_sync(WorkerFiles, self._run.application, self._spec)
             self.host = await self._prepare_network()
             with report_refusals("image of the containers"):
                 image = await image_of(self._docker, self._spec)
@@ -102,12 +98,11 @@ class DockerLauncher(ABC):
     async def start(self, worker: WorkerHost, config: WorkerConfig) -> None:
         """Start a worker: at the beginning of the run, to restart its nodes, or to add a node."""
         async with self._starting:
-            files = await anyio.to_thread.run_sync(self._read_files, Path(config.certs or ""), config.peers)
-            config = msgspec.structs.replace(config, listen="0.0.0.0", certs=_CERTS, files=files, links=self._links)
+            encoded = await anyio.to_thread.run_sync(self._files.encode, config)
             # A swarm takes names of 63 characters at most, without dots. The suffix tells restarts apart.
             short = re.sub(r"[^A-Za-z0-9_]+", "-", worker.name)[:36]
             name = f"rolecall-{self._id}-{short}-{secrets.token_hex(2)}"
-            await self._launch(worker, name, msgspec.msgpack.encode(config))
+            await self._launch(worker, name, encoded)
 
     async def usage(self, worker: WorkerHost) -> ContainerUsage | None:
         """Return Docker's statistics of a worker, which are available even if it is too busy to answer itself.
@@ -147,15 +142,3 @@ class DockerLauncher(ABC):
         for task in self._background:
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)
-
-    def _find_relative_mounts(self) -> dict[str, str]:
-        """Return where the mounts at or below the working directory are in a container, by their relative paths."""
-        places = {Path(mount["Source"]): mount["Target"] for mount in map(mounted, self._spec.mounts)}
-        here = Path.cwd()
-        below = {path for path in places if path.is_relative_to(here)}
-        return {path.relative_to(here).as_posix(): places[path] for path in below if below.isdisjoint(path.parents)}
-
-    def _read_files(self, certs: Path, nodes: list[str]) -> dict[str, bytes]:
-        """Return the certificates of some hosts, and the application's own modules."""
-        names = ["ca.pem", *(f"{node}.{kind}" for node in nodes for kind in ("pem", "key"))]
-        return {**self._modules, **{f"{_CERTS}/{name}": (certs / name).read_bytes() for name in names}}

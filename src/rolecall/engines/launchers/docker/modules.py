@@ -1,4 +1,4 @@
-"""The user's own modules, which are sent to every container."""
+"""The files that are sent to every container or pod: the user's own modules, and certificates."""
 
 from __future__ import annotations
 
@@ -7,10 +7,45 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
+from rolecall.app.spec import Containers
 from rolecall.core.errors import ConfigError
 from rolecall.engines.code.sources import find_root, find_roots
+from rolecall.engines.launchers.docker.settings import mounted
+from rolecall.engines.node.process import WorkerConfig
 
 _MODULES_MAX_BYTES: Final = 64 << 20
+_CERTS: Final = ".rolecall-certs"
+PROJECT_HINT: Final = (
+    "Put the project in the image with `rolecall image --with-project`, and set `containers.project_dir` to /app"
+)
+
+
+class WorkerFiles:
+    """The files of a run's workers. The constructor and `encode` read from disk.
+
+    Modules are read once: a container that starts later runs the same code, whatever has been edited meanwhile.
+    """
+
+    def __init__(self, application: dict[str, Any], spec: Containers) -> None:
+        self._links = {".": spec.project_dir} if spec.project_dir else _find_relative_mounts(spec)
+        self.modules: dict[str, bytes] = {} if spec.project_dir else own_modules(application, self._links)
+
+    def encode(self, config: WorkerConfig, listen: str = "0.0.0.0") -> bytes:
+        """Return a worker's configuration with its certificates and the modules, as `main_of_container` reads it."""
+        names = ["ca.pem", *(f"{peer}.{kind}" for peer in config.peers for kind in ("pem", "key"))]
+        files = self.modules | {f"{_CERTS}/{name}": Path(config.certs or "", name).read_bytes() for name in names}
+        config = msgspec.structs.replace(config, listen=listen, certs=_CERTS, files=files, links=self._links)
+        return msgspec.msgpack.encode(config)
+
+
+def _find_relative_mounts(spec: Containers) -> dict[str, str]:
+    """Return where the mounts at or below the working directory are in a container, by their relative paths."""
+    places = {Path(mount["Source"]): mount["Target"] for mount in map(mounted, spec.mounts)}
+    here = Path.cwd()
+    below = {path for path in places if path.is_relative_to(here)}
+    return {path.relative_to(here).as_posix(): places[path] for path in below if below.isdisjoint(path.parents)}
 
 
 def own_modules(application: dict[str, Any], mounts: Collection[str]) -> dict[str, bytes]:
@@ -30,7 +65,7 @@ def own_modules(application: dict[str, Any], mounts: Collection[str]) -> dict[st
     linked = [mount for mount in mounts if mount != "."]
     there = {name: file for name, file in there.items() if not any(map(Path(name).is_relative_to, linked))}
     if sum(file.stat().st_size for file in there.values()) > _MODULES_MAX_BYTES:
-        hint = "Move data files out of the package and mount them: `containers: {mounts: [...]}`"
+        hint = f"{PROJECT_HINT}. Or move data files out of the package and mount them: `containers: {{mounts: [...]}}`"
         where = ", ".join(sorted(map(str, roots)))
         raise ConfigError(
             where, f"the modules to send to the containers exceed {_MODULES_MAX_BYTES >> 20} MB", hint=hint

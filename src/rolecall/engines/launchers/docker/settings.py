@@ -7,18 +7,28 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from rolecall.app.spec import Containers
+from rolecall.app.spec import App, Containers
 from rolecall.engines.node.process import ALIVE_FILE, ALIVE_S
 from rolecall.runtime.hosting.contents import SCRATCH
 
 _MAIN: Final = "from rolecall.engines.node.process import main_of_container; main_of_container({file!r})"
 _HEALTH: Final = f"import os, sys, time; sys.exit(time.time() - os.path.getmtime({ALIVE_FILE!r}) > {6 * ALIVE_S})"
 _SECRET_NAME: Final = "worker"
-_SHARED_BYTES: Final = 1 << 30
+SHARED_BYTES: Final = 1 << 30
 """The size of /dev/shm without a memory limit; the workers of a torch `DataLoader` need more than Docker's 64 MB."""
-_SCRATCH_DIRECTORY: Final = "/tmp"
+SCRATCH_DIRECTORY: Final = "/tmp"
 _WORLD_WRITABLE: Final = 0o1777
 _LABEL_CHARACTERS: Final = 1_000
+_KUBERNETES_KEYS: Final = {
+    **dict.fromkeys(("namespace", "context"), "`engine` selects a Docker Engine"),
+    **dict.fromkeys(("runs_claim", "conductor"), "With Docker, the conductor runs on this machine"),
+    **dict.fromkeys(("node_selector", "tolerations"), "A swarm places containers by `constraints`"),
+    **dict.fromkeys(("pod_template", "start_timeout_s"), "Docker has no pods"),
+    "resources": "Docker takes `memory_mb`, `cpus` and `gpus`",
+    "claims": "Docker takes `mounts`",
+    "pull_secrets": "Docker uses the credentials of `docker login`",
+    "nodes": "With Docker, all containers have the same settings",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,20 +52,15 @@ class ContainerSettings:
     @classmethod
     def from_spec(cls, spec: Containers, image: str, labels: Mapping[str, str]) -> ContainerSettings:
         """Return the settings for the key `containers` of an application."""
-        # The user has no name and no home directory in the image.
-        environment = {"HOME": _SCRATCH_DIRECTORY, "USER": "rolecall", "PYTHONUNBUFFERED": "1"}
-        environment[SCRATCH] = _SCRATCH_DIRECTORY
-        if data := os.environ.get("ROLECALL_DATA"):
-            environment["ROLECALL_DATA"] = os.path.abspath(data)
         memory_bytes = (spec.memory_mb or 0) << 20
         return cls(
             image=image,
             user=spec.user,
-            environment={**environment, **spec.env},
+            environment={**default_environment(), **spec.env},
             labels=labels,
             mounts=[mounted(mount) for mount in spec.mounts],
             memory_bytes=memory_bytes,
-            shared_bytes=memory_bytes or _SHARED_BYTES,
+            shared_bytes=memory_bytes or SHARED_BYTES,
             nano_cpus=int((spec.cpus or 0) * 1e9),
             gpus=spec.gpus or 0,
         )
@@ -64,7 +69,7 @@ class ContainerSettings:
         """Return the request that creates a container, which reads its configuration from standard input."""
         return {
             **self._common_fields(nodes),
-            "Entrypoint": _command(None),
+            "Entrypoint": worker_command(None),
             "Cmd": [],
             "Env": [f"{name}={value}" for name, value in self.environment.items()],
             "Healthcheck": {"Test": ["CMD", "python", "-S", "-c", _HEALTH]},
@@ -75,7 +80,7 @@ class ContainerSettings:
                 "ReadonlyRootfs": self.is_read_only,
                 "CapDrop": self.dropped_capabilities,
                 "SecurityOpt": ["no-new-privileges"] if self.no_new_privileges else [],
-                "Tmpfs": {_SCRATCH_DIRECTORY: f"rw,exec,mode={_WORLD_WRITABLE:o}"},
+                "Tmpfs": {SCRATCH_DIRECTORY: f"rw,exec,mode={_WORLD_WRITABLE:o}"},
                 "ShmSize": self.shared_bytes,
                 "Mounts": self.mounts,
                 "Memory": self.memory_bytes,
@@ -89,11 +94,11 @@ class ContainerSettings:
         """Return the task template of a service, which reads its configuration from a secret."""
         limits = {"MemoryBytes": self.memory_bytes, "NanoCPUs": self.nano_cpus}
         gpus = [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": self.gpus}}] if self.gpus else []
-        scratch = _tmpfs(_SCRATCH_DIRECTORY, Options=[["exec"]])
+        scratch = _tmpfs(SCRATCH_DIRECTORY, Options=[["exec"]])
         return {
             "ContainerSpec": {
                 **self._common_fields(nodes),
-                "Command": _command(f"/run/secrets/{_SECRET_NAME}"),
+                "Command": worker_command(f"/run/secrets/{_SECRET_NAME}"),
                 "Env": self.environment,
                 "Init": self.has_init,
                 "ReadOnly": self.is_read_only,
@@ -113,11 +118,34 @@ class ContainerSettings:
         return {
             "Image": self.image,
             "User": self.user,
-            "Labels": {**self.labels, "rolecall.nodes": ",".join(nodes)[:_LABEL_CHARACTERS]},
+            "Labels": {**self.labels, "rolecall.nodes": describe_nodes(nodes)},
         }
 
 
-def _command(config_file: str | None) -> list[str]:
+def refuse_kubernetes_keys(app: App) -> None:
+    """Raise `ConfigError` for a key of `containers` that Docker cannot apply."""
+    for key, advice in _KUBERNETES_KEYS.items():
+        if getattr(app.containers, key) != getattr(Containers(), key):
+            hint = f"{advice}. Remove the key, or pass --set containers.{key}=null"
+            raise app.source.error(("containers", key), "only the engine `kubernetes` supports this key", hint)
+
+
+def default_environment() -> dict[str, str]:
+    """Return the environment variables that a container has besides `containers.env`."""
+    # The user has no name and no home directory in the image.
+    environment = {"HOME": SCRATCH_DIRECTORY, "USER": "rolecall", "PYTHONUNBUFFERED": "1", SCRATCH: SCRATCH_DIRECTORY}
+    if data := os.environ.get("ROLECALL_DATA"):
+        environment["ROLECALL_DATA"] = os.path.abspath(data)
+    return environment
+
+
+def describe_nodes(nodes: Sequence[str]) -> str:
+    """Return the nodes of a worker as the text of a label."""
+    return ",".join(nodes)[:_LABEL_CHARACTERS]
+
+
+def worker_command(config_file: str | None) -> list[str]:
+    """Return the command of a worker that reads its configuration from a file, or else from standard input."""
     return ["python", "-c", _MAIN.format(file=config_file)]
 
 

@@ -18,6 +18,7 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.launchers.docker.client import DOCKER_ERRORS, DockerError, reason_of
 from rolecall.engines.launchers.docker.images import login_for
 from rolecall.engines.launchers.docker.launcher import KILL_S, DockerLauncher
+from rolecall.engines.launchers.docker.modules import PROJECT_HINT
 from rolecall.engines.launchers.workers import LOOPBACK, Launcher, WorkerEngine, WorkerHost
 from rolecall.wire.link.limits import HEARTBEAT_TIMEOUT_S
 from rolecall.wire.transport.sockets import address_toward
@@ -97,7 +98,7 @@ class SwarmLauncher(DockerLauncher):
         what = f"task of {worker.name}"
         if len(config) > _SECRET_MAX_BYTES:
             problem = f"its modules and certificates are {len(config):,} bytes; a swarm allows {_SECRET_MAX_BYTES:,}"
-            raise ConfigError(what, problem, hint="Install the modules in the image: `containers: {image: ...}`")
+            raise ConfigError(what, problem, hint=PROJECT_HINT)
         create = partial(self._docker.secrets.create, name, b64encode(config).decode(), b64=True, labels=self._labels)
         service = _Service(name, (await self._request(what, create))["ID"])
         await self._create_service(worker, service, sorted(self._suspects))

@@ -32,6 +32,7 @@ EXIT_EVICTED: Final = 143
 """The exit code of a conductor that received SIGTERM, and that is to be replaced."""
 _EXIT_KILLED: Final = 137
 _MAX_REPLACEMENTS: Final = 10
+_GRACE_S: Final = 60
 _FINISHED_TTL_S: Final = 60
 _POD_FIELDS: Final = {
     "ROLECALL_POD_NAME": "metadata.name",
@@ -103,7 +104,7 @@ def conductor_job(app: App, run: str, command: Sequence[str]) -> Manifest:
     spec, claim = conductor_settings(app.containers), app.containers.runs_claim
     env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in _POD_FIELDS.items()]
     container: Manifest = {"name": CONTAINER, "env": [*env, {"name": "ROLECALL_JOB", "value": run}]}
-    pod: Manifest = {"containers": [container]}
+    pod: Manifest = {"containers": [container], "terminationGracePeriodSeconds": _GRACE_S}
     if claim:
         spec = structs.replace(spec, claims=[*spec.claims, f"{claim}:{RUNS_DIRECTORY}:rw"])
     metadata = {

@@ -162,9 +162,8 @@ def build_pod(spec: Containers, command: Sequence[str], secret: str, own: Mappin
         "imagePullSecrets": [{"name": name} for name in spec.pull_secrets] or None,
         "affinity": _build_affinity(spec),
     }
-    merged: dict[str, Any] = _drop_nulls(merge_manifests(merge_manifests(own, {}), {}))
-    merged = _drop_nulls(merge_manifests(merge_manifests({"metadata": {}, "spec": pod}, own), spec.pod_template))
-    return merged
+    defaults = merge_manifests({"metadata": {}, "spec": pod}, own)
+    return dict(_drop_nulls(merge_manifests(defaults, spec.pod_template)))
 
 
 def _escape(text: str) -> str:
