@@ -40,7 +40,7 @@ def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> 
     overrides = [override for override in earlier.overrides if _name(override) not in names]
     kept = {name: getattr(earlier, name) for name in earlier.__struct_fields__ if name not in given}
     kept.pop("overrides", None)
-    if "engine" in given and now.engine in ("local", "sim", "nodes"):  # these would refuse it
+    if "engine" in given and now.engine in ("local", "sim", "nodes", "slurm"):  # these would refuse it
         kept.pop("workers", None)
     if "engine" in given and now.engine not in ("nodes", earlier.engine):
         kept = {name: value for name, value in kept.items() if name not in ("min_nodes", "wait_for_nodes_s")}

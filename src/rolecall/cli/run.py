@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from dataclasses import replace
@@ -188,6 +189,11 @@ def run(
     from rolecall.cli.session import RunSettings, run_application
     from rolecall.observe.run_directory import RunOptions
 
+    if "SLURM_RESTART_COUNT" in os.environ:
+        from rolecall.cli.last_run import choose_resume
+
+        with shared.report_errors(debug):
+            resume = choose_resume(resume, application, runs_dir)
     is_last = resume == "last" and (application is not None or not Path("last").exists())
     if application is None and (resume is None or is_last):
         context.fail("Missing argument 'APP'.")

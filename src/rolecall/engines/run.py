@@ -6,6 +6,7 @@ import asyncio
 import functools
 import importlib
 import logging
+import os
 import signal
 import sys
 import time
@@ -154,6 +155,10 @@ async def run(
     observers = check_list("observers", observers)
     checkpoint_every = None if checkpoint_every is None else int(checkpoint_every)  # numpy's cannot be sent
     require_engine(engine)
+    if engine == "slurm":
+        from rolecall.engines.launchers.slurm.requeuing import choose_checkpoint
+
+        resume = await anyio.to_thread.run_sync(choose_checkpoint, resume, checkpoints)
     if is_resuming := resume is not None:
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
     if resume is not None and seed is None and not isinstance(app, Deployment):
@@ -235,6 +240,8 @@ def _engine_for(app: App, engine: str, workers: int | str | None) -> tuple[str, 
     given = engine
     if engine != "sim" and (named := {each or given for each in set(map(attrgetter("engine"), app.nodes.values()))}):
         engine = named.pop() if len(named) == 1 else "mixed"
+    if given in ("kubernetes", "slurm") and engine != given:
+        raise ConfigError(f"engine {given}", "some nodes name an engine of their own", hint="Remove their key `engine`")
     if workers is not None:
         _check_workers(workers, engine)
     options: dict[str, Any] = {"workers": workers} if engine in _WITH_WORKERS else {}
@@ -306,10 +313,14 @@ def _check_workers(workers: int | str, engine: str) -> None:
 
 
 def require_engine(name: str) -> None:
-    """Raise `ConfigError` unless there is an engine of this name."""
+    """Raise `ConfigError` unless there is an engine of this name, which can run here."""
     if name not in ENGINES:
         problem = f"there is no engine {name!r}.{nearest(name, ENGINES)}"
         raise ConfigError("engine", problem, hint=f"Engines: {', '.join(ENGINES)}")
+    if name == "slurm":
+        from rolecall.engines.launchers.slurm.allocation import read_allocation
+
+        read_allocation(os.environ)
 
 
 class _Guarded:
