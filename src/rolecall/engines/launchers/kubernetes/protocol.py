@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from rolecall.core.records import Record
+from rolecall.wire.transport.identity import proof_of
 
 CONTROL_PORT: Final = 4000
 """The control service, from when the workers have joined until the run ends."""
@@ -25,7 +26,9 @@ REQUEST_FILE: Final = "request.safetensors"
 """The last input to be uploaded; it starts the run."""
 OUTCOME_FILE: Final = "outcome.safetensors"
 FILE_NAME: Final = re.compile(r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,199}\Z")
-CHUNK_BYTES: Final = 1 << 20
+PIECE_BYTES: Final = 8 << 20
+SILENCE_S: Final = 900.0
+"""How long the pod and its submitter wait for each other."""
 
 JobPhase: TypeAlias = Literal["waiting", "starting", "running", "ended"]
 
@@ -38,15 +41,14 @@ class RemoteFile(msgspec.Struct, frozen=True):
     identity: str
 
 
-class LoadEvent(msgspec.Struct, frozen=True, tag="load"):
-    """A `NodeLoad` as JSON."""
-
-    load: bytes
-
-
-class JobEvents(msgspec.Struct, frozen=True):
-    """The pod's next events, and the position after them. The phase is "ended" only if none follow."""
+class JobRecords(msgspec.Struct, frozen=True):
+    """The pod's next records, and the position after them. The phase is "ended" only if none follow."""
 
     phase: JobPhase
-    events: list[Record | LoadEvent]
+    records: list[Record]
     position: int
+
+
+def authorization(secret: bytes) -> str:
+    """Return the HTTP header that admits a client. It does not reveal the secret of the control service."""
+    return f"Bearer {proof_of(secret, 'transfer').hex()}"
