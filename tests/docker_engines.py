@@ -14,7 +14,7 @@ import sysconfig
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
@@ -134,7 +134,7 @@ class DockerEngine:
         """Import the image `machine`, which finds its programs in the mounts of `containers`."""
         self.make_image("machine", files, PATH=f"/driver:{sys.prefix}/bin:/usr/bin:/bin", PYTHONPATH="/source")
 
-    def make_base(self, name: str, *, without: str = "") -> None:
+    def make_base(self, name: str, *, without: str = "", also: Sequence[str] = ()) -> None:
         """Import an image such as `python:3.11-slim`, which has the requirements of rolecall too, but for one."""
         library, site = Path(sysconfig.get_path("stdlib")), Path(sysconfig.get_path("purelib"))
         there = "usr/local/lib/python{}.{}".format(*sys.version_info)
@@ -148,7 +148,7 @@ class DockerEngine:
         # Debian's Python refuses pip by a file, has links to packages that may be missing, and looks in dist-packages.
         files = {path: file for path, file in files.items() if file.exists() and file.name != "EXTERNALLY-MANAGED"}
         packages = Path(getsitepackages([sys.base_prefix])[-1]).name
-        waiting = ["rolecall", "pip"]
+        waiting = ["rolecall", "pip", *also]
         for package in waiting:
             wanted = map(Requirement, metadata.requires(package) or ())
             names = {wish.name for wish in wanted if wish.marker is None or wish.marker.evaluate({"extra": ""})}

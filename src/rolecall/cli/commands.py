@@ -19,6 +19,7 @@ from rolecall.cli import (
     dashboard,
     data,
     doctor,
+    image,
     manage,
     moving,
     new,
@@ -75,6 +76,7 @@ app.command("shell")(shell.shell)
 app.add_typer(data.app, name="data")
 app.add_typer(certs.app, name="certs")
 app.add_typer(code.app, name="code")
+app.command("image")(image.image)
 app.command("doctor")(doctor.doctor)
 app.command("clean")(doctor.clean)
 

@@ -28,6 +28,7 @@ _PURPOSES: Final = {
     "plots": "figures, such as curve.png in run directories",
     "dashboard": "rolecall dashboard",
     "containers": "the engines containers and swarm",
+    "kubernetes": "the engine kubernetes",
     "compression": "wavelets and JWINS",
     "privacy": "differential privacy",
     "tensorboard": "--tensorboard",

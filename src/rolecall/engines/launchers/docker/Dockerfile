@@ -1,4 +1,4 @@
-# The image of the engine `containers`. Its context has rolecall in `rolecall/`, and in `needed/` its requirements.
+# The image of containers and pods. Its context has rolecall in `rolecall/`, and in `needed/` its requirements.
 ARG BASE
 FROM ${BASE}
 # To install; containers run as the user that the application names.

@@ -9,21 +9,18 @@ import logging
 import os
 import re
 import subprocess
-import tarfile
 from base64 import b64decode
-from collections.abc import Iterator
-from importlib.metadata import PackageNotFoundError, metadata, requires, version
-from importlib.resources import files
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import anyio.to_thread
 import msgspec
-from packaging.requirements import InvalidRequirement, Requirement
 
 from rolecall import __version__
 from rolecall.app.spec import Containers
-from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.errors import ConfigError
+from rolecall.engines.launchers.docker.build_context import pack_context, read_context
 from rolecall.engines.launchers.docker.client import DOCKER_ERRORS, REASON_CHARACTERS, DockerError, reason_of
 
 if TYPE_CHECKING:
@@ -49,7 +46,7 @@ async def image_of(docker: aiodocker.Docker, spec: Containers) -> str:
         ConfigError: the image does not exist, its registry denies access, or the build fails.
     """
     if spec.image is None:
-        return await _built(docker, spec)
+        return await build_image(docker, spec, await anyio.to_thread.run_sync(read_context, spec))
     await _provide(docker, spec.image, "Check the name, or omit `containers.image` to have an image built")
     return spec.image
 
@@ -81,67 +78,40 @@ async def _is_there(docker: aiodocker.Docker, image: str) -> bool:
     return True
 
 
-async def _built(docker: aiodocker.Docker, spec: Containers) -> str:
-    """Return the image with this rolecall and its requirements; it is named by a hash of what it is built from."""
-    context = await anyio.to_thread.run_sync(_context, spec)
+async def build_image(
+    docker: aiodocker.Docker,
+    spec: Containers,
+    files: Mapping[str, bytes],
+    tag: str | None = None,
+    on_output: Callable[[str], object] = lambda text: None,
+) -> str:
+    """Build an image from a context and return its name. Without a `tag`, it is named by a hash and built only once."""
+    context = await anyio.to_thread.run_sync(pack_context, files)
     await _provide(docker, spec.base, "Set `containers.base` to an image that the engine has")
-    base: str = (await docker.images.inspect(spec.base))["Id"]  # its name may stand for another image tomorrow
-    tag = f"rolecall:{hashlib.blake2b(context + base.encode(), digest_size=8).hexdigest()}"
-    if await _is_there(docker, tag):
-        return tag
+    if tag is None:
+        base: str = (await docker.images.inspect(spec.base))["Id"]  # its name may stand for another image tomorrow
+        tag = f"rolecall:{hashlib.blake2b(context + base.encode(), digest_size=8).hexdigest()}"
+        if await _is_there(docker, tag):
+            return tag
     lines: list[str] = []
     build = docker.images.build(
         fileobj=io.BytesIO(gzip.compress(context, mtime=0)),
         encoding="gzip",
         tag=tag,
-        buildargs={"BASE": spec.base, **await anyio.to_thread.run_sync(_proxies)},
+        buildargs=await anyio.to_thread.run_sync(_proxies),
         labels={"rolecall": __version__},
         stream=True,
         forcerm=True,
     )
     try:
         async for step in build:
-            lines += str(step.get("stream") or "").splitlines()
+            on_output(text := str(step.get("stream") or ""))
+            lines += text.splitlines()
     except DOCKER_ERRORS as error:
         last = " | ".join([*(line for line in lines if line.strip()), reason_of(error)])[-REASON_CHARACTERS:]
         hint = "Offline, set `containers.wheels` to a directory of wheels, or `containers.image` to a complete image"
         raise ConfigError(f"image {tag}", f"the build from {spec.base} failed: {last}", hint=hint) from None
     return tag
-
-
-def _context(spec: Containers) -> bytes:
-    """Return the build context: the Dockerfile, this package, its requirements, and the wheels."""
-    package = Path(str(files("rolecall")))
-    if spec.wheels and not any(Path(spec.wheels).glob("*.whl")):
-        raise ConfigError(
-            "containers.wheels", f"no wheels found in {spec.wheels}", hint="Fetch them with `pip download`"
-        )
-    written = io.BytesIO()
-    with tarfile.open(fileobj=written, mode="w") as tar:
-        _add(tar, "Dockerfile", (package / "engines" / "launchers" / "docker" / "Dockerfile").read_bytes())
-        _add(tar, "needed/requirements.txt", "\n".join(sorted(_requirements(spec))).encode())
-        _add(tar, "needed/wheels/.keep", b"")
-        for path in sorted(Path(spec.wheels).glob("*.whl")) if spec.wheels else ():
-            _add(tar, f"needed/wheels/{path.name}", path.read_bytes())
-        for name, content in _tree(package, "rolecall"):
-            _add(tar, name, content)
-    return written.getvalue()
-
-
-def _requirements(spec: Containers) -> set[str]:
-    """Return the packages of the image; raise `ConfigError` for unknown extras and malformed requirements."""
-    known = metadata("rolecall").get_all("Provides-Extra") or []
-    if unknown := next((extra for extra in spec.extras if extra not in known), None):
-        problem = f"rolecall has no extra {unknown!r}.{nearest(unknown, known)}"
-        raise ConfigError("containers.extras", problem, hint="List other packages in `containers.packages`")
-    try:
-        own = [Requirement(text) for text in spec.packages]
-    except InvalidRequirement as error:
-        raise ConfigError("containers.packages", str(error), hint="Write them as for `pip install`") from None
-    extras = [{"extra": extra} for extra in ("", *spec.extras)]
-    wanted = [Requirement(text) for text in requires("rolecall") or ()]
-    needed = [wish for wish in wanted if wish.marker is None or any(map(wish.marker.evaluate, extras))]
-    return {*map(_pinned, needed), *(_pinned(wish) if str(wish) == wish.name else str(wish) for wish in own)}
 
 
 def _proxies() -> dict[str, str]:
@@ -152,26 +122,6 @@ def _proxies() -> dict[str, str]:
         logger.warning("building the image without proxies because Docker's config.json is unreadable: %s", error)
         return {}
     return {name.replace("Proxy", "_proxy"): address for name, address in proxies.items()}
-
-
-def _pinned(wish: Requirement) -> str:
-    """Return a requirement in the version that is installed here, of any build; as it is where none is."""
-    try:
-        return f"{wish.name}=={version(wish.name).partition('+')[0]}"
-    except PackageNotFoundError:
-        return f"{wish.name}{wish.specifier}"
-
-
-def _add(tar: tarfile.TarFile, name: str, content: bytes) -> None:
-    info = tarfile.TarInfo(name)
-    info.size, info.mode = len(content), 0o644
-    tar.addfile(info, io.BytesIO(content))
-
-
-def _tree(directory: Path, prefix: str) -> Iterator[tuple[str, bytes]]:
-    for path in sorted(directory.rglob("*")):
-        if path.is_file() and "__pycache__" not in path.parts:
-            yield f"{prefix}/{path.relative_to(directory).as_posix()}", path.read_bytes()
 
 
 # --------------------------------------------------------------------------------------------------------- credentials
