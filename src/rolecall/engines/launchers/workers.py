@@ -76,7 +76,7 @@ class Launcher(Protocol):
     """Starts workers of one kind; entered once the application is known, and left when all workers have ended."""
 
     kind: str
-    """The kind of its workers: "process" or "container"."""
+    """The kind of its workers, such as "process" or "pod"."""
     host: str
     """The address of this machine that workers reach; any but LOOPBACK wants TLS."""
     replacements: int
@@ -97,6 +97,9 @@ class WorkerEngine(LinkedEngine):
 
     `workers` says how many share the nodes, by default one for each core; "each" gives every node its own.
     """
+
+    _exit_delay_s = 0.0
+    """How long it may take to learn that a worker has ended."""
 
     def __init__(self, run: RunState, on_control: OnControl | None = None, *, workers: int | str | None = None) -> None:
         super().__init__(run, on_control)
@@ -222,17 +225,26 @@ class WorkerEngine(LinkedEngine):
     def _plan_workers(self) -> list[tuple[str, list[str], int | None]]:
         """Deal the first nodes to workers; return the name, the nodes and the compute threads of each."""
         planned: list[tuple[str, list[str], int | None]] = []
-        first, cores = first_nodes(self._app), usable_cores()
+        first, wanted = first_nodes(self._app), self._count or self._default_workers()
         for launcher in dict.fromkeys(self._launcher_of.values()):
             number = 0
             for part in self._separate([name for name in first if self._launcher_of.get(name) is launcher]):
-                count = min(len(part), len(part) if self._count == "each" else int(self._count or cores))
+                count = len(part) if wanted == "each" else min(len(part), int(wanted))
                 for nodes in (part[start::count] for start in range(count)):
                     number += 1
-                    # Twice its share: a worker that gets more of a round's clients uses the cores that others leave.
-                    threads = None if count == len(part) else max(1, min(cores, 2 * cores // count))
+                    threads = None if count == len(part) else self._share_threads(count)
                     planned.append((nodes[0] if len(nodes) == 1 else f"{launcher.kind} {number}", nodes, threads))
         return planned
+
+    def _default_workers(self) -> int:
+        """Return how many workers share a group of nodes if `workers` is not given."""
+        return usable_cores()
+
+    def _share_threads(self, workers: int) -> int | None:
+        """Return the compute threads of each of some workers; None leaves that to the launcher."""
+        cores = usable_cores()
+        # Twice its share: a worker that gets more of a round's clients uses the cores that others leave.
+        return max(1, min(cores, 2 * cores // workers))
 
     def _separate(self, names: list[str]) -> list[list[str]]:
         """Return groups of nodes that share no worker.
@@ -395,7 +407,7 @@ class WorkerEngine(LinkedEngine):
         for worker in workers:
             if worker.joined != set(worker.peers):
                 await self._kill(worker)
-        with anyio.move_on_after(EXIT_S):
+        with anyio.move_on_after(EXIT_S + self._exit_delay_s):
             for worker in workers:
                 await worker.ended()
         for worker in workers:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 import msgspec
 
+from rolecall.app.containers import settings_for
 from rolecall.app.spec import App
 from rolecall.app.structure import device_of
 from rolecall.core.errors import summary_of, traceback_of
@@ -189,8 +190,8 @@ class PlacementPlanner:
         like = max(running, key=lambda node: node.total_bytes or 0)
         cores = max(1.0, *(node.cores for node in running))  # a starved container's limit says nothing about it
         free_bytes, total_bytes = like.free_bytes, like.total_bytes
-        if self._places.later[name] in (None, "containers", "swarm"):
-            limits = self._app.containers
+        if self._places.later[name] in (None, "containers", "swarm", "kubernetes"):
+            limits = settings_for(self._app.containers, name)
             cores = limits.cpus or cores
             if limits.memory_mb is not None:
                 total_bytes = limits.memory_mb << 20

@@ -184,7 +184,7 @@ class RolePlaces:
         reasons = {name: self.targets.why_exposed(role, name) for name, its in self.later.items() if its == engine}
         if not (allowed := [name for name, why in reasons.items() if not why]):
             name, why = next(iter(reasons.items()))
-            hint = f"Declare a spare node: `spare: {{engine: {engine}, join: later}}`"
+            hint = _suggest_spare(engine)
             raise ConfigError(str(role), f"moving it to {name} would weaken the privacy of the run: {why}", hint=hint)
         return min(allowed, key=lambda name: len(self.roles.get(name, ())) + self._under_way[name])
 
@@ -204,8 +204,10 @@ class RolePlaces:
             known = sorted({*self.roles, *self.later})
             problem = f"there is no such node.{nearest(to, known)}"
             hint = f"The nodes are: {', '.join(known)}"
-            if to in ("containers", "swarm"):
-                hint = f"Declare a spare node: `spare: {{engine: {to}, join: later}}`"
+            if to in ("containers", "swarm") and "kubernetes" in self.later.values():
+                hint = "This run's spare nodes are pods: pass `--into kubernetes`"
+            elif to in ("containers", "swarm", "kubernetes"):
+                hint = _suggest_spare(to)
             raise ConfigError(f"node {to!r}", problem, hint=hint)
 
     async def _move(self, role: RoleId, to: str, source: str, limit_s: float | None) -> MovedRole:
@@ -280,3 +282,9 @@ class RolePlaces:
         finally:
             if isinstance(error, Exception):
                 self._failed(role, "its move", error, policy)
+
+
+def _suggest_spare(engine: str) -> str:
+    if engine == "kubernetes":
+        return "Run on the engine `kubernetes`, and declare a spare node: `spare: {join: later}`"
+    return f"Declare a spare node: `spare: {{engine: {engine}, join: later}}`"

@@ -37,7 +37,7 @@ _REOPEN_S: Final = 0.5
 _MESSAGE_CHARACTERS: Final = 1_000
 _HINTS: Final = {
     "exceeded quota": "Use fewer workers or smaller resources, or ask for a larger quota (`kubectl describe quota`)",
-    "failed quota": "The namespace's quota requires these resources: set `cpus` and `memory` under `containers:`",
+    "failed quota": "The namespace's quota requires these resources: set `cpus` and `memory_mb` under `containers:`",
     "violates PodSecurity": "Remove these settings from `containers:`, or use a namespace that allows them",
     r'namespaces "[^"]*" not found': "Create the namespace with `kubectl create namespace`, or choose another",
     r"cannot \w+ resource|attempting to grant RBAC": (
@@ -60,6 +60,7 @@ class KubernetesError(ConfigError):
         problem = f"cannot {action}: {message[:_MESSAGE_CHARACTERS].strip().rstrip('.')}"
         super().__init__(f"Kubernetes namespace {namespace!r}", problem, hint=hint_for(message))
         self.status: int = status
+        self.reason: str = message[:_MESSAGE_CHARACTERS]
         # Concurrent requests conflict when they update the usage of a quota.
         self.is_transient: bool = status in (0, 429) or status >= 500 or (status == 409 and "resourcequotas" in message)
 

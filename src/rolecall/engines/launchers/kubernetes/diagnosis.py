@@ -17,7 +17,9 @@ from rolecall.engines.launchers.kubernetes.api import (
     container_state,
     hint_for,
 )
+from rolecall.engines.node.output import last_state
 
+_LAST_LINES: Final = 5
 _POLL_S: Final = 0.3
 CHECK_S: Final = 2.0
 """How often a pod that has not started is examined."""
@@ -60,15 +62,18 @@ def describe_end(pod: Resource, *, is_deleted: bool = False) -> str | None:
     if ended and ended.get("reason") == "OOMKilled":
         main = next(each for each in pod["spec"]["containers"] if each["name"] == main_container(pod))
         limit = main.get("resources", {}).get("limits", {}).get("memory")
-        return f"ran out of memory (OOMKilled{f', limit {limit}' if limit else ''}): raise `memory` under `containers:`"
-    if disruption := _condition(pod, "DisruptionTarget", "True"):
+        cause = f"OOMKilled, limit {limit}" if limit else "OOMKilled"
+        return f"ran out of memory ({cause}): raise `memory_mb` under `containers:`"
+    if disruption := find_condition(pod, "DisruptionTarget", "True"):
         return f"was evicted ({_reason(disruption)})"
     if status.get("reason"):
         return f"was {'evicted' if status['reason'] == 'Evicted' else 'ended by its node'} ({_reason(status)})"
     if is_deleted or "deletionTimestamp" in pod["metadata"]:
         return "was deleted"
     if ended:
-        return f"ended with exit code {ended['exitCode']}" + (f" ({_reason(ended)})" if ended.get("message") else "")
+        lines = (" ".join(last_state(line).split()) for line in ended.get("message", "").split("\n"))
+        last = " | ".join(list(filter(None, lines))[-_LAST_LINES:])
+        return f"ended with exit code {ended['exitCode']}" + (f"; its last output: {last}" if last else "")
     for each in status.get("initContainerStatuses", ()):
         if code := each["state"].get("terminated", {}).get("exitCode"):
             return f"failed: its init container {each['name']!r} ended with exit code {code}"
@@ -77,7 +82,7 @@ def describe_end(pod: Resource, *, is_deleted: bool = False) -> str | None:
 
 async def find_obstacle(api: KubernetesApi, pod: Resource) -> str:
     """Return what keeps a pod from starting, or "" if nothing is known to be wrong."""
-    if unscheduled := _condition(pod, "PodScheduled", "False"):
+    if unscheduled := find_condition(pod, "PodScheduled", "False"):
         return f"it is Pending and cannot be scheduled ({_reason(unscheduled).partition(' preemption:')[0]})"
     status = pod.get("status", {})
     for each in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
@@ -86,16 +91,22 @@ async def find_obstacle(api: KubernetesApi, pod: Resource) -> str:
             return f"the image {each['image']!r} cannot be pulled ({_reason(waiting)})"
         if waiting.get("reason") not in (None, "ContainerCreating", "PodInitializing"):
             return f"its container {each['name']!r} cannot start ({_reason(waiting)})"
-    return await _current_warning(api, pod)
+    return await current_warning(api, pod)
 
 
 class StartTimer:
-    """Limits the wait for a pod, and passes each new kind of obstacle to `on_wait`."""
+    """Limits the wait for a pod, and passes each kind of obstacle that is not yet `reported` to `on_wait`."""
 
-    def __init__(self, what: str, timeout_s: float, on_wait: Callable[[str], object] | None = None) -> None:
+    def __init__(
+        self,
+        what: str,
+        timeout_s: float,
+        on_wait: Callable[[str], object] | None = None,
+        reported: set[str] | None = None,
+    ) -> None:
         self._what, self._timeout_s, self._on_wait = what, timeout_s, on_wait
         self._began = self._hopeful_at = anyio.current_time()
-        self._reported: set[str] = set()
+        self._reported = set() if reported is None else reported
 
     def check(self, obstacle: str) -> None:
         """Raise `ConfigError` if the time is over, or if waiting does not help against the obstacle."""
@@ -131,7 +142,7 @@ async def wait_for_job(
             raise ConfigError(f"Job {name}", "it was deleted")
         pods = await api.list("Pod", job["spec"]["selector"]["matchLabels"])
         pods.sort(key=lambda pod: pod["metadata"]["creationTimestamp"])
-        if finished := _condition(job, "Failed", "True") or _condition(job, "Complete", "True"):
+        if finished := find_condition(job, "Failed", "True") or find_condition(job, "Complete", "True"):
             if not pods:
                 raise ConfigError(f"Job {name}", f"it has ended, and its pod is gone ({_reason(finished)})")
             return pods[-1]
@@ -142,12 +153,12 @@ async def wait_for_job(
             return active[-1]
         if anyio.current_time() >= check_at:
             check_at = anyio.current_time() + CHECK_S
-            obstacle = await (find_obstacle(api, active[-1]) if active else _current_warning(api, job))
+            obstacle = await (find_obstacle(api, active[-1]) if active else current_warning(api, job))
             timer.check(obstacle or ("the Job is suspended" if job["spec"].get("suspend") else ""))
         await anyio.sleep(_POLL_S)
 
 
-async def _current_warning(api: KubernetesApi, item: Resource) -> str:
+async def current_warning(api: KubernetesApi, item: Resource) -> str:
     """Return an object's latest event if it is a warning. Only events tell of failed mounts and refused pods."""
     with suppress(KubernetesError):  # the right to list events is optional
         events = await api.list("Event", fields={"involvedObject.uid": item["metadata"]["uid"]})
@@ -158,7 +169,8 @@ async def _current_warning(api: KubernetesApi, item: Resource) -> str:
     return ""
 
 
-def _condition(item: Resource, kind: str, status: str) -> Resource | None:
+def find_condition(item: Resource, kind: str, status: str) -> Resource | None:
+    """Return an object's condition of a type, if it has this status."""
     conditions = item.get("status", {}).get("conditions") or ()
     return next((each for each in conditions if (each["type"], each["status"]) == (kind, status)), None)
 

@@ -18,9 +18,9 @@ import msgspec
 from rolecall.core.errors import ConfigError
 from rolecall.engines.launchers.kubernetes.api import KubernetesApi, KubernetesError, Resource
 from rolecall.engines.launchers.kubernetes.diagnosis import (
-    _condition,
-    _current_warning,
+    current_warning,
     describe_end,
+    find_condition,
     find_obstacle,
     has_started,
 )
@@ -125,9 +125,9 @@ async def _examine(api: KubernetesApi, job: Resource) -> ClusterRunState:
     pod = max(pods, key=lambda pod: pod["metadata"]["creationTimestamp"], default=None)
     end = pod and describe_end(pod, is_deleted="deletionTimestamp" in pod["metadata"])
     why = f"its conductor {end}" if end else ""
-    if _condition(job, "Complete", "True") or (pod and pod["status"].get("phase") == "Succeeded"):
+    if find_condition(job, "Complete", "True") or (pod and pod["status"].get("phase") == "Succeeded"):
         return ClusterRunState("ended", "", began_s, stored)
-    if failed := _condition(job, "Failed", "True") or _condition(job, "FailureTarget", "True"):
+    if failed := find_condition(job, "Failed", "True") or find_condition(job, "FailureTarget", "True"):
         return ClusterRunState("ended", why or failed.get("message", ""), began_s, stored)
     if "deletionTimestamp" in job["metadata"]:
         return ClusterRunState("ended", "its Job was deleted", began_s, stored)
@@ -138,7 +138,7 @@ async def _examine(api: KubernetesApi, job: Resource) -> ClusterRunState:
     if job["spec"].get("suspend"):
         why = "its Job is suspended"
     elif pod is None:
-        why = await _current_warning(api, job) or "its conductor has no pod yet"
+        why = await current_warning(api, job) or "its conductor has no pod yet"
     else:
         why = f"the conductor's pod: {await find_obstacle(api, pod) or 'it is starting'}"
     return ClusterRunState("restarting" if job.get("status", {}).get("failed") else "pending", why, began_s, stored)
