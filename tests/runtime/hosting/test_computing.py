@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -321,3 +323,23 @@ async def test_cancelled_short_function_stops_or_never_begins_and_others_run(tau
         assert not events
         cancelled.set()
     assert events == ["stopped", "other", "returned"]
+
+
+@pytest.mark.parametrize("is_long", [lambda n: n % 4 == 0, lambda n: n % 4 > 0], ids=["few long", "few short"])
+async def test_short_and_long_functions_run_in_the_order_of_their_calls(is_long, monkeypatch):
+    monkeypatch.setattr("rolecall.runtime.hosting.short_calls.SLICE_S", -1.0)
+    monkeypatch.setattr("rolecall.runtime.hosting.short_calls.STUCK_S", 60.0)
+    threads, role, order = Threads(1), rc.RoleId("node/role"), []
+
+    def short(number):
+        order.append(number)
+
+    def long(number):
+        order.append(number)
+        end = time.thread_time() + 0.015
+        while time.thread_time() < end:
+            pass
+
+    await threads.run(role, short, (0,), None)
+    await asyncio.gather(*(threads.run(role, long if is_long(n) else short, (n,), None) for n in range(1, 24)))
+    assert max(abs(number - place) for place, number in enumerate(order)) <= 3

@@ -176,13 +176,14 @@ class Threads:
         def is_short() -> bool:
             return self._short.takes(kind) and PRIORITY.get() is Priority.NORMAL
 
+        place = take_place() if place is None else place
         measured, result = (kind, function, args), NOT_RUN
         if is_short() and (self._in_threads or self._short.is_busy):
-            result = await self._short.run(kind, _run_timed, (function, args), self._in_thread)
+            result = await self._short.run(kind, _run_timed, (function, args), place, self._in_thread)
         if result is NOT_RUN and self._in_threads >= self._queue.size:  # it may prove short while this call waits
             result = await self._in_thread(self._short.measure, measured, place, unless=is_short)
             if result is NOT_RUN:
-                result = await self._short.run(kind, _run_timed, (function, args), self._in_thread)
+                result = await self._short.run(kind, _run_timed, (function, args), place, self._in_thread)
         return await self._in_thread(self._short.measure, measured, place) if result is NOT_RUN else result
 
     async def _in_thread(
@@ -205,8 +206,8 @@ class Threads:
                 if unless():
                     return NOT_RUN
                 return await anyio.to_thread.run_sync(self._when_released, function, args, limiter=self._unlimited)
-            finally:
-                self._queue.release()
+            finally:  # a moment later, so that the next slice of short calls has queued
+                asyncio.get_running_loop().call_soon(self._queue.release)
         finally:
             self._in_threads -= 1
 

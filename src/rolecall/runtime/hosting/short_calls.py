@@ -7,6 +7,8 @@ numpy, which takes longer than the operations, and so would a hand-over to a thr
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
@@ -39,8 +41,8 @@ RETRY: Final = 200
 """Calls in threads of their own before such a function gets another trial."""
 
 NOT_RUN: Final = object()
-InThread: TypeAlias = Callable[[Callable[..., None], tuple[Any, ...]], Awaitable[None]]
-"""Runs a function in a worker thread."""
+InThread: TypeAlias = Callable[[Callable[..., None], tuple[Any, ...], int], Awaitable[None]]
+"""Runs a function in a worker thread, at its place in the `ThreadQueue`."""
 
 
 class _Call:
@@ -69,7 +71,8 @@ class ShortCalls:
         self._threads = threads
         self._credit: dict[Hashable, int] = {}
         self._parallel_s: dict[Hashable, float] = {}  # from the end of one call to the next, in threads of their own
-        self._waiting: deque[_Call] = deque()
+        self._waiting: list[tuple[int, int, _Call]] = []  # a heap, by place and arrival
+        self._arrivals = itertools.count()
         self._ended: deque[_Call] = deque()
         self._task: asyncio.Task[None] | None = None
         self._is_stuck = False
@@ -96,7 +99,7 @@ class ShortCalls:
                 self._parallel_s[kind] = 0.9 * self._parallel_s.get(kind, share_s) + 0.1 * share_s
 
     async def run(
-        self, kind: Hashable, function: Callable[..., Any], args: tuple[Any, ...], in_thread: InThread
+        self, kind: Hashable, function: Callable[..., Any], args: tuple[Any, ...], place: int, in_thread: InThread
     ) -> Any:
         """Return the function's result, or `NOT_RUN` if it needs a thread of its own after all.
 
@@ -105,7 +108,7 @@ class ShortCalls:
         if (scope := find_cancel_scope()) is None or is_virtual_time():
             return NOT_RUN
         call, loop = _Call(kind, function, args, scope), asyncio.get_running_loop()
-        self._waiting.append(call)
+        heapq.heappush(self._waiting, (place, next(self._arrivals), call))
         if self._task is None:  # a task of no role, since any of the callers may be cancelled
             self._task = loop.create_task(self._serve(in_thread), name="short calls", context=context_of(None))
         try:
@@ -130,7 +133,8 @@ class ShortCalls:
             while self._waiting:
                 self._watch(PATIENCE)
                 try:
-                    await in_thread(self._run_slice, (loop,))
+                    # In turn with the long calls: results that overtake others wait in memory to be folded.
+                    await in_thread(self._run_slice, (loop,), self._waiting[0][0])
                 except RuntimeError:  # there is no thread to be had; each caller gets that error by itself
                     return
                 finally:
@@ -166,7 +170,7 @@ class ShortCalls:
     def _take(self) -> _Call | None:
         while True:
             try:
-                call = self._waiting.popleft()  # one step: the thread and the event loop never get the same
+                call = heapq.heappop(self._waiting)[-1]  # one step: the thread and the event loop never get the same
             except IndexError:
                 return None
             if call.claim.acquire(blocking=False):
