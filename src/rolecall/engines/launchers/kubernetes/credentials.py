@@ -71,6 +71,8 @@ def _describe(error: Exception) -> str:
     """Describe an error without quoting the file, which contains keys."""
     if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark is not None:
         return f"it is not valid YAML (line {error.problem_mark.line + 1})"
+    if isinstance(error, AssertionError):  # the library's check for an empty entry
+        return "its context needs a cluster, and the cluster needs a `server`"
     if isinstance(error, TimeoutError):
         return f"its credential plugin did not finish within {_LOGIN_S:g} s"
     if isinstance(error, ConfigException):
