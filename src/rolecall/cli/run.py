@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -65,7 +66,8 @@ Detached: TypeAlias = Annotated[
         "--detach",
         "-d",
         show_default=False,
-        help="Run in the background; the output goes to output.txt in its run directory.",
+        help="Run in the background; the output goes to output.txt in its run directory. "
+        "On Kubernetes, leave the run to its Job.",
     ),
 ]
 
@@ -140,7 +142,18 @@ Monitor: TypeAlias = Annotated[
 Verbose: TypeAlias = Annotated[
     bool, typer.Option("--verbose", "-v", show_default=False, help="Show all log lines, not only warnings.")
 ]
+Image: TypeAlias = Annotated[
+    str | None, typer.Option("--image", metavar="NAME", help="The image of the pods or containers; see rolecall image.")
+]
+Namespace: TypeAlias = Annotated[
+    str | None,
+    typer.Option("--namespace", metavar="NAME", help="The Kubernetes namespace; by default that of kubectl."),
+]
+DryRun: TypeAlias = Annotated[
+    bool, typer.Option("--dry-run", show_default=False, help="Print the Kubernetes manifests, and start nothing.")
+]
 _Starter: TypeAlias = Annotated[int | None, typer.Option("--starter", hidden=True)]
+_IN_THIS_PROCESS = ("tensorboard", "mlflow", "wandb", "dashboard")
 
 
 def run(
@@ -173,6 +186,9 @@ def run(
     verbose: Verbose = False,
     starter: _Starter = None,
     debug: shared.Debug = False,
+    image: Image = None,
+    namespace: Namespace = None,
+    dry_run: DryRun = False,
 ) -> None:
     """Run an application, and show its progress and learning curve.
 
@@ -197,15 +213,16 @@ def run(
     is_last = resume == "last" and (application is not None or not Path("last").exists())
     if application is None and (resume is None or is_last):
         context.fail("Missing argument 'APP'.")
-    if detached:
+    if detached and engine != "kubernetes":
         from rolecall.cli.detached import detach
 
         detach(_without_detach(context), format)
         return
+    overrides = [*(overrides or ()), *_container_overrides(image, namespace)]
     options = RunOptions(
         application=_text(application),
         engine=engine,
-        overrides=list(overrides or ()),
+        overrides=overrides,
         runs_dir=str(runs_dir),
         data_dir=_text(data_dir),
         certs=_text(certs),
@@ -234,16 +251,21 @@ def run(
                 source = source.absolute() if source == Path("last") else source  # a keyword for the engines
                 file, options = _resumed(source, options, _given(context))
 
+    # With a starter, only the resumed run has named the engine.
+    detaches_job = options.engine == "kubernetes" and (detached or starter is not None)
+
     def loaded() -> App:
         from rolecall.app.files import load
 
+        trackers = {name for name in _IN_THIS_PROCESS if getattr(options, name, None)}
+        typed = {name for name in _given(context, "ENVIRONMENT") if context.params[name]}
         shared.use_access(_path(options.certs), _path(options.secret_file), options.listen)
-        return load(file)
+        return _check_flags(load(file), options.engine, typed | trackers, detaches_job=detaches_job)
 
     settings = RunSettings(
         engine=options.engine,
         overrides=tuple(options.overrides),
-        earlier_overrides=len(options.overrides) - len(overrides or ()),
+        earlier_overrides=len(options.overrides) - len(overrides),
         seed=seed,
         format=format,
         runs_dir=Path(options.runs_dir),
@@ -266,6 +288,8 @@ def run(
         monitor=options.monitor,
         debug=debug,
         verbose=verbose,
+        dry_run=dry_run,
+        detaches_job=detaches_job,
     )
     if starter is not None:
         from rolecall.cli.detached import Starter
@@ -288,10 +312,48 @@ def _path(text: str | None) -> Path | None:
     return None if text is None else Path(text)
 
 
-def _given(context: typer.Context) -> set[str]:
-    """Return the names of the parameters that the command line or the environment has set."""
+def _container_overrides(image: str | None, namespace: str | None) -> list[str]:
+    given = {"image": image, "namespace": namespace}
+    return [f"containers.{key}={json.dumps(value)}" for key, value in given.items() if value is not None]
+
+
+def _check_flags(app: App, engine: str, given: set[str], *, detaches_job: bool = False) -> App:
+    """Return the application; raise `ConfigError` for a flag that would have no effect on this engine."""
+    if engine == "kubernetes":
+        refused = dict.fromkeys(
+            ("certs", "secret_file", "listen"), ("a run on Kubernetes has its own address and credentials", "Omit it")
+        )
+        refused["data_dir"] = (
+            "pods cannot read this machine's files",
+            "Under `containers:`, mount the data with `claims`, and set ROLECALL_DATA in `env`",
+        )
+        if detaches_job:
+            refused |= dict.fromkeys(
+                _IN_THIS_PROCESS, ("it needs this process, which ends with --detach", "Omit one of them")
+            )
+    else:
+        refused = dict.fromkeys(
+            ("namespace", "dry_run"), (f"the engine {engine!r} does not support it", "Use --engine kubernetes")
+        )
+        if (
+            "image" in given
+            and engine not in ("containers", "swarm")
+            and not any(node.engine for node in app.nodes.values())
+        ):
+            refused["image"] = (
+                f"the engine {engine!r} starts no containers",
+                "Use --engine kubernetes, containers or swarm",
+            )
+    for name, (problem, hint) in refused.items():
+        if name in given:
+            raise ConfigError(f"--{name.replace('_', '-')}", problem, hint=hint)
+    return app
+
+
+def _given(context: typer.Context, ignored: str = "") -> set[str]:
+    """Return the names of the parameters that the command line or the environment has set, but for one source."""
     sources = {name: context.get_parameter_source(name) for name in context.params}
-    return {name for name, source in sources.items() if source is not None and source.name != "DEFAULT"}
+    return {name for name, source in sources.items() if source is not None and source.name not in ("DEFAULT", ignored)}
 
 
 def _resume_last(file: Path, options: RunOptions, given: set[str]) -> tuple[LastRun | None, RunOptions]:
@@ -317,7 +379,7 @@ def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, 
     merged = options if earlier is None else carry_over(earlier, options, given)
     if options.application is not None:
         return Path(options.application), merged
-    if not options.overrides:
+    if all(override.startswith("containers.") for override in options.overrides):  # these need no parameters
         return directory / "app.yaml", merged
     if merged.application is None or not Path(merged.application).exists():
         raise ConfigError(
@@ -372,6 +434,9 @@ def demo(
     runs_dir: shared.RunsDir = Path("runs"),
     dashboard: DashboardOption = False,
     debug: shared.Debug = False,
+    image: Image = None,
+    namespace: Namespace = None,
+    dry_run: DryRun = False,
 ) -> None:
     """Train an architecture on real data, offline, within seconds.
 
@@ -388,9 +453,13 @@ def demo(
                 printer.row("demo", {"name": key, "shows": one.shows}, {"demo": key, "what it shows": one.shows})
         return
     given = [*([] if rounds is None else [f"rounds={rounds}"]), *(overrides or ())]
-    settings = RunSettings(engine=engine, seed=seed, format=format, runs_dir=runs_dir, debug=debug, evaluate=True)
+    given += _container_overrides(image, namespace)
+    flags = {flag for flag, value in {"image": image, "namespace": namespace, "dry_run": dry_run}.items() if value}
+    settings = RunSettings(
+        engine=engine, seed=seed, format=format, runs_dir=runs_dir, debug=debug, evaluate=True, dry_run=dry_run
+    )
     with attach_dashboard(settings, dashboard) as settings:
-        run_application(lambda: _packaged(name, nodes, given), settings)
+        run_application(lambda: _check_flags(_packaged(name, nodes, given), engine, flags), settings)
 
 
 def _packaged(name: str, nodes: int | None, overrides: list[str]) -> App:
@@ -398,7 +467,7 @@ def _packaged(name: str, nodes: int | None, overrides: list[str]) -> App:
     from rolecall.app.expansion import override_limits
     from rolecall.comparing.workload import packaged
 
-    limits = [text for text in overrides if text.lstrip().startswith("limits.")]
+    limits = [text for text in overrides if text.lstrip().startswith(("limits.", "containers."))]
     options = [text for text in overrides if text not in limits]
     app = packaged(name, nodes=nodes, overrides=options, where="rolecall demo", what="demo")
     return override_limits(app, limits)[0]

@@ -6,10 +6,11 @@ import asyncio
 import re
 import sys
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, redirect_stdout
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO, cast
 
@@ -77,6 +78,20 @@ class RunSettings:
     live: bool = True
     on_directory: Callable[[Path], None] = lambda directory: None
     on_entry: OnEntry = lambda entry: None
+    dry_run: bool = False  # print the manifests for Kubernetes
+    detaches_job: bool = False  # leave the run to its Job on Kubernetes
+    observers: tuple[Observer, ...] = ()  # called in the thread that writes the run directory
+    conduct: Callable[..., Awaitable[History]] | None = None  # replaces `rolecall.run` in the conductor's pod
+
+    @property
+    def is_submitted(self) -> bool:
+        """Whether the conductor is in a pod, and not in this process."""
+        return self.engine == "kubernetes" and self.conduct is None
+
+    @property
+    def is_monitored(self) -> bool:
+        """Whether `load.jsonl` is written."""
+        return self.monitor or self.offload not in (None, "off")
 
 
 def run_application(load: Callable[[], App], settings: RunSettings) -> None:
@@ -101,7 +116,7 @@ class _Session:
         from rolecall.runtime.hosting.event_loop import Interrupts
 
         self.output_closed = False
-        self._reporter = reporter
+        self._reporter, self._out = reporter, sys.stdout
         self._settings = settings
         self._series = Series()
         self._directory: RunDirectory | None = None
@@ -134,12 +149,20 @@ class _Session:
         deployed = prepare(loaded, overrides, seed, settings.heartbeat_timeout_s, policy)
         app = deployed.app
         check_membership(app, settings.engine, settings.min_nodes, settings.wait_for_nodes_s)
+        if settings.dry_run:
+            return self._submit(deployed)
         if last is not None and resumed is not None and (final := last.read_final_summary(app, resumed)) is not None:
             return self._show_finished(app, last.directory, final)
         if settings.offload is not None:  # before there is a run directory
             from rolecall.engines.placement.settings import read_offloading
 
             read_offloading(settings.offload, app)
+        if settings.detaches_job:
+            return self._submit(deployed)
+        if settings.is_submitted:
+            from rolecall.engines.launchers.kubernetes.pod_spec import check_settings
+
+            check_settings(app)
         directory = self._directory = RunDirectory.create(self._settings.runs_dir, app.name, now=datetime.now())
         directory.save_app(app)
         if resumed is not None:
@@ -165,6 +188,8 @@ class _Session:
             raise ConfigError(
                 str(directory.path), f"the run could not be recorded ({self._write_error})"
             ) from self._write_error
+        if settings.is_submitted:
+            self._correct_metrics(directory, history)
         summary = _summary(history, info, self._series)
         if self._settings.evaluate:
             summary = _evaluated(summary, history)
@@ -173,6 +198,67 @@ class _Session:
         directory.finish(summary, history.final)
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
+
+    def _submit(self, deployed: Deployment) -> ExitCode:
+        """Print or submit a Job that this process does not follow."""
+        from rolecall.cli.submitting import print_manifests, submit_detached
+        from rolecall.engines.launchers.kubernetes.exchange import JobOptions
+        from rolecall.engines.run import engine_for
+        from rolecall.observe.trace_recorder import default_trace_directory
+
+        settings = self._settings
+        engine_for(deployed.app, settings.engine, settings.workers)
+        options = JobOptions(
+            workers=settings.workers,
+            verify_messages=settings.check,
+            offload=settings.offload,
+            monitor=settings.is_monitored,
+            trace=default_trace_directory(Path()) is not None,
+            is_detached=True,
+            recorded=settings.recorded,
+        )
+        if settings.dry_run:
+            self._show(lambda: print_manifests(deployed, options, settings.format, self._out))
+            return ExitCode.OK
+        return submit_detached(
+            deployed,
+            options,
+            settings.format,
+            self._out,
+            checkpoint_every=settings.checkpoint_every,
+            resume=settings.resume,
+            last=settings.last_run,
+        )
+
+    def _correct_metrics(self, directory: RunDirectory, history: History) -> None:
+        """Keep the metrics that count: a replaced conductor may have repeated rounds, with other results."""
+        from rolecall.observe.curve import Series
+
+        directory.replace_metrics(history.metrics)
+        self._series = Series()
+        for metric in history.metrics:
+            self._series.add(metric)
+
+    @contextmanager
+    def _publish(self, app: App, run_dir: str, address: str, secret: bytes) -> Iterator[None]:
+        """Let the commands of this machine find a run on Kubernetes."""
+        from rolecall.control.registry import RunEntry, publish
+
+        entry = RunEntry(
+            kind="run",
+            name=app.name,
+            address=address,
+            secret=secret,
+            nodes=tuple(app.nodes),
+            engine="kubernetes",
+            run_dir=run_dir,
+        )
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(publish(entry))
+            except (ConfigError, OSError) as error:
+                notify(f"warning: only `rolecall ps k8s:` lists this run: {error}")
+            yield
 
     def _show_finished(self, app: App, directory: Path, summary: Summary) -> ExitCode:
         """Show the result of an earlier run, without waiting for nodes that may have left since."""
@@ -237,6 +323,7 @@ class _Session:
 
     def _run(self, deployed: Deployment, directory: RunDirectory) -> History:
         from rolecall.control.server import control_server
+        from rolecall.engines.handle import FORWARDED_CONTROL
         from rolecall.engines.node.output import captured
         from rolecall.engines.recovery.checkpoints import stateless
         from rolecall.engines.run import run
@@ -247,18 +334,19 @@ class _Session:
         settings = self._settings
         asked = settings.checkpoint_every is not None or settings.resume is not None or settings.resumes_last
         usual = settings.engine != "sim" and stateless(deployed) is None
-        is_monitored = settings.monitor or settings.offload not in (None, "off")
-        sinks: list[Observer] = [directory.record, self._collect, self._reporter.record]
+        is_controlled = settings.engine != "sim" and not settings.is_submitted
+        sinks: list[Observer] = [directory.record, self._collect, self._reporter.record, *settings.observers]
         if settings.engine == "sim":  # it runs in virtual time, so that it cannot be controlled from outside
             sinks.append(_at_first(lambda: settings.on_entry(None)))
         with WriterThread(*sinks, on_error=self._sink_failed) as writer, self._interrupts:
 
             async def body(stop: anyio.Event) -> History:
                 log, run_dir = _RunLog(writer), str(directory.path.resolve())
+                FORWARDED_CONTROL.set(partial(self._publish, deployed.app, run_dir))
                 unfinished = getattr(self._reporter, "unfinished", None)
                 with captured(log.record, log.clock, unfinished):
                     async with control_server(deployed.app.name, settings.engine, run_dir, settings.on_entry) as begin:
-                        return await run(
+                        return await (settings.conduct or run)(
                             deployed,
                             engine=settings.engine,
                             observers=(writer,),
@@ -273,10 +361,11 @@ class _Session:
                             mlflow=settings.mlflow,
                             wandb=settings.wandb,
                             offload=settings.offload,
-                            monitor=directory.path / "load.jsonl" if is_monitored else None,
+                            monitor=directory.path / "load.jsonl" if settings.is_monitored else None,
                             trace=default_trace_directory(directory.path),
                             stop=stop,
-                            on_control=log.on_control(begin) if settings.engine != "sim" else None,
+                            states=() if settings.is_submitted and not settings.evaluate else ("*/*",),
+                            on_control=log.on_control(begin) if is_controlled else None,
                         )
 
             return run_on_loop(self._interrupts.run, body)

@@ -7,11 +7,12 @@ import json
 import os
 import zlib
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Final
 
+import anyio
 import msgspec
 from grpclib.const import Status
 from grpclib.events import RecvRequest
@@ -22,8 +23,11 @@ from rolecall.control.service import DESCRIBE, Admission, ControlService
 from rolecall.engines.handle import CONDUCTOR, ControlHandle
 from rolecall.observe.trace_format import TRACE_FILE
 from rolecall.wire.proto.rolecall import v1 as proto
+from rolecall.wire.transport.connection import Connection
+from rolecall.wire.transport.grpc import Listener
 from rolecall.wire.transport.identity import ADMINISTRATORS, certified_name
 
+REMOTE_COMMAND: Final = "a remote command"
 READ_RECORDS: Final = "read_records"
 RECORD_FILES: Final = ("run.json", "app.yaml", TRACE_FILE, "metrics.jsonl", "log.txt", "load.jsonl")
 """What the dashboard shows. Models and checkpoints are not served."""
@@ -79,7 +83,7 @@ class ConductorService(ControlService):
 
     async def stop(self, stop_request: proto.StopRequest) -> proto.StopReply:
         """See `ControlService`."""
-        self._handle().audit("stop", who="a remote command")
+        self._handle().audit("stop", who=REMOTE_COMMAND)
         return await super().stop(stop_request)
 
     def _list_absent(self) -> list[str]:
@@ -108,3 +112,21 @@ class ConductorService(ControlService):
                     file.seek(offset)
                     files[name] = file.read(_PIECE_BYTES)
         return RecordPieces(os.path.basename(self._run_dir), files, version)
+
+
+@asynccontextmanager
+async def serve_on_loopback(handle: ControlHandle, secret: bytes, run_dir: str, port: int) -> AsyncIterator[None]:
+    """Serve a run in a pod, whose loopback interface commands reach by port forwarding."""
+
+    async def refuse_link(connection: Connection) -> None:
+        connection.close("there are no links here")
+
+    admission = ConductorAdmission(secret, lambda who, why: handle.audit("deny", who=who, why=why))
+    services = [ConductorService(handle, admission, run_dir)]
+    listener = Listener(refuse_link, services, admission.check, tls=None, connections=64, handshake_s=30.0)
+    try:
+        await listener.start("127.0.0.1", port)
+        yield
+    finally:
+        with anyio.CancelScope(shield=True):
+            await listener.close()

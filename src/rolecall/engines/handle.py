@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -173,6 +174,10 @@ OnControl = Callable[[ControlHandle], None]
 
 REMOTE_CONTROL: ContextVar[Callable[[LinkManager, ControlHandle], Awaitable[None]]] = ContextVar("remote_control")
 """Adds the control service to a conductor's port. The commands set it around a run; a script's run has none."""
+FORWARDED_CONTROL: ContextVar[Callable[[str, bytes], AbstractContextManager[object]]] = ContextVar("forwarded_control")
+"""Lets commands find a run on Kubernetes at a forwarded address, with its secret. Only the commands set it."""
+IN_CONDUCTOR_POD: ContextVar[bool] = ContextVar("in_conductor_pod", default=False)
+"""Whether a run on Kubernetes is conducted by this process, and not submitted by it."""
 
 
 async def offer_control(manager: LinkManager, handle: ControlHandle) -> None:

@@ -35,6 +35,7 @@ from rolecall.core.tracebacks import shorten_traceback
 from rolecall.engines.arguments import StopEvent, check_arguments, check_list, follow_stop
 from rolecall.engines.conductor.admission import admit_saved
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
+from rolecall.engines.handle import IN_CONDUCTOR_POD
 from rolecall.engines.history import History as History
 from rolecall.engines.history import history_of as history_of
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
@@ -118,7 +119,8 @@ async def run(
         stop: an `Event` of threading, multiprocessing, asyncio or anyio; set it to end the run at its next safe points.
         states: patterns of the roles whose states the history has, such as `"client*/trainer"`; by default all. Those
             of roles with a start call are always included; with `()`, no other state leaves its node.
-        on_control: called once, when the nodes have started, with a `ControlHandle` to manage them.
+        on_control: called once, when the nodes have started, with a `ControlHandle` to manage them. It is refused
+            on `kubernetes`.
         workers: how many processes or containers are started, which share the nodes: by default one for each core;
             "each" gives every node its own, so that a crash affects only one node.
         checkpoints: a directory for the last and the best checkpoint and model; see `engines.recovery.checkpoints`.
@@ -155,6 +157,10 @@ async def run(
     observers = check_list("observers", observers)
     checkpoint_every = None if checkpoint_every is None else int(checkpoint_every)  # numpy's cannot be sent
     require_engine(engine)
+    is_submitted = engine == "kubernetes" and not IN_CONDUCTOR_POD.get()
+    if is_submitted and on_control is not None:
+        hint = "Use `observers` and `stop`, or the commands, which find the run with `rolecall ps k8s:`"
+        raise ConfigError("on_control", "on Kubernetes, the control handle is in the conductor's pod", hint=hint)
     if engine == "slurm":
         from rolecall.engines.launchers.slurm.requeuing import choose_checkpoint
 
@@ -176,7 +182,7 @@ async def run(
     if kept is not None:
         await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming)
         deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
-    engine, options = _engine_for(deployed.app, engine, workers)
+    engine, options = engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:
         await anyio.to_thread.run_sync(_require_importable, deployed.app, engine, line)
     state = RunState(
@@ -193,6 +199,15 @@ async def run(
     for pattern in state.states:
         check_target(pattern, RoleId("run/states"), "states")
     places = {"tensorboard": tensorboard, "mlflow": mlflow, "wandb": wandb}
+    if is_submitted:
+        from rolecall.engines.launchers.kubernetes.submitting import run_as_job
+
+        async def submit(trackers: list[Observer]) -> History:
+            state.observers.extend(trackers)
+            with follow_stop(stop, state.observers) as state.stop:
+                return await run_as_job(state, workers, offload, monitor, trace)
+
+        return await tracked(deployed.app, places, submit)
 
     controls = on_control
     if offload is not None or monitor is not None:
@@ -235,7 +250,7 @@ def _admit_resumed(deployed: Deployment, resume: str | Path, directory: str | Pa
     return admit_saved(deployed, read_checkpoint(find_checkpoint(resume, directory)).roles)
 
 
-def _engine_for(app: App, engine: str, workers: int | str | None) -> tuple[str, dict[str, Any]]:
+def engine_for(app: App, engine: str, workers: int | str | None) -> tuple[str, dict[str, Any]]:
     """Return the engine that runs an application whose nodes may name their own, and its options."""
     given = engine
     if engine != "sim" and (named := {each or given for each in set(map(attrgetter("engine"), app.nodes.values()))}):

@@ -158,6 +158,12 @@ class RunDirectory:
         self._write(self._metrics, "".join(line_of(event_of(metric)) for metric in metrics))
         self._earlier_s = metrics[-1].time_s if metrics else 0.0
 
+    def replace_metrics(self, metrics: Sequence[Metric]) -> None:
+        """Write all metrics of an ended run anew."""
+        self._metrics.close()
+        text = "".join(line_of(event_of(metric)) for metric in metrics)
+        self._keep("metrics.jsonl", lambda path: path.write_text(text, encoding="utf-8"))
+
     def save_best_model(self, params: Saveable) -> None:
         """Write the parameters of the best round."""
         self._keep("best-model.safetensors", params.save)

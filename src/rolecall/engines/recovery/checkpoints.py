@@ -45,13 +45,13 @@ from rolecall.engines.node.saving import require_same_state
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
-from rolecall.engines.recovery.ledger_places import find_privacy_mismatch, open_ledger
+from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE, find_privacy_mismatch, open_ledger
 from rolecall.engines.targets import has_protection
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
 
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
-_FILES = (*_MODEL.values(), PREPROCESSING_FILE, *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
+CHECKPOINT_FILES = (*_MODEL.values(), PREPROCESSING_FILE, *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
 LAST_CHECKPOINT, ANY_CHECKPOINT = _CHECKPOINT.format("last"), _CHECKPOINT.format("*")
 _RELEASED_BYTES = 1 << 20
 
@@ -172,7 +172,7 @@ class Checkpoints:
             self.saved_best = best
 
     def _files(self) -> list[Path]:
-        return [file for name in _FILES if (file := self.directory / name).exists()]
+        return [file for name in CHECKPOINT_FILES if (file := self.directory / name).exists()]
 
     def write_failed(self, checkpoint: Checkpoint) -> None:
         """Write the states of a run that has failed; the next checkpoint removes them. Raises as `write` does."""
@@ -184,6 +184,30 @@ class Checkpoints:
         except OSError as error:
             raise DataError(file, f"cannot be written: {error.strerror or error}") from error
         logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", file)
+
+    def export(self, scratch: Path) -> tuple[str | None, dict[str, Path]]:
+        """Return the name of the resumed checkpoint, and by name the files that a conductor elsewhere needs."""
+        resumed, files = None, {}
+        if (source := self._source) is not None:
+            resumed = source.name if source.name in CHECKPOINT_FILES else LAST_CHECKPOINT
+            beside = map(source.with_name, (*_MODEL.values(), _CHECKPOINT.format("best")))
+            files = {file.name: file for file in beside if file.exists()} | {resumed: source}
+        if (ledger := self.ledger.export(scratch)) is not None:
+            files |= {ledger.name: ledger, ACCOUNT_FILE: self.directory / ACCOUNT_FILE}
+        return resumed, files
+
+    def adopt(self, fetched: Path) -> None:
+        """Move the files of a conductor elsewhere from a directory into this run's; raises `OSError`."""
+        aside = None if self._is_own else self._begin()
+        failed = self.directory / _CHECKPOINT.format("failed")
+        if (fetched / failed.name).exists():
+            logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", failed)
+        elif (fetched / LAST_CHECKPOINT).exists():
+            failed.unlink(missing_ok=True)
+        for file in list(fetched.iterdir()):
+            file.replace(self.directory / file.name)
+        if aside is not None:
+            self._forget(aside)
 
     def last(self) -> Checkpoint | None:
         """Return the last checkpoint of this run, else the one that it resumed from; raise `DataError` if damaged."""
@@ -234,7 +258,7 @@ class Checkpoints:
 
     def _forget(self, last: Path) -> None:
         """Delete the checkpoints that were moved aside before the last ones; that of a failure displaces no model."""
-        names = _FILES if (last / _CHECKPOINT.format("last")).exists() else [_CHECKPOINT.format("failed")]
+        names = CHECKPOINT_FILES if (last / _CHECKPOINT.format("last")).exists() else [_CHECKPOINT.format("failed")]
         for directory in self.directory.glob("earlier*"):
             if directory != last and directory.is_dir() and re.fullmatch(r"earlier(-\d+)?", directory.name):
                 for name in names:
@@ -284,7 +308,7 @@ def checkpoints_for(
     except OSError as error:
         raise ConfigError("checkpoints", f"{place} cannot be written to ({error.strerror or error})") from error
     for used in {place, place if file is None else file.parent}:
-        remove_unfinished(used, _FILES)
+        remove_unfinished(used, CHECKPOINT_FILES)
     data = _data_of(deployed)
     parameters = _describe_settings(deployed.app)
     if file is None:

@@ -151,6 +151,25 @@ class Ledger:
                     logger.warning("%s: %s; a later resume from there may not count this run's rounds", file, problem)
             ids.clear()
 
+    @property
+    def file_name(self) -> str:
+        """The name of the account's file in any directory."""
+        return LEDGER_FILE.format(self._account)
+
+    def export(self, directory: Path) -> Path | None:
+        """Write the whole ledger for a conductor elsewhere, and return its file; None without an account."""
+        if self._account is None:
+            return None
+        file = directory / self.file_name
+        file.write_bytes(b"".join(_encode_line(*each) for each in (self._releases | self._lost).items()))
+        return file
+
+    def absorb(self, directory: Path) -> None:
+        """Record the releases in the file of a conductor elsewhere; raises `DataError`."""
+        with self._lock:
+            self.merge(_read_file(directory / self.file_name))
+            self._flush()
+
     def pack(self) -> Array | None:
         """Return the copy for a checkpoint, or None if the run has no account; blocks."""
         if self._account is None:

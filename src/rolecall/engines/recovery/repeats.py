@@ -31,7 +31,7 @@ class RepeatedMetrics:
         """
         if not isinstance(metric.values.get("round"), int):
             return metric
-        waiting = self._expected.get(_key(metric)) if self._expected else None
+        waiting = self._expected.get(repeat_key(metric)) if self._expected else None
         first = waiting.pop() if waiting else metric
         self._recent[metric.role].append(first)
         if first is metric:
@@ -49,9 +49,10 @@ class RepeatedMetrics:
         """Note that these roles are back at their last snapshots."""
         for role in roles:
             for metric in reversed(self._recent.pop(role, [])):
-                self._expected.setdefault(_key(metric), []).append(metric)
+                self._expected.setdefault(repeat_key(metric), []).append(metric)
 
 
-def _key(metric: Metric) -> tuple[RoleId, Hashable]:
+def repeat_key(metric: Metric) -> tuple[RoleId, Hashable]:
+    """Return what a metric has in common with its repetition."""
     values = metric.values.items()
     return metric.role, frozenset((name, v if name == "round" or isinstance(v, str) else None) for name, v in values)
