@@ -1,4 +1,5 @@
 """Prints the events of a watch on the test cluster, through a proxy that breaks its connection and lets it expire."""
+# ruff: noqa: T201
 
 from __future__ import annotations
 

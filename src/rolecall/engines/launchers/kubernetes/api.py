@@ -206,7 +206,7 @@ class KubernetesApi:
         for part in parts:
             if not part.strip("."):  # the request would address a whole collection
                 raise ConfigError(f"Kubernetes {kind}", f"{part!r} is not a valid name")
-        root = f"{self.client.configuration.host.rstrip('/')}/{_GROUPS.get(kind, 'api/v1')}"
+        root = f"{str(self.client.configuration.host).rstrip('/')}/{_GROUPS.get(kind, 'api/v1')}"
         return "/".join([root, *(quote(part, safe="") for part in parts)])
 
     async def _open(self, action: str, url: str, query: dict[str, str]) -> aiohttp.ClientResponse:

@@ -8,7 +8,6 @@ from typing import Final
 
 import anyio
 import anyio.to_thread
-import yaml
 
 from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.imports import require_package
@@ -42,7 +41,7 @@ async def load_client(context: str | None) -> tuple[ApiClient, str, str | None]:
         else:
             hint = "Set KUBECONFIG to the file with which `kubectl` reaches your cluster"
             raise ConfigException("the file does not exist or is empty, so no Kubernetes cluster is configured")
-        if not configuration.host.startswith(("https://", "http://")):
+        if not str(configuration.host).startswith(("https://", "http://")):
             raise ConfigException("the cluster needs a `server` that begins with https://")
         return ApiClient(configuration), str(namespace), context
     except Exception as error:  # the library does not validate the file
@@ -69,8 +68,8 @@ def _read_kubeconfig(paths: str, context: str | None) -> KubeConfigLoader | None
 
 def _describe(error: Exception) -> str:
     """Describe an error without quoting the file, which contains keys."""
-    if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark is not None:
-        return f"it is not valid YAML (line {error.problem_mark.line + 1})"
+    if (mark := getattr(error, "problem_mark", None)) is not None:  # of PyYAML, which the library uses
+        return f"it is not valid YAML (line {mark.line + 1})"
     if isinstance(error, AssertionError):  # the library's check for an empty entry
         return "its context needs a cluster, and the cluster needs a `server`"
     if isinstance(error, TimeoutError):
