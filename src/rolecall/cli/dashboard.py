@@ -24,8 +24,8 @@ import anyio.to_thread
 import typer
 
 from rolecall.cli.options import Certs, Debug, FormatOption, SecretFile, command, notify, report_errors
-from rolecall.cli.targets import ControlTarget
-from rolecall.core.errors import MissingDependency
+from rolecall.cli.targets import ControlTarget, is_cluster_id
+from rolecall.core.errors import ConfigError, MissingDependency
 from rolecall.core.imports import require_package
 from rolecall.dashboard.address import DashboardAddress
 from rolecall.observe.events import EventStream, Format
@@ -89,16 +89,24 @@ def dashboard(
         from rolecall.dashboard.server import DashboardServer
         from rolecall.dashboard.watching import locate_run
 
-        directories = list(dict.fromkeys(map(locate_run, runs or ([] if at else ["runs"]))))
+        remote = [*filter(is_cluster_id, runs or ()), *([at] if at else [])]
+        if len(remote) > 1:
+            hint = "Copy the others with `rolecall fetch`, and name their directories"
+            raise ConfigError(", ".join(remote), "the dashboard follows one remote run at a time", hint=hint)
+        local = [run for run in runs or () if not is_cluster_id(run)]
+        directories = list(dict.fromkeys(map(locate_run, local or ([] if remote else ["runs"]))))
         mirror = None
-        if at:
+        if remote:
             from rolecall.dashboard.mirror import RunMirror
             from rolecall.runtime.hosting.event_loop import handled, list_stop_signals
 
             # Every signal acts as Ctrl-C, so that the copy is deleted.
             stack.enter_context(handled(dict.fromkeys(list_stop_signals(), signal.default_int_handler)))
             copy = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rolecall-dashboard-")))
-            mirror = RunMirror(at, ControlTarget(None, at, certs, secret_file).connected, copy)
+            target = ControlTarget(None, remote[0], certs, secret_file)
+            if target.cluster is not None:
+                anyio.run(target.cluster.wait_until_ready, notify)
+            mirror = RunMirror(target.id, target.connected, copy)
             anyio.run(mirror.start)
         with suppress(KeyboardInterrupt):
             anyio.run(serve, DashboardServer(directories, mirror))  # `run_on_loop` would import the runtime and numpy

@@ -9,9 +9,10 @@ import asyncio
 import functools
 import inspect
 import json
+import textwrap
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec, TypeAlias, TypeVar
 
@@ -30,7 +31,16 @@ from rolecall.cli.options import (
     text_values,
     yaml_values,
 )
-from rolecall.cli.targets import At, ControlTarget, ControlTargets, DockerAt, RunOption, complete_names, complete_roles
+from rolecall.cli.targets import (
+    At,
+    ControlTarget,
+    ControlTargets,
+    DockerAt,
+    RunOption,
+    complete_names,
+    complete_roles,
+    is_cluster_id,
+)
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.ids import RoleId, is_pattern, matches
 from rolecall.observe.events import Format, Printer, aligned
@@ -95,8 +105,12 @@ def ps(
     docker_host: DockerAt = None,
     format: FormatOption = Format.TEXT,
     debug: Debug = False,
+    namespace: Annotated[
+        str | None,
+        typer.Argument(metavar="k8s:NAMESPACE", help="List a Kubernetes namespace instead; k8s: is the current one."),
+    ] = None,
 ) -> None:
-    """List the runs and nodes of this machine that can be controlled.
+    """List the runs and nodes of this machine, or the runs in a cluster.
 
     Only this user's runs and nodes are listed. A run that a script started is
     listed if it passes on_control=accept_commands. rolecall clean removes the
@@ -128,7 +142,23 @@ def ps(
             printer.event("nothing", {}, "No runs or nodes were found on this machine.")
 
     with command(format, debug) as printer:
-        run_on_loop(list_all)
+        run_on_loop(list_all if namespace is None else functools.partial(_show_namespace, printer, namespace))
+
+
+async def _show_namespace(printer: Printer, text: str) -> None:
+    from rolecall.engines.launchers.kubernetes.api import connect
+    from rolecall.engines.launchers.kubernetes.runs import ClusterRunId, list_runs
+
+    wanted = ClusterRunId.parse(text, needs_name=False)
+    async with connect(wanted.namespace, wanted.context) as api:
+        runs = {name: state for name, state in (await list_runs(api)).items() if wanted.name in ("", name)}
+    for name, state in runs.items():
+        run, age_s = ClusterRunId(api.namespace, name, wanted.context), max(time.time() - state.began_s, 0)
+        facts = {"id": str(run), "phase": state.phase, "claim": state.stored and state.stored.claim}
+        columns = {**facts, "age": _duration(age_s), "why": textwrap.shorten(state.why, 120)}
+        printer.row("run", {**facts, "age_s": round(age_s), "why": state.why}, columns)
+    if not runs:
+        printer.event("nothing", {}, f"No runs were found in the namespace {api.namespace!r}.")
 
 
 def _show_entry(printer: Printer, entry: RunEntry, application: str | None) -> None:
@@ -184,31 +214,39 @@ async def status(
 
     Example:  rolecall status client1
     """
+    from rolecall.control.client import RunUnavailable
+
     run = targets.called(name) if name is not None else None
     for target in [run] if run is not None else targets.some() if name is None else [targets.of(name)]:
-        async with target.connected() as client:
-            wanted = name if name is not None and run is None else "*"
-            overview = await client.overview()
-            absent = [node for node in overview.absent if matches(wanted, node)]
-            nodes = await client.nodes_to_ask() if wanted == "*" else client.nodes
-            lost = {node: why for node, why in overview.lost.items() if matches(wanted, node)}
-            waiting = {node: why for node, why in overview.waiting.items() if matches(wanted, node)}
-            asked = [node for node in nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]
-            asked = [node for node in asked if node not in lost and node not in absent and node not in waiting]
-            for node, answer in (await ask_nodes(asked, functools.partial(_read_status, client), timeout_s)).items():
-                if answer is None:
-                    text = f"{node}: hung or unreachable: no answer within {timeout_s:g} s, but not known to be dead"
-                    printer.event("unresponsive", {"node": node, "timeout_s": timeout_s}, text)
-                else:
-                    _show_node(printer, answer)
-            for node, why in lost.items():
-                printer.event("lost", {"node": node, "why": why}, f"{node}: dead: {why}")
-            for node, why in waiting.items():
-                printer.event("waiting", {"node": node, "why": why}, f"{node}: {why}")
-            for node in absent:
-                printer.event("absent", {"node": node}, f"{node}: has not joined")
-            if dormant := len(client.nodes) - len(nodes):
-                printer.event("dormant", {"nodes": dormant}, f"{dormant:,} more nodes are dormant; name one to see it.")
+        try:
+            async with target.connected() as client:
+                await _show_nodes(printer, client, name if name is not None and run is None else "*", timeout_s)
+        except RunUnavailable as error:
+            printer.event("run", {"id": target.id, "phase": error.phase, "why": str(error)}, str(error))
+
+
+async def _show_nodes(printer: Printer, client: Client, wanted: str, timeout_s: float) -> None:
+    overview = await client.overview()
+    absent = [node for node in overview.absent if matches(wanted, node)]
+    nodes = await client.nodes_to_ask() if wanted == "*" else client.nodes
+    lost = {node: why for node, why in overview.lost.items() if matches(wanted, node)}
+    waiting = {node: why for node, why in overview.waiting.items() if matches(wanted, node)}
+    asked = [node for node in nodes if matches(wanted, node)] if is_pattern(wanted) else [wanted]
+    asked = [node for node in asked if node not in lost and node not in absent and node not in waiting]
+    for node, answer in (await ask_nodes(asked, functools.partial(_read_status, client), timeout_s)).items():
+        if answer is None:
+            text = f"{node}: hung or unreachable: no answer within {timeout_s:g} s, but not known to be dead"
+            printer.event("unresponsive", {"node": node, "timeout_s": timeout_s}, text)
+        else:
+            _show_node(printer, answer)
+    for node, why in lost.items():
+        printer.event("lost", {"node": node, "why": why}, f"{node}: dead: {why}")
+    for node, why in waiting.items():
+        printer.event("waiting", {"node": node, "why": why}, f"{node}: {why}")
+    for node in absent:
+        printer.event("absent", {"node": node}, f"{node}: has not joined")
+    if dormant := len(client.nodes) - len(nodes):
+        printer.event("dormant", {"nodes": dormant}, f"{dormant:,} more nodes are dormant; name one to see it.")
 
 
 async def ask_nodes(nodes: Sequence[str], ask: Callable[[str], Awaitable[T]], timeout_s: float) -> dict[str, T | None]:
@@ -298,8 +336,13 @@ async def logs(
     """
     run = targets.called(name) if name else targets.single()
     target = run or targets.of(name or "")
-    async with target.connected() as client:
-        async for line in client.logs("" if run else name or "", level, past=past, follow=follow):
+    source = "" if run else name or ""
+    async with AsyncExitStack() as stack:
+        if follow and target.cluster is not None:
+            lines = target.cluster.follow_logs(source, level, past, notify)
+        else:
+            lines = (await stack.enter_async_context(target.connected())).logs(source, level, past=past, follow=follow)
+        async for line in await stack.enter_async_context(aclosing(lines)):
             at = datetime.fromtimestamp(line.time_s)
             level_shown = "" if line.level == "info" else f"{line.level}: "
             text = f"{at:%H:%M:%S}.{at.microsecond // 1000:03}  {line.source}  {level_shown}{line.text}"
@@ -480,11 +523,14 @@ async def stop(
 
     Example:  rolecall stop fedavg-4711
     """
-    if "/" in name:
+    if "/" in name and not is_cluster_id(name):
         await each_role(printer, targets, name, "stop", "stopped", "has stopped")
         return
     run = targets.called(name)
     target = run or targets.of(name)
+    if run is not None and run.cluster is not None:
+        printer.event("stopped", {"name": run.id}, await run.cluster.stop(timeout_s))
+        return
     entry = target.entry
     if run is None and entry is not None and entry.kind == "run":
         hint = f"Stop the run (rolecall stop {entry.id}), or the roles of the node (rolecall stop '{name}/*')"

@@ -51,8 +51,8 @@ def shell(
 
     Example:  rolecall shell --run fedavg-4711
     """
-    targets = ControlTargets(at, certs, secret_file, run)
     try:
+        targets = ControlTargets(at, certs, secret_file, run)
         targets.all()
     except Exception as error:
         failure = failure_of(error)

@@ -14,6 +14,7 @@ from rolecall.core.ids import is_pattern, matches
 
 if TYPE_CHECKING:
     from rolecall.control.client import Client
+    from rolecall.control.cluster_run import ClusterRun
     from rolecall.control.registry import RunEntry
 
 At: TypeAlias = Annotated[
@@ -30,11 +31,21 @@ DockerAt: TypeAlias = Annotated[
 _HINT = "Start one: rolecall run APP, or rolecall node NAME"
 
 
+def is_cluster_id(name: str) -> bool:
+    """Return whether a name selects Kubernetes. `k8s:4000` is the address of a machine that is called k8s."""
+    return name.startswith("k8s:") and not name.removeprefix("k8s:").isdigit()
+
+
 class ControlTarget:
-    """A run or node of this machine, or a node at an address."""
+    """A run or node of this machine, one at an address, or a run in a cluster, whose id is its address."""
 
     def __init__(self, entry: RunEntry | None, at: str = "", certs: Certs = None, secret: SecretFile = None) -> None:
         self.entry, self._at, self._certs, self._secret = entry, at, certs, secret
+        self.cluster: ClusterRun | None = None
+        if is_cluster_id(at):
+            from rolecall.control import cluster_run
+
+            self.cluster = cluster_run.ClusterRun(at)
 
     @property
     def id(self) -> str:
@@ -49,6 +60,8 @@ class ControlTarget:
 
         if self.entry is not None:
             connection = connect_to_entry(self.entry)
+        elif self.cluster is not None:
+            connection = self.cluster.connected()
         else:
             connection = connect_to_node(self._at, Credentials(certs=self._certs, secret_file=self._secret))
         async with connection as client:
@@ -61,6 +74,8 @@ class ControlTargets:
     def __init__(
         self, at: str | None = None, certs: Certs = None, secret_file: SecretFile = None, run: str | None = None
     ) -> None:
+        if at is None and run is not None and is_cluster_id(run):
+            at = run
         self._remote = ControlTarget(None, at, certs, secret_file) if at is not None else None
         self._run = run
 
@@ -91,6 +106,8 @@ class ControlTargets:
 
     def called(self, name: str) -> ControlTarget | None:
         """Return the run or node with a name, None if there is none. At an address, `conductor` names the run."""
+        if is_cluster_id(name):
+            return ControlTarget(None, name)
         if self._remote is not None:
             return self._remote if name == "conductor" else None
         found = [target for target in self.all() if target.entry is not None and _is_called(target.entry, name)]
@@ -174,6 +191,6 @@ RunOption: TypeAlias = Annotated[
         "--run",
         metavar="RUN",
         autocompletion=complete_names,
-        help="The run or node, as rolecall ps names it, if several match.",
+        help="The run or node, as rolecall ps names it, if several match or it is in a cluster.",
     ),
 ]

@@ -53,6 +53,14 @@ _FEW_NODES = 100
 _PEER_PAUSE_S: Final = 10.0
 
 
+class RunUnavailable(RolecallError):
+    """Raised when a run in a cluster has no conductor that takes commands. Only the `phase` "ended" is final."""
+
+    def __init__(self, phase: str, text: str) -> None:
+        super().__init__(text)
+        self.phase: str = phase
+
+
 class RunOverview(msgspec.Struct, frozen=True):
     """The lost nodes of a run with the reasons, and the nodes of its roles with start calls and main routines."""
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from rolecall.control.client import Client
+from rolecall.control.client import Client, RunUnavailable
 from rolecall.control.conductor_service import READ_RECORDS, RECORD_FILES, TRACE_VERSION, RecordPieces
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.observe.trace_format import TRACE_FILE
@@ -55,6 +55,8 @@ class RunMirror:
                     self.problem = f"The run is no longer followed: {error}"
                     return
                 self.problem = f"The conductor has not answered for {_ANSWER_S:g} s."
+            except RunUnavailable as error:
+                self.problem = str(error)
             except RolecallError as error:
                 self.problem = f"The run has ended, or cannot be reached. Its directory has the result. {error}"
             await asyncio.sleep(_RETRY_S)

@@ -24,6 +24,7 @@ from rolecall.engines.launchers.kubernetes.diagnosis import (
     find_obstacle,
     has_started,
 )
+from rolecall.engines.launchers.kubernetes.manifests import COMPONENT_LABEL, RUN_LABEL
 from rolecall.engines.launchers.kubernetes.protocol import RUNS_DIR
 
 logger = logging.getLogger(__name__)
@@ -33,7 +34,6 @@ _ID: Final = re.compile(rf"k8s:(?P<namespace>{_NAME})?(?:/(?P<name>{_NAME}))?(?:
 _CLAIM: Final = "PersistentVolumeClaim"
 _ANNOTATION: Final = "rolecall.run/"
 _ANNOTATION_BYTES: Final = 128 << 10  # half of what Kubernetes allows for an object
-_RUN_LABEL: Final = "rolecall.run"
 POD_FIELDS: Final = ("imagePullSecrets", "nodeSelector", "tolerations", "securityContext")
 CONTAINER_FIELDS: Final = ("image", "imagePullPolicy")
 
@@ -109,13 +109,22 @@ async def find_run(api: KubernetesApi, name: str) -> ClusterRunState | None:
 
 async def list_runs(api: KubernetesApi) -> dict[str, ClusterRunState]:
     """Return the runs of the namespace by name, the oldest first."""
-    jobs = filter(_is_conductor, await api.list("Job", _RUN_LABEL))
+    jobs = filter(_is_conductor, await api.list("Job", RUN_LABEL))
     runs = await _list_recorded(api) | {job["metadata"]["name"]: await _examine(api, job) for job in jobs}
     return dict(sorted(runs.items(), key=lambda item: item[1].began_s))
 
 
+async def describe_waiting_worker(api: KubernetesApi, name: str) -> str:
+    """Return why a worker of a run has not started, or "" if none is waiting."""
+    pods = await api.list("Pod", {RUN_LABEL: name, COMPONENT_LABEL: "worker"}, fields={"status.phase": "Pending"})
+    if not pods:
+        return ""
+    pod = min(pods, key=lambda pod: "nodeName" in pod["spec"])  # an unscheduled one waits longest
+    return f"the worker's pod {pod['metadata']['name']}: {await find_obstacle(api, pod) or 'it is starting'}"
+
+
 def _is_conductor(job: Resource) -> bool:
-    return bool(job["metadata"].get("labels", {}).get(_RUN_LABEL) == job["metadata"]["name"])
+    return bool(job["metadata"].get("labels", {}).get(RUN_LABEL) == job["metadata"]["name"])
 
 
 async def _examine(api: KubernetesApi, job: Resource) -> ClusterRunState:
