@@ -32,7 +32,8 @@ def rows(count=240, features=8):
 
 
 def federate(rounds, **options):
-    return fedavg.app(LogisticRegression(inputs=8, classes=2), rows(), clients=3, rounds=rounds, **options)
+    model = LogisticRegression(inputs=8, classes=2)
+    return fedavg.app(model, rows(), test=rows(40), clients=3, rounds=rounds, **options)
 
 
 class Breaking(rc.Role):
@@ -114,7 +115,7 @@ def test_fedavg_has_the_results_and_files_of_local(cluster):
 @pytest.mark.integration
 def test_dpsgd_from_a_script_has_the_history_of_local(cluster):
     body = """
-        app, seen = dpsgd.app(LogisticRegression(inputs=8, classes=2), rows(), nodes=4, rounds=3), []
+        app, seen = dpsgd.app(LogisticRegression(inputs=8, classes=2), rows(), test=rows(40), nodes=4, rounds=3), []
         local, history = rc.run_sync(app, seed=3), rc.run_sync(app, observers=[seen.append], **pods | {"workers": 2})
         assert history.digest == local.digest != ""
         assert history.curve("loss") == local.curve("loss")
@@ -131,8 +132,8 @@ def test_dpsgd_from_a_script_has_the_history_of_local(cluster):
 def test_conductor_with_a_claim_resumes_and_ctrl_c_stops_it(cluster, how):
     write_app(cluster, f"federate({ENDLESS})")
     claim = ("--set", f"containers.runs_claim={cluster.claim()}")
-    process = cluster.start(*command(cluster, *claim, "--checkpoint-every", "50"))
-    events = read_round(process, 60)
+    process = cluster.start(*command(cluster, *claim, "--checkpoint-every", "20"))
+    events = read_round(process, 25)
     if how == "killed":  # its own CPU limit kills it, so it saves no last checkpoint and repeats rounds
         (pod,) = cluster.get("pods", *CONDUCTOR)
         cluster.run("kubectl", "exec", pod["metadata"]["name"], "--", "prlimit", "--pid", "1", "--cpu=1")
@@ -179,7 +180,7 @@ def test_script_gets_the_cause_and_history_of_a_failure(cluster):
         app = rc.App(name="b", nodes={"a": rc.NodeSpec()}, roles={"a": {"r": rc.RoleSpec(Breaking)}})
         try:
             rc.run_sync(app, **pods)
-        except rc.ApplicationFailed as failure:
+        except rc.errors.ApplicationFailed as failure:
             print(failure.role, repr(failure.__cause__), failure.history.status, failure.history.last("loss"))
     """
     assert "a/r KeyError('no such layer') failed 0.5" in run_script(cluster, body).stdout
@@ -191,7 +192,7 @@ def test_large_data_and_checkpoints_of_torch_go_both_ways(cluster):
         import torch
 
         model = torch.nn.Sequential(torch.nn.Linear(20_000, 250), torch.nn.ReLU(), torch.nn.Linear(250, 2))
-        make = lambda rounds: fedavg.app(model, rows(300, 20_000), clients=2, rounds=rounds)
+        make = lambda rounds: fedavg.app(model, rows(300, 20_000), test=rows(9, 20_000), clients=2, rounds=rounds)
         rc.run_sync(make(1), seed=3, checkpoints="first")
         history = rc.run_sync(make(2), resume="first", checkpoints="second", **pods)
         assert history.resumed_round == 1
@@ -273,6 +274,27 @@ def test_deleted_conductor_without_a_claim_hands_over_its_checkpoint(cluster):
     assert cluster.leftovers() == []
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("pending", ["conductor={node_selector: {a: b}}", "nodes={server: {node_selector: {a: b}}}"])
+def test_ctrl_c_ends_the_wait_for_a_pending_pod(cluster, pending):
+    write_app(cluster, "federate(1)")
+    process = cluster.start(*command(cluster, f"--set=containers.{pending}"))
+    read_until(process, lambda event: "cannot be scheduled" in event.get("text", ""))
+    process.send_signal(signal.SIGINT)
+    assert read_end(process, 5)[-1]["status"] == "stopped"
+    assert cluster.leftovers() == []
+
+
+@pytest.mark.soak
+def test_deleting_an_attached_job_ends_its_submitter(cluster):
+    write_app(cluster, f"federate({ENDLESS})")
+    process = cluster.start(*command(cluster, "--set", f"containers.runs_claim={cluster.claim()}"))
+    read_round(process, 1)
+    cluster.kubectl("delete", "jobs", "--all")
+    assert "was deleted" in read_end(process, 1)[-1]["error"]
+    assert cluster.leftovers() == []
+
+
 RELAY = """
 import asyncio, os, pathlib, re, signal
 
@@ -329,9 +351,7 @@ def test_submitter_reconnects_and_local_commands_reach_the_run(cluster):
 @pytest.mark.parametrize(
     ("startup", "message"),
     [
-        pytest.param(
-            "import rolecall; rolecall.__version__ = '0.0.1'", "has rolecall 0.0.1", marks=pytest.mark.integration
-        ),
+        pytest.param("import rolecall; rolecall.__version__ = '0.0.1'", "has rolecall 0.0.1", marks=pytest.mark.soak),
         pytest.param("sys.modules['kubernetes_asyncio'] = None", "lacks rolecall's extra", marks=pytest.mark.soak),
         pytest.param(
             "sys.path[:] = [p for p in sys.path if not p.endswith(('src', '-packages'))]",

@@ -109,6 +109,9 @@ class Submission:
                     file = await self._submit(api, secret, follower)
                 except ApplicationFailed as failure:
                     failure.history = history_so_far("failed")
+                    if run.checkpoints is not None and failure.history.last("epsilon") is not None:
+                        text = "the local privacy ledger may lack the last rounds; resume with `lost_rounds=` for them"
+                        run.log("warning", str(self.id), text)
                     raise
             if file is None:
                 return None if follower.is_detached else history_so_far("stopped")

@@ -55,6 +55,9 @@ class TransferServer:
         self._authorization, self._exchange = authorization(secret).encode(), exchange
         self._contact_s = time.monotonic()
         self._lock = threading.Lock()
+        self._listed: dict[tuple[str, str], BinaryIO] = {}
+        """The files of the last listing stay open, so that they can be read while the run replaces them."""
+        self._files_lock = threading.Lock()
 
     @property
     def silent_s(self) -> float:
@@ -71,6 +74,7 @@ class TransferServer:
                 yield runner.addresses[0][1]
             finally:
                 portal.call(runner.cleanup)
+                self._close_listed()
 
     def record(self, record: Record) -> None:
         """Keep a record for the submitter; from any thread."""
@@ -120,6 +124,10 @@ class TransferServer:
             phase = "starting"  # not "running", which would tell a detaching submitter that all is well
         return web.Response(body=msgspec.msgpack.encode({"phase": phase, "records": records, "position": position}))
 
+    def _close_listed(self) -> None:
+        while self._listed:
+            self._listed.popitem()[1].close()
+
     def _find_files(self) -> dict[str, Path]:
         paths = [] if self.directory is None else list(self.directory.iterdir())
         paths += [] if self._exchange is None else [self._exchange / OUTCOME_FILE]
@@ -130,9 +138,13 @@ class TransferServer:
     async def _list_files(self, request: web.Request) -> web.Response:
         def describe_all() -> bytes:
             found = []
-            for name, path in self._find_files().items():
-                with suppress(FileNotFoundError), path.open("rb") as file:
-                    found.append(_describe(name, file))
+            with self._files_lock:
+                self._close_listed()
+                # Ledgers come last, so that they are at least as new as the checkpoints.
+                for name, path in sorted(self._find_files().items(), key=lambda item: item[0].endswith(".jsonl")):
+                    with suppress(FileNotFoundError):
+                        found.append(_describe(name, file := path.open("rb")))
+                        self._listed[name, found[-1].identity] = file
             return msgspec.msgpack.encode(found)
 
         return web.Response(body=await asyncio.to_thread(describe_all))
@@ -141,8 +153,8 @@ class TransferServer:
         name, offset = request.match_info["name"], int(request.match_info["offset"])
 
         def read() -> bytes:
-            with suppress(KeyError, FileNotFoundError), self._find_files()[name].open("rb") as file:
-                if _describe(name, file).identity == request.query.get("identity"):
+            with self._files_lock:
+                if (file := self._listed.get((name, request.query.get("identity", "")))) is not None:
                     file.seek(offset)
                     return file.read(PIECE_BYTES)
             return b""
