@@ -1,76 +1,225 @@
-"""`examples/slurm` runs on two machines of a Slurm cluster, as far as Slurm can tell."""
+"""The engine `slurm`: reading an allocation, and jobs on a real cluster of two machines."""
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shutil
-import socket
-import subprocess
-from collections.abc import Iterator
+import signal
+import time
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.ports import choose_port
+import rolecall as rc
+from rolecall.engines.conductor.run_state import DRAIN_S
+from rolecall.engines.launchers.slurm.allocation import TaskSlot, read_allocation
+from rolecall.engines.launchers.slurm.task import take_share
+
+from .slurm_cluster import SlurmCluster, wait_until
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
-SETTINGS = """
-ClusterName=tests
-SlurmctldHost={host}(127.0.0.1)
-SlurmctldPort={ports[0]}
-SlurmUser=root
-SlurmdUser=root
-AuthInfo=socket={directory}/munge.sock
-MpiDefault=none
-ProctrackType=proctrack/pgid
-SchedulerParameters=batch_sched_delay=0
-SlurmctldPidFile={directory}/controller.pid
-SlurmdPidFile={directory}/%n.pid
-SlurmdSpoolDir={directory}/%n
-StateSaveLocation={directory}
-TaskPlugin=task/none
-NodeName=one NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]}
-NodeName=two NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[2]}
-PartitionName=all Nodes=ALL Default=YES
+APP = """
+name: sums
+nodes: {server: {}, "client[1-7]": {}}
+roles:
+  server: {server: {class: slurm_roles:Server}}
+  client*: {client: {class: slurm_roles:Client}}
+relationships:
+  server: {clients: client*/client}
+start: server/server.run
 """
+TOTAL = 7 * (1 + 2 + 3 + 4 + 5)
+RUN = "rolecall run app.yaml --engine slurm"
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(
-        "ROLECALL_SOAK" not in os.environ or os.geteuid() != 0 or shutil.which("slurmctld") is None,
-        reason="`nox -s soak` runs it, as root and with Debian's packages slurm-wlm and munge",
-    ),
-    pytest.mark.timeout(300),
-]
+
+def job_variables(**more: str) -> dict[str, str]:
+    return {f"SLURM_{name}": value for name, value in {"JOB_ID": "1", "JOB_CPUS_PER_NODE": "8(x2),4", **more}.items()}
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({"TASKS_PER_NODE": "8(x2),4"}, [(0, 8), (1, 8), (2, 4)]),
+        ({"NTASKS": "4", "TASKS_PER_NODE": "2,1(x2)"}, [(0, 4), (0, 4), (1, 8), (2, 4)]),
+        ({"NTASKS_PER_NODE": "1", "TASKS_PER_NODE": "1(x3)", "CPUS_PER_TASK": "3"}, [(0, 3), (1, 3), (2, 3)]),
+    ],
+)
+def test_allocation_gives_each_task_a_machine_and_cpus(variables, expected):
+    assert [(slot.machine, slot.cpus) for slot in read_allocation(job_variables(**variables))] == expected
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"STEP_NUM_TASKS": "4"}, "started this command 4 times. Remove `srun`"),
+        ({"NTASKS": "1", "TASKS_PER_NODE": "1"}, "has 3 machines"),
+        ({"NTASKS": "1"}, "SLURM_TASKS_PER_NODE is not set"),
+        ({"JOB_CPUS_PER_NODE": "2(x"}, "SLURM_JOB_CPUS_PER_NODE is '2"),
+        ({"HET_SIZE": "2"}, "heterogeneous"),
+    ],
+)
+def test_unusable_allocation_is_refused(variables, message):
+    with pytest.raises(rc.ConfigError, match=message):
+        read_allocation(job_variables(**variables))
+
+
+@pytest.mark.parametrize("shares", [["ab", "cd"], ["a", "b", "cd"], ["a", "a", "b", "b", "c", "c", "d", "d"]])
+def test_devices_are_shared_only_if_there_are_too_few(shares):
+    slots = [TaskSlot(0, rank, len(shares), 1, 8) for rank in range(len(shares))]
+    assert ["".join(take_share(list("abcd"), slot)) for slot in slots] == shares
+
+
+def test_run_outside_a_job_is_refused(monkeypatch):
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    with pytest.raises(rc.ConfigError, match=r"not a Slurm job.*sbatch"):
+        rc.run_sync(EXAMPLES / "fedavg/app.yaml", engine="slurm")
+
+
+@pytest.fixture(scope="module")
+def daemons(tmp_path_factory):
+    with ExitStack() as stack:
+        yield SlurmCluster(tmp_path_factory.mktemp("slurm"), stack)
 
 
 @pytest.fixture
-def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Start a controller and two `slurmd`, which the commands of Slurm then use."""
-    directory = tmp_path / "slurm"
-    directory.mkdir(mode=0o755)
-    ports = [choose_port() for _ in range(3)]
-    settings = SETTINGS.format(host=socket.gethostname(), ports=ports, directory=directory)
-    (directory / "slurm.conf").write_text(settings)
-    (directory / "key").write_bytes(os.urandom(128))
-    (directory / "key").chmod(0o600)
-    monkeypatch.setenv("SLURM_CONF", str(directory / "slurm.conf"))
-    files = {"key-file": "key", "socket": "munge.sock", "log-file": "munge.log", "pid-file": "pid", "seed-file": "seed"}
-    munge = [f"--{option}={directory}/{name}" for option, name in files.items()]
-    commands = [["munged", "--force", "--foreground", *munge], ["slurmctld", "-Di"]]
-    with ExitStack() as stack, (directory / "log").open("w") as log:
-        for words in [*commands, *(["slurmd", "-D", "-N", name] for name in ("one", "two"))]:
-            process = stack.enter_context(subprocess.Popen(words, stdout=log, stderr=log))
-            stack.callback(process.terminate)
-        yield
+def slurm(daemons, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(Path(__file__).with_name("slurm_roles.py"), tmp_path)
+    Path("app.yaml").write_text(APP)
+    yield daemons
+    daemons.run("scancel", "--user=root")
+    daemons.wait()
 
 
-def test_a_job_comes_to_the_result_of_one_process(slurm: None, tmp_path: Path, example_digest: str) -> None:
-    shutil.copytree(EXAMPLES, tmp_path / "examples")
-    os.mkfifo(tmp_path / "out")  # which ends when all that the job has started there has ended
-    words = ["sbatch", "--output", str(tmp_path / "out"), "job.sh", "--seed", "7"]
-    subprocess.run(words, cwd=tmp_path / "examples" / "slurm", check=True)
-    said = (tmp_path / "out").read_text()
-    assert f"digest of the final parameters: {example_digest}" in said
-    assert sorted(path.name for path in (tmp_path / "examples" / "slurm").glob("certs-*")) == []
+def output(job: str) -> str:
+    file = Path(f"slurm-{job}.out")
+    return file.read_text() if file.exists() else ""
+
+
+def wait_for(job: str, text: str, times: int = 1) -> None:
+    wait_until(lambda: output(job).count(text) >= times, lambda: output(job))
+
+
+def places(job: str) -> dict[str, tuple[str, str | None, int]]:
+    """Return the machine, the GPUs and the process of each client."""
+    return {node: tuple(json.loads(place)) for node, place in re.findall(r"(client\d): place (.*)", output(job))}
+
+
+def rounds(job: str) -> str:
+    return "".join(re.findall(r"server: begins round (\d)", output(job)))
+
+
+@pytest.mark.soak
+@pytest.mark.integration
+class TestJobs:
+    def test_requeued_example_has_the_digest_of_local(self, slurm, monkeypatch):
+        shutil.copytree(EXAMPLES, "examples")
+        monkeypatch.chdir("examples/slurm")
+        job = slurm.submit("--nodes=2", "job.sh", "--seed", "7", "--set", "rounds=300")
+        wait_until(lambda: list(Path().glob("runs/*/last-checkpoint.safetensors")), lambda: output(job))
+        slurm.run("scancel", "--signal=USR1", job)
+        digest = rc.run_sync("../fedavg/app.yaml", seed=7, overrides=["rounds=300"]).digest
+        slurm.wait()
+        first, second = (json.loads(file.read_text()) for file in sorted(Path().glob("runs/*/summary.json")))
+        assert (first["status"], second["status"], second["digest"]) == ("stopped", "ok", digest)
+        assert "resume last: the newest run" in output(job)
+
+    @pytest.mark.parametrize(
+        ("options", "expected"),
+        [
+            ("-N2 --exclusive", "one:None two:None"),
+            ("-N2 --ntasks-per-node=2 --gpus-per-task=1 -c2 --mem=1G", "one:0 one:1 two:0 two:1"),
+            ("-n3 -c4 --gres=gpu:2 --mem-per-cpu=200", "one:0 one:1 two:0,1"),
+            ("-n2 -N1 --gpus=4 --cpus-per-gpu=1 --mem-per-gpu=300", "one:0,1 one:2,3"),
+            ("-n2 -N1 --gpus-per-node=1 --mem=0", "one:0 one:0"),
+            ("-N1 --gpus=2 --ntasks-per-gpu=1", "one:0 one:1"),
+        ],
+    )
+    def test_each_task_has_its_machine_and_gpus(self, slurm, options, expected):
+        Path("go").touch()
+        job = slurm.submit(*options.split(), "--wrap", RUN)
+        slurm.wait()
+        assert f"total {TOTAL}." in output(job), output(job)
+        hosts = Counter(places(job).values())
+        assert sorted(f"{machine}:{gpus}" for machine, gpus, _ in hosts) == expected.split()
+        assert max(hosts.values()) - min(hosts.values()) <= 1
+        assert "srun:" not in output(job)
+
+    def test_killed_task_is_restarted(self, slurm):
+        job = slurm.submit("-N2", "-n2", "--gpus-per-task=1", "--wrap", f"{RUN} --on-failure rerun")
+        wait_for(job, "begins round 3")
+        wait_for(job, ": place", 7)
+        machine, _, process = places(job)["client1"]
+        os.kill(process, signal.SIGKILL)
+        wait_until(lambda: f"{job}.2 {machine}" in slurm.run("squeue", "--steps", "-ho%i %N"), lambda: output(job))
+        Path("go").touch()
+        slurm.wait()
+        assert f"total {TOTAL}." in output(job), output(job)
+        assert f"its task on {machine} was killed by SIGKILL" in output(job)
+
+    def test_script_finishes_a_long_round_and_resumes(self, slurm):
+        run = "rc.run_sync('app.yaml', engine='slurm', checkpoints='kept')"
+        Path("train.py").write_text(f"import rolecall as rc\nprint('status', {run}.status)")
+        job = slurm.submit("-N2", "--time=20", "--wrap", "exec python train.py")
+        wait_for(job, "begins round 3")
+        slurm.run("scancel", "--batch", "--signal=USR1", job)
+        wait_for(job, "received SIGUSR1")
+        time.sleep(DRAIN_S + 1)  # the round outlasts the patience of an ordinary stop
+        Path("go").touch()
+        slurm.wait()
+        assert rounds(job) == "12345", output(job)
+        assert f"total {TOTAL}." in output(job)
+        assert output(job).count("status ") == 1
+
+    def test_array_tasks_resume_their_own_runs(self, slurm):
+        array = slurm.submit("--array=1-2", "-N2", "--wrap", f"{RUN} --checkpoint-every 1")
+        first, second = f"{array}_1", f"{array}_2"
+        for job in (first, second):
+            wait_for(job, "begins round 3")
+        slurm.run("scontrol", "requeue", first)
+        wait_for(first, "begins round 3", 2)
+        slurm.run("scancel", "--signal=USR1", second)
+        wait_for(second, "received SIGUSR1")
+        Path("go").touch()
+        slurm.wait()
+        assert (rounds(first), rounds(second)) == ("123345", "12345")
+        assert f"total {TOTAL}." in output(first)
+        assert f"total {2 * TOTAL}." in output(second)
+
+    def test_preempted_job_resumes_with_all_clients(self, slurm):
+        job = slurm.submit("-N2", "--wrap", f"exec {RUN}")
+        wait_for(job, "begins round 3")
+        wait_for(job, ": place", 7)
+        slurm.submit("-N2", "--exclusive", "--partition=urgent", "--wrap", "true")
+        wait_for(job, "PREEMPTION")
+        Path("go").touch()
+        slurm.wait()
+        assert f"total {TOTAL}." in output(job), output(job)
+        assert rounds(job).count("1") == 1
+
+    def test_job_without_progress_is_not_requeued_again(self, slurm):
+        job = slurm.submit("--time=2", "--signal=USR1@60", "--wrap", f"{RUN} --checkpoint-every 1")
+        wait_for(job, "will resume after round 2")
+        slurm.wait()
+        assert "not requeued: it has saved no new round" in output(job)
+        assert rounds(job) == "1233"
+
+    def test_cancelled_job_is_not_requeued_even_after_the_signal(self, slurm):
+        job = slurm.submit("-N2", "--wrap", f"exec {RUN}")
+        wait_for(job, "begins round 3")
+        slurm.run("scancel", "--signal=USR1", job)
+        wait_for(job, "received SIGUSR1")
+        slurm.run("scancel", job)
+        Path("go").touch()
+        slurm.wait()
+        assert re.search("JobState=CANCELLED .* Restarts=0", slurm.run("scontrol", "-o", "show", "job", job))
+
+    def test_command_under_srun_is_refused(self, slurm):
+        job = slurm.submit("-n2", "--wrap", f"srun {RUN}")
+        slurm.wait()
+        assert "srun has started this command 2 times" in output(job)
+        assert not Path("runs").exists()
