@@ -18,6 +18,7 @@ import rolecall as rc
 from rolecall.engines.conductor.run_state import DRAIN_S
 from rolecall.engines.launchers.slurm.allocation import TaskSlot, read_allocation
 from rolecall.engines.launchers.slurm.task import take_share
+from rolecall.errors import ConfigError
 
 from .slurm_cluster import SlurmCluster, wait_until
 
@@ -63,7 +64,7 @@ def test_allocation_gives_each_task_a_machine_and_cpus(variables, expected):
     ],
 )
 def test_unusable_allocation_is_refused(variables, message):
-    with pytest.raises(rc.ConfigError, match=message):
+    with pytest.raises(ConfigError, match=message):
         read_allocation(job_variables(**variables))
 
 
@@ -75,7 +76,7 @@ def test_devices_are_shared_only_if_there_are_too_few(shares):
 
 def test_run_outside_a_job_is_refused(monkeypatch):
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
-    with pytest.raises(rc.ConfigError, match=r"not a Slurm job.*sbatch"):
+    with pytest.raises(ConfigError, match=r"not a Slurm job.*sbatch"):
         rc.run_sync(EXAMPLES / "fedavg/app.yaml", engine="slurm")
 
 
@@ -131,7 +132,7 @@ class TestJobs:
     @pytest.mark.parametrize(
         ("options", "expected"),
         [
-            ("-N2 --exclusive", "one:None two:None"),
+            ("-N2 --exclusive", "one:0,1,2,3 two:0,1,2,3"),
             ("-N2 --ntasks-per-node=2 --gpus-per-task=1 -c2 --mem=1G", "one:0 one:1 two:0 two:1"),
             ("-n3 -c4 --gres=gpu:2 --mem-per-cpu=200", "one:0 one:1 two:0,1"),
             ("-n2 -N1 --gpus=4 --cpus-per-gpu=1 --mem-per-gpu=300", "one:0,1 one:2,3"),
