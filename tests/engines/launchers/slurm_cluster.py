@@ -34,7 +34,7 @@ SlurmdPidFile={directory}/%n.pid
 SlurmdSpoolDir={directory}/%n
 StateSaveLocation={directory}
 TaskPlugin=task/none
-NodeName=DEFAULT Sockets=1 CoresPerSocket=8 RealMemory=4000 Gres=gpu:4
+NodeName=DEFAULT Sockets=1 CoresPerSocket=8 RealMemory=4000 Gres=gpu:a100:4
 NodeName=one NodeAddr=10.0.0.1
 NodeName=two NodeAddr=10.0.0.2
 PartitionName=all Nodes=ALL Default=YES
@@ -67,7 +67,7 @@ class SlurmCluster:
             self.run("sh", "-c", setup, machine=name)
 
         (directory / "slurm.conf").write_text(SETTINGS.format(directory=directory))
-        (directory / "gres.conf").write_text(f"Name=gpu File={directory}/gpu[0-3]\n")
+        (directory / "gres.conf").write_text(f"Name=gpu Type=a100 File={directory}/gpu[0-3]\n")
         for number in range(4):
             (directory / f"gpu{number}").symlink_to("/dev/null")
         (directory / "key").write_bytes(os.urandom(128))

@@ -41,7 +41,7 @@ class Server(rc.Role):
             print(f"begins round {self.state.round + 1}")
             while self.state.round == 2 and not Path("go").exists():  # noqa: ASYNC110, ASYNC240
                 await anyio.sleep(0.1)
-            answers = await self.clients.call(Client.work, self.state.round + 1, quorum=1)
+            answers = await self.clients.call(Client.work, self.state.round + 1)
             self.state.round += 1
             self.state.total += sum(answers.values()) * int(os.environ.get("SLURM_ARRAY_TASK_ID", "1"))
         print(f"total {self.state.total}.")

@@ -9,7 +9,7 @@ import shutil
 import signal
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -137,6 +137,8 @@ class TestJobs:
             ("-n3 -c4 --gres=gpu:2 --mem-per-cpu=200", "one:0 one:1 two:0,1"),
             ("-n2 -N1 --gpus=4 --cpus-per-gpu=1 --mem-per-gpu=300", "one:0,1 one:2,3"),
             ("-n2 -N1 --gpus-per-node=1 --mem=0", "one:0 one:0"),
+            ("-N2 -n2 --gpus=a100:6", "one:0,1,2,3 two:0,1"),
+            ("-N2", "one:None two:None"),
             ("-N1 --gpus=2 --ntasks-per-gpu=1", "one:0 one:1"),
         ],
     )
@@ -156,7 +158,8 @@ class TestJobs:
         wait_for(job, ": place", 7)
         machine, _, process = places(job)["client1"]
         os.kill(process, signal.SIGKILL)
-        wait_until(lambda: f"{job}.2 {machine}" in slurm.run("squeue", "--steps", "-ho%i %N"), lambda: output(job))
+        wait_for(job, "rerun: it continues", 4)
+        assert f"{job}.2 {machine}" in slurm.run("squeue", "--steps", "-ho%i %N")
         Path("go").touch()
         slurm.wait()
         assert f"total {TOTAL}." in output(job), output(job)
@@ -175,6 +178,22 @@ class TestJobs:
         assert rounds(job) == "12345", output(job)
         assert f"total {TOTAL}." in output(job)
         assert output(job).count("status ") == 1
+        assert "Traceback" not in output(job)
+
+    def test_script_does_not_resume_the_checkpoint_of_another_job(self, slurm):
+        run = "rc.run_sync('app.yaml', engine='slurm', checkpoints='kept', checkpoint_every=5)"
+        Path("train.py").write_text(f"import rolecall as rc\n{run}")
+        Path("go").touch()
+        slurm.submit("--wrap", "python train.py")
+        slurm.wait()
+        Path("go").unlink()
+        job = slurm.submit("--wrap", "exec python train.py")
+        wait_for(job, "begins round 3")
+        slurm.run("scontrol", "requeue", job)
+        wait_for(job, "belongs to another job")
+        Path("go").touch()
+        slurm.wait()
+        assert rounds(job) == "12312345"
 
     def test_array_tasks_resume_their_own_runs(self, slurm):
         array = slurm.submit("--array=1-2", "-N2", "--wrap", f"{RUN} --checkpoint-every 1")
@@ -191,12 +210,15 @@ class TestJobs:
         assert f"total {TOTAL}." in output(first)
         assert f"total {2 * TOTAL}." in output(second)
 
-    def test_preempted_job_resumes_with_all_clients(self, slurm):
+    def test_preempted_job_repeats_a_round_that_lost_clients(self, slurm):
         job = slurm.submit("-N2", "--wrap", f"exec {RUN}")
         wait_for(job, "begins round 3")
         wait_for(job, ": place", 7)
         slurm.submit("-N2", "--exclusive", "--partition=urgent", "--wrap", "true")
-        wait_for(job, "PREEMPTION")
+        wait_for(job, "Stopping gracefully")
+        with suppress(ProcessLookupError):  # whether Slurm spares the tasks for a while depends on its plugins
+            os.kill(places(job)["client1"][2], signal.SIGKILL)
+        wait_for(job, "the node is lost")
         Path("go").touch()
         slurm.wait()
         assert f"total {TOTAL}." in output(job), output(job)
@@ -218,6 +240,7 @@ class TestJobs:
         Path("go").touch()
         slurm.wait()
         assert re.search("JobState=CANCELLED .* Restarts=0", slurm.run("scontrol", "-o", "show", "job", job))
+        assert "requeuing" not in output(job)
 
     def test_command_under_srun_is_refused(self, slurm):
         job = slurm.submit("-n2", "--wrap", f"srun {RUN}")

@@ -85,16 +85,26 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
+class ProgramExit(SystemExit):
+    """An engine ends the program; unlike the `sys.exit()` of a role, this is not an error."""
+
+
 def run_on_loop(function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
     """Run a coroutine function of the runtime on a new event loop, and return its result; see `anyio.run`."""
     results: list[T] = []
+    exits: list[ProgramExit] = []
 
     async def main() -> None:
-        results.append(await function(*args))  # a task keeps its result, and reference cycles keep the task
+        try:
+            results.append(await function(*args))  # a task keeps its result, and reference cycles keep the task
+        except ProgramExit as error:
+            exits.append(error)
 
     open_standard_streams()
     with of_a_task(), _collecting_less():
         anyio.run(main, backend_options={"use_uvloop": has_uvloop()})
+    if exits:
+        raise exits.pop()
     return results.pop()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from collections.abc import Mapping
@@ -61,10 +62,33 @@ def _read_counts(environment: Mapping[str, str], name: str) -> list[int]:
     return counts
 
 
+def list_machines() -> list[tuple[str, int]]:
+    """Return the name of each machine of the job, and how many GPUs the job has there; blocks."""
+    gpus: dict[str, int] = {}
+    for names, resources in re.findall(r" Nodes=(\S+) CPU_IDs=.* GRES=(\S+)", show_job()):
+        count = sum(map(int, re.findall(r"(?:^|,)gpu(?::[^:,]+)?:(\d+)(?=\(|,|$)", resources)))  # gpu:a100:2(IDX:0-1)
+        gpus |= dict.fromkeys(run_slurm("scontrol", "show", "hostnames", names).split(), count)
+    return [(name, gpus.get(name, 0)) for name in run_slurm("scontrol", "show", "hostnames").split()]
+
+
+def show_job() -> str:
+    """Return Slurm's description of this job; blocks."""
+    return run_slurm("scontrol", "--details", "show", "job", name_job())
+
+
+def name_job() -> str:
+    """Return the job's id for `scontrol`, to which the plain id of an array's last task means the whole array."""
+    if "SLURM_ARRAY_TASK_ID" in os.environ:
+        return f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ['SLURM_ARRAY_TASK_ID']}"
+    return os.environ["SLURM_JOB_ID"]
+
+
 def run_slurm(*command: str) -> str:
     """Return the output of a Slurm command, or raise `ConfigError`; blocks."""
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_COMMAND_S)
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_COMMAND_S
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         hint = "Check that Slurm's commands are on the PATH and work inside the job"
         raise ConfigError(WHERE, f"`{' '.join(command)}` failed: {error}", hint=hint) from error

@@ -22,7 +22,7 @@ from rolecall.engines.launchers.slurm.launcher import SlurmLauncher
 from rolecall.engines.launchers.workers import Launcher, WorkerEngine
 from rolecall.observe.failures import ExitCode
 from rolecall.observe.run_directory import read_options
-from rolecall.runtime.hosting.event_loop import handled
+from rolecall.runtime.hosting.event_loop import ProgramExit, handled
 
 _WIND_UP_S: Final = 60.0
 """Reserved before the time limit to write the checkpoint, end the hosts and requeue; at most half of the time left."""
@@ -58,7 +58,7 @@ class SlurmEngine(WorkerEngine):
             finally:
                 stopping.cancel()
         if self._is_out_of_time and result.status == "stopped":
-            self._requeue(is_resumable)
+            self._requeue(is_resumable, is_ending=await anyio.to_thread.run_sync(requeuing.is_ending))
         return result
 
     def _mark_run(self) -> bool:
@@ -80,7 +80,7 @@ class SlurmEngine(WorkerEngine):
             self._run.log("warning", "slurm", "received SIGUSR1: stopping after this round, before the time limit")
             self._run.stop.set()
 
-    def _requeue(self, is_resumable: bool) -> None:
+    def _requeue(self, is_resumable: bool, *, is_ending: bool) -> None:
         run, kept = self._run, self._run.checkpoints
         if kept is None or not is_resumable:
             why = "this run cannot be resumed. Use `rolecall run` with roles that keep a state, or pass `checkpoints=`"
@@ -89,9 +89,10 @@ class SlurmEngine(WorkerEngine):
         elif requeuing.count_restarts() >= requeuing.MAX_RESTARTS:
             why = f"it has been restarted {requeuing.MAX_RESTARTS} times. Resume from {kept.directory} in a new job"
         else:
-            run.log("warning", "slurm", f"requeuing the job, which will resume after round {run.saved_round}")
-            atexit.register(requeuing.requeue)  # not now: Slurm would end this process before its files are complete
+            if not is_ending:
+                run.log("warning", "slurm", f"requeuing the job, which will resume after round {run.saved_round}")
+                atexit.register(requeuing.requeue)  # not now: Slurm would end this process before it has saved all
             if run.is_script:  # the rest of the script would take the result for the final one
-                raise SystemExit(int(ExitCode.STOPPED))
+                raise ProgramExit(int(ExitCode.STOPPED))
             return
         run.log("error", "slurm", f"the job is not requeued: {why}")

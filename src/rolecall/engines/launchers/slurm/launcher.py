@@ -19,7 +19,7 @@ import msgspec
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.python_internals import list_interpreter_flags
-from rolecall.engines.launchers.slurm.allocation import WHERE, TaskSlot, run_slurm
+from rolecall.engines.launchers.slurm.allocation import WHERE, TaskSlot, list_machines
 from rolecall.engines.launchers.slurm.task import SIGNALLED
 from rolecall.engines.launchers.workers import WorkerHost
 from rolecall.engines.node.output import Output
@@ -55,7 +55,7 @@ class SlurmLauncher:
         self._slot_of: dict[WorkerHost, TaskSlot] = {}
 
     async def __aenter__(self) -> Self:
-        self._machines = (await anyio.to_thread.run_sync(run_slurm, "scontrol", "show", "hostnames")).split()
+        self._machines = await anyio.to_thread.run_sync(list_machines)
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -74,7 +74,10 @@ class SlurmLauncher:
     async def start(self, worker: WorkerHost, config: WorkerConfig) -> None:
         """See `Launcher`."""
         slot = self._slot_of[worker] = self._choose_slot(worker)
-        machine = self._machines[slot.machine]
+        machine, gpus = self._machines[slot.machine]
+        options = [f"--nodelist={machine}", f"--job-name={worker.name}"]
+        if gpus:  # a job with --gpus refuses steps with --gres, and not every cluster supports --gpus
+            options.append(f"--gpus={gpus}" if "SLURM_GPUS" in os.environ else f"--gres=gpu:{gpus}")
         files = await anyio.to_thread.run_sync(_read_certificates, config)
         threads = config.compute_threads or (slot.cpus if len(worker.nodes) > 1 else None)
         config = msgspec.structs.replace(config, listen="0.0.0.0", files=files, compute_threads=threads)
@@ -85,7 +88,7 @@ class SlurmLauncher:
         try:
             with anyio.CancelScope(shield=True):
                 process = await asyncio.create_subprocess_exec(
-                    *_SRUN, f"--nodelist={machine}", f"--job-name={worker.name}", *python,
+                    *_SRUN, *options, *python,
                     stdin=asyncio.subprocess.PIPE, stdout=out, stderr=err, env=environment,
                     start_new_session=True,  # Ctrl-C is for the conductor
                 )  # fmt: skip
@@ -131,5 +134,5 @@ class _TaskOutput(Output):
         """See `Output`."""
         if line.endswith(SIGNALLED):
             self._on_signal()
-        else:
+        elif not line.endswith(b"lacks support for cpu binding"):  # srun's remark on --cpu-bind=none
             super().write(stream, line, whole=whole)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from rolecall.core.errors import ConfigError
-from rolecall.engines.launchers.slurm.allocation import run_slurm
+from rolecall.engines.launchers.slurm.allocation import name_job, run_slurm, show_job
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import LAST_CHECKPOINT, find_checkpoint
 
@@ -65,7 +65,7 @@ def choose_checkpoint(resume: str | Path | None, checkpoints: str | Path | None)
 def read_time_left() -> float | None:
     """Return the seconds until the job's time limit; None if it has none, or Slurm does not answer. Blocks."""
     try:
-        shown = run_slurm("scontrol", "--oneliner", "show", "job", _name_job())
+        shown = show_job()
     except ConfigError:
         return None
     seconds = {
@@ -75,19 +75,20 @@ def read_time_left() -> float | None:
     return seconds["TimeLimit"] - seconds["RunTime"] if len(seconds) == 2 else None
 
 
+def is_ending() -> bool:
+    """Return whether Slurm is ending the job already, as after `scancel`; blocks."""
+    try:
+        return " JobState=RUNNING " not in show_job()
+    except ConfigError:
+        return False
+
+
 def requeue() -> None:
     """Put the job back into the queue, unless it has been cancelled meanwhile; Slurm then ends all its processes."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # this process is exiting, and has yet to flush its files
     try:
-        if " JobState=RUNNING " in run_slurm("scontrol", "--oneliner", "show", "job", _name_job()):
-            run_slurm("scontrol", "requeue", _name_job())
+        if " JobState=RUNNING " in show_job():
+            run_slurm("scontrol", "requeue", name_job())
     except ConfigError as error:
         hint = "Add `#SBATCH --requeue`, or resume from the checkpoint in a new job"
         sys.stderr.write(f"error: {error} {hint}.\n")
-
-
-def _name_job() -> str:
-    """Return the job's id for `scontrol`, to which the plain id of an array's last task means the whole array."""
-    if "SLURM_ARRAY_TASK_ID" in os.environ:
-        return f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ['SLURM_ARRAY_TASK_ID']}"
-    return os.environ["SLURM_JOB_ID"]
