@@ -92,7 +92,8 @@ class KubernetesApi:
         self.client: ApiClient = client
         """Replaced when a request finds that the credentials have expired."""
         self.namespace: str = namespace
-        self._context, self._renewing = context, anyio.Lock()
+        self.context: str | None = context
+        self._renewing = anyio.Lock()
         self._clients = AsyncExitStack()  # a replaced client may still have open streams
         self._clients.push_async_callback(client.close)
 
@@ -281,7 +282,7 @@ class KubernetesApi:
     async def _renew(self, expired: ApiClient) -> None:
         async with self._renewing:
             if self.client is expired:
-                self.client, _, _ = await load_client(self._context)
+                self.client, _, _ = await load_client(self.context)
                 self._clients.push_async_callback(self.client.close)
 
 

@@ -28,7 +28,7 @@ _CONFIRM_S: Final = 3.0
 _PERMANENT: Final = re.compile(
     r"InvalidImageName|ErrImageNeverPull|violates PodSecurity|failed quota|runAsNonRoot|couldn't find key"
     r'|(persistentvolumeclaim|secret|configmap|serviceaccount) "[^"]*" not found'
-    r"|cannot be pulled.*(not found|manifest unknown|access denied|[Uu]nauthorized)"
+    r"|cannot be pulled.*(not found|manifest unknown|access denied|[Uu]nauthorized|no such host|x509)"
 )
 """Obstacles that waiting does not remove. Others may pass: a cluster scales up, or another job frees its quota."""
 _PULL_FAILURES: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
@@ -83,7 +83,8 @@ def describe_end(pod: Resource, *, is_deleted: bool = False) -> str | None:
 async def find_obstacle(api: KubernetesApi, pod: Resource) -> str:
     """Return what keeps a pod from starting, or "" if nothing is known to be wrong."""
     if unscheduled := find_condition(pod, "PodScheduled", "False"):
-        return f"it is Pending and cannot be scheduled ({_reason(unscheduled).partition(' preemption:')[0]})"
+        cause = _reason(unscheduled).partition(". ")[0]  # the rest is about the scheduler's attempts at preemption
+        return f"it is Pending and cannot be scheduled ({cause})"
     status = pod.get("status", {})
     for each in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         waiting = each["state"].get("waiting", {})

@@ -57,10 +57,10 @@ class PodEngine(WorkerEngine):
         """See `WorkerEngine`."""
         try:
             return await super().run()
-        except ApplicationFailed as failure:  # a link breaks seconds before Kubernetes says why
+        except ApplicationFailed as failure:  # a link may break seconds before Kubernetes says why
             ends = [f"The pod {end}" for end in self._launcher.losses[-_NAMED_PODS:] if end not in str(failure)]
             if ends:
-                failure.args = (". ".join([str(failure).rstrip("."), *ends]),)
+                failure.args = (". ".join([str(failure).rstrip("."), *ends]) + ".",)
             raise
 
     async def plan_manifests(self, name: str) -> list[Resource]:
@@ -140,7 +140,7 @@ class PodLauncher:
         self._requests = asyncio.Semaphore(_AT_ONCE)
         self._obstacles: set[str] = set()  # already reported; a hundred pods may have the same one
         self.losses: list[str] = []
-        """The name and the end of each pod whose link broke during the run."""
+        """The name and the end of each pod that has failed."""
 
     async def __aenter__(self) -> Self:
         self.host, self._job = os.environ["ROLECALL_POD_IP"], os.environ["ROLECALL_JOB"]
@@ -242,9 +242,10 @@ class PodLauncher:
             await pod.ended.wait()
             has_exited = describe_end(pod.state) is not None
             tasks.cancel_scope.deadline = anyio.current_time() + (_LAST_LINES_S if has_exited else 0)
-        if pod.is_cut_off and pod.end != "ended with exit code 0":
+        if pod.end not in ("ended with exit code 0", "was killed"):
             self.losses.append(f"{pod.name} {pod.end}")
-            self._run.log("warning", worker.name, f"its pod {pod.name} {pod.end}")
+            if pod.is_cut_off:  # its loss has been logged without the cause
+                self._run.log("warning", worker.name, f"its pod {pod.name} {pod.end}")
         worker.end = pod.end
         worker.over.set()
         await self._remove(pod.name)
