@@ -19,6 +19,7 @@ from rolecall.cli import (
     dashboard,
     data,
     doctor,
+    fetch,
     image,
     manage,
     moving,
@@ -72,6 +73,7 @@ for _command in (
 ):  # fmt: skip
     app.command(_command.__name__)(_command)
 app.command("top")(top.top)
+app.command("fetch")(fetch.fetch)
 app.command("shell")(shell.shell)
 app.add_typer(data.app, name="data")
 app.add_typer(certs.app, name="certs")

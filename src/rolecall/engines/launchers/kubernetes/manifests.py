@@ -74,7 +74,7 @@ def _metadata(run: str, name: str, owner: Manifest | None) -> Manifest:
 def secret(run: str, name: str, files: Mapping[str, bytes], owner: Manifest | None = None) -> Manifest:
     """Return a Secret; raise `ConfigError` if the files exceed its size limit."""
     if (size := sum(map(len, files.values()))) > SECRET_MAX_BYTES:
-        problem = f"the application and its modules are {size:,} bytes, and a Secret holds {SECRET_MAX_BYTES:,}"
+        problem = f"the application's modules are {size:,} bytes, and a Secret holds {SECRET_MAX_BYTES:,}"
         raise ConfigError("engine kubernetes", problem, hint=PROJECT_HINT)
     return {
         "apiVersion": "v1",
@@ -97,7 +97,7 @@ def worker_pod(app: App, run: str, name: str, nodes: Sequence[str], owner: Manif
 
 
 def conductor_job(app: App, run: str, command: Sequence[str]) -> Manifest:
-    """Return the suspended Job of a run, which uses the Secret and the ServiceAccount named `run`."""
+    """Return the Job of a run, which uses the Secret and the ServiceAccount named `run`."""
     check_settings(app)
     for own in app.containers.nodes.values():  # report conflicts in the workers' settings before anything starts
         build_pod(apply_settings(app.containers, own), command, run, {})
@@ -127,7 +127,6 @@ def conductor_job(app: App, run: str, command: Sequence[str]) -> Manifest:
         "kind": "Job",
         "metadata": {"name": run, **metadata},
         "spec": {
-            "suspend": True,
             "backoffLimit": _MAX_REPLACEMENTS if claim else 0,
             "podFailurePolicy": {"rules": rules},
             "podReplacementPolicy": "Failed",  # two conductors would write to the same run directory

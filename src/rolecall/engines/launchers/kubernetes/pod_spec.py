@@ -80,6 +80,9 @@ def check_settings(app: App) -> None:
                 hint = "Compare node.labels.KEY or node.hostname with == or !=, or use `node_selector`"
                 raise error((*path, "constraints", index), f"Kubernetes has no equivalent of {shown(constraint)}", hint)
         _check_shape(section.resources or {}, _Resources, app.source, (*path, "resources"))
+        for key, name in RESOURCE_NAMES.items():
+            if getattr(section, key) is not None and name in (section.resources or {}).get("limits", ()):
+                raise error((*path, key), f"`resources.limits` also sets {name}", "Remove one of the two")
         _check_shape(section.tolerations or [], list[dict[str, str | int]], app.source, (*path, "tolerations"))
         _check_template(section.pod_template or {}, app.source, (*path, "pod_template"))
 
@@ -192,11 +195,11 @@ def _build_resources(spec: Containers) -> dict[str, dict[str, str]]:
 def _build_volumes(spec: Containers, secret: str, shm_size: str) -> tuple[list[Any], list[Any]]:
     """Return the volumes of a pod, and their mounts in its container."""
     volumes: list[Any] = [
-        {"name": "config", "secret": {"secretName": secret, "defaultMode": 0o440}},
+        {"name": "rolecall-secret", "secret": {"secretName": secret, "defaultMode": 0o440}},
         {"name": "tmp", "emptyDir": {}},
         {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": shm_size}},
     ]
-    places = {"config": SECRET_DIRECTORY, "tmp": SCRATCH_DIRECTORY, "shm": "/dev/shm"}
+    places = {"rolecall-secret": SECRET_DIRECTORY, "tmp": SCRATCH_DIRECTORY, "shm": "/dev/shm"}
     mounts: list[Any] = [{"name": name, "mountPath": path} for name, path in places.items()]
     for number, mount in enumerate(map(mounted, spec.mounts), 1):
         name = f"mount-{number}"
