@@ -211,7 +211,7 @@ class TestJobs:
         assert f"total {2 * TOTAL}." in output(second)
 
     def test_preempted_job_repeats_a_round_that_lost_clients(self, slurm):
-        job = slurm.submit("-N2", "--wrap", f"exec {RUN}")
+        job = slurm.submit("-N2", "--wrap", f"exec {RUN} --on-failure resign")
         wait_for(job, "begins round 3")
         wait_for(job, ": place", 7)
         slurm.submit("-N2", "--exclusive", "--partition=urgent", "--wrap", "true")
@@ -225,7 +225,7 @@ class TestJobs:
         assert rounds(job).count("1") == 1
 
     def test_job_without_progress_is_not_requeued_again(self, slurm):
-        job = slurm.submit("--time=2", "--signal=USR1@60", "--wrap", f"{RUN} --checkpoint-every 1")
+        job = slurm.submit("--time=2", "--signal=USR1@50", "--wrap", f"{RUN} --checkpoint-every 1")
         wait_for(job, "will resume after round 2")
         slurm.wait()
         assert "not requeued: it has saved no new round" in output(job)

@@ -65,10 +65,12 @@ def _read_counts(environment: Mapping[str, str], name: str) -> list[int]:
 def list_machines() -> list[tuple[str, int]]:
     """Return the name of each machine of the job, and how many GPUs the job has there; blocks."""
     gpus: dict[str, int] = {}
-    for names, resources in re.findall(r" Nodes=(\S+) CPU_IDs=.* GRES=(\S+)", show_job()):
+    for names, resources in re.findall(r" Nodes=(\S+) CPU_IDs=.* GRES=(\S*)", show_job()):
         count = sum(map(int, re.findall(r"(?:^|,)gpu(?::[^:,]+)?:(\d+)(?=\(|,|$)", resources)))  # gpu:a100:2(IDX:0-1)
         gpus |= dict.fromkeys(run_slurm("scontrol", "show", "hostnames", names).split(), count)
-    return [(name, gpus.get(name, 0)) for name in run_slurm("scontrol", "show", "hostnames").split()]
+    here = os.environ.get("SLURM_GPUS_ON_NODE", "")  # in case a version of Slurm describes its jobs differently
+    default = int(here) if here.isdecimal() else 0
+    return [(name, gpus.get(name, default)) for name in run_slurm("scontrol", "show", "hostnames").split()]
 
 
 def show_job() -> str:
