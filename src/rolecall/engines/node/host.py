@@ -150,7 +150,8 @@ class HostAgent(Agent):
             finally:
                 directory.closing = True
                 with anyio.CancelScope(shield=True):
-                    for agent in [agent for agent in self.agents.values() if agent._roles]:
+                    # An agent that is called often keeps a task, which the cancellation below does not reach.
+                    for agent in [each for each in self.agents.values() if each._roles or each._node.native.scopes]:
                         await agent._node.stop()
                 self._node_tasks.cancel_scope.cancel()
 
