@@ -45,7 +45,7 @@ from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern, matches, order_as_listed
 from rolecall.runtime.messaging.directory import NATIVE
 
-_Settings = TypeVar("_Settings", Containers, PodSettings)
+_Settings = TypeVar("_Settings", bound=Containers | PodSettings)
 
 SEED_LIMIT = 2**63
 LEAST_MESSAGE_BYTES = 1 << 20
