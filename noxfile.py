@@ -64,6 +64,7 @@ SOAK = {
     "messaging": (["tests/faults", "tests/wire", "tests/runtime", "tests/sim"], 1),
     "engines": (["tests/engines"], 2),
     "commands": (["tests/cli"], 2),
+    "kubernetes": (["tests/kubernetes"], 2),
     "rest": (["tests"], 1),
 }
 """The paths of each topic, without those of earlier topics, and the number of parts that it is divided into."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import compileall
 import fcntl
-import hashlib
 import json
 import os
 import secrets
@@ -158,12 +157,6 @@ class Cluster:
                 return sorted(left)
             time.sleep(1)
 
-    @contextmanager
-    def disconnected(self, node):
-        """Unplug a node of the cluster, which affects all namespaces."""
-        network = "k8s-" + hashlib.sha256(f"{self.directory}\n".encode()).hexdigest()[:8] + "-0"
-        subprocess.run(["ip", "-n", network, "link", "set", node, "down"], check=True)
-        try:
-            yield
-        finally:
-            subprocess.run(["ip", "-n", network, "link", "set", node, "up"], check=True)
+    def power_off(self, node):
+        """End the node with this number for good, which affects all namespaces."""
+        subprocess.run([SCRIPT, "power_off", self.directory, str(node)], check=True)
