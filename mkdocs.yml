@@ -96,6 +96,8 @@ nav:
       - deployment/code.md
       - deployment/operating.md
       - deployment/containers.md
+      - deployment/kubernetes.md
+      - deployment/slurm.md
       - deployment/failures.md
       - deployment/offloading.md
       - deployment/managing.md
