@@ -48,7 +48,7 @@ def read_url(dashboard):
 
 
 def read_dashboard(cluster, url):
-    return json.loads(cluster.run("python", "-c", READ_DASHBOARD, url, check=True).stdout)["runs"][0]
+    return json.loads(cluster.run("python", "-c", READ_DASHBOARD, url, check=True).stdout)[0]
 
 
 def read_files(directory):

@@ -38,6 +38,7 @@ class ClusterRun:
 
     def __init__(self, text: str) -> None:
         self.id: ClusterRunId = ClusterRunId.parse(text)
+        self._context = self.id.context
         self._last_state: ClusterRunState | None = None
 
     @asynccontextmanager
@@ -155,9 +156,9 @@ class ClusterRun:
     async def _open_api(self) -> AsyncIterator[kubernetes.KubernetesApi]:
         was_reached = self._last_state is not None
         try:
-            async with kubernetes.connect(self.id.namespace, self.id.context) as api:
-                # A command that follows the run must stay with it when the user switches kubectl's namespace.
-                self.id = ClusterRunId(api.namespace, self.id.name, self.id.context)
+            async with kubernetes.connect(self.id.namespace, self._context) as api:
+                # A command that follows the run must stay with it when the user switches kubectl's context.
+                self.id, self._context = ClusterRunId(api.namespace, self.id.name, self.id.context), api.context
                 yield api
         except kubernetes.KubernetesError as error:
             if error.is_transient and was_reached:
