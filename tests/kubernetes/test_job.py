@@ -42,6 +42,17 @@ class Breaking(rc.Role):
         self.log(round=1, loss=0.5)
         raise KeyError("no such layer")
 """
+EXIT_ON_REQUEST = """
+import os, threading, time
+
+def wait():
+    while not os.path.exists("/runs/exit"):
+        time.sleep(0.1)
+    os.remove("/runs/exit")
+    os._exit(137)
+
+threading.Thread(target=wait, daemon=True).start()
+"""
 CONDUCTOR = ("-l", "rolecall.component=conductor")
 ENDLESS = 1_000_000
 
@@ -54,6 +65,14 @@ def write_app(cluster, expression):
 def command(cluster, *more, engine="kubernetes"):
     where = ["--image", cluster.image, "--workers", "1"] if engine == "kubernetes" else []
     return ["rolecall", "run", "app.py", "--seed", "3", "--format", "jsonl", "--engine", engine, *where, *more]
+
+
+def run_at_startup(cluster, code):
+    """Return the flags with which Python runs some code first in each pod."""
+    claim = cluster.claim("site")
+    (cluster.volumes[claim] / "sitecustomize.py").write_text(f"import sys\n{code}\n")
+    settings = [f"claims=['{claim}:/site']", f"env={{PYTHONPATH: '/site:/host{ROOT}/src'}}"]
+    return [f"--set=containers.{each}" for each in settings]
 
 
 def run_events(cluster, words, code=0):
@@ -121,7 +140,7 @@ def test_dpsgd_from_a_script_has_the_history_of_local(cluster):
         assert history.curve("loss") == local.curve("loss")
         assert {r: type(s) for r, s in history.states.items()} == {r: type(s) for r, s in local.states.items()}
         assert len(history.models) == 4
-        assert sum(isinstance(record, rc.Metric) for record in seen) == len(local.metrics)
+        assert sum(isinstance(record, rc.types.Metric) for record in seen) == len(local.metrics)
     """
     run_script(cluster, body)
 
@@ -132,11 +151,11 @@ def test_dpsgd_from_a_script_has_the_history_of_local(cluster):
 def test_conductor_with_a_claim_resumes_and_ctrl_c_stops_it(cluster, how):
     write_app(cluster, f"federate({ENDLESS})")
     claim = ("--set", f"containers.runs_claim={cluster.claim()}")
-    process = cluster.start(*command(cluster, *claim, "--checkpoint-every", "20"))
+    startup = run_at_startup(cluster, EXIT_ON_REQUEST) if how == "killed" else []
+    process = cluster.start(*command(cluster, *claim, *startup, "--checkpoint-every", "20"))
     events = read_round(process, 25)
-    if how == "killed":  # its own CPU limit kills it, so it saves no last checkpoint and repeats rounds
-        (pod,) = cluster.get("pods", *CONDUCTOR)
-        cluster.run("kubectl", "exec", pod["metadata"]["name"], "--", "prlimit", "--pid", "1", "--cpu=1")
+    if how == "killed":  # it saves no last checkpoint, so rounds are repeated
+        (cluster.volumes["runs"] / "exit").touch()
     else:
         cluster.kubectl("delete", "pods", *CONDUCTOR, "--wait=false")
     events += read_until(process, lambda event: "a new one resumes" in event.get("text", ""))
@@ -362,9 +381,6 @@ def test_submitter_reconnects_and_local_commands_reach_the_run(cluster):
 )
 def test_unfit_image_is_explained(cluster, startup, message):
     write_app(cluster, "federate(1)")
-    claim = cluster.claim("site")
-    (cluster.volumes[claim] / "sitecustomize.py").write_text(f"import sys\n{startup}\n")
-    settings = [f"containers.claims=['{claim}:/site']", f"containers.env={{PYTHONPATH: '/site:/host{ROOT}/src'}}"]
-    events = run_events(cluster, command(cluster, *(f"--set={each}" for each in settings)), code=2)
+    events = run_events(cluster, command(cluster, *run_at_startup(cluster, startup)), code=2)
     assert f"image {cluster.image}: it {message}" in events[-1]["error"]
     assert cluster.leftovers() == []

@@ -73,7 +73,6 @@ class Submission:
         self._run, self._options, self._trace, self._loads = run, options, trace, loads
         self._spec, self._name = run.app.containers, manifests.name_run(run.app.name)
         self._job = manifests.conductor_job(run.app, self._name, _COMMAND)
-        self._job["spec"].pop("suspend", None)
         self.id: ClusterRunId = ClusterRunId(self._spec.namespace, self._name, self._spec.context)
 
     async def plan_manifests(self) -> list[Resource]:
