@@ -23,7 +23,27 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
-from rolecall.learn import ArrayDataset, LogisticRegression
+from rolecall.learn import ArrayDataset, Gradient, Score, Update
+
+
+class Mean:
+    def parameters(self):
+        return rc.Tensors({"w": np.zeros(8, np.float32)})
+
+    def load(self, params):
+        pass
+
+    def gradient(self, params, data, *, step=0, seed=0, **options):
+        sample = data.x[np.random.default_rng([seed, step]).integers(len(data))]
+        return Gradient(rc.Tensors({"w": params["w"] - sample}), 1, 1.0)
+
+    def fit(self, params, data, *, seed=0, **options):
+        sample = data.x[np.random.default_rng(seed).integers(len(data))]
+        return Update(rc.Tensors({"w": params["w"] + sample}), len(data), 1.0)  # no round is ever forgotten
+
+    def evaluate(self, params, data, **options):
+        loss = float(np.square(data.x - params["w"]).mean())
+        return Score(1 / (1 + loss), loss, len(data))
 
 
 def rows(count=240, features=8):
@@ -31,8 +51,7 @@ def rows(count=240, features=8):
     return ArrayDataset(x, (x[:, 0] > x[:, 1]).astype("int64"))
 
 
-def federate(rounds, **options):
-    model = LogisticRegression(inputs=8, classes=2)
+def federate(rounds, model=Mean, **options):
     return fedavg.app(model, rows(), test=rows(40), clients=3, rounds=rounds, **options)
 
 
@@ -134,7 +153,7 @@ def test_fedavg_has_the_results_and_files_of_local(cluster):
 @pytest.mark.integration
 def test_dpsgd_from_a_script_has_the_history_of_local(cluster):
     body = """
-        app, seen = dpsgd.app(LogisticRegression(inputs=8, classes=2), rows(), test=rows(40), nodes=4, rounds=3), []
+        app, seen = dpsgd.app(Mean, rows(), test=rows(40), nodes=4, rounds=3), []
         local, history = rc.run_sync(app, seed=3), rc.run_sync(app, observers=[seen.append], **pods | {"workers": 2})
         assert history.digest == local.digest != ""
         assert history.curve("loss") == local.curve("loss")
@@ -225,7 +244,9 @@ def test_large_data_and_checkpoints_of_torch_go_both_ways(cluster):
 @pytest.mark.soak
 def test_privacy_spent_in_pods_and_here_adds_up(cluster):
     body = """
-        make = lambda rounds: federate(rounds, privacy="central(4)")
+        from rolecall.learn import LogisticRegression
+
+        make = lambda rounds: federate(rounds, LogisticRegression(inputs=8, classes=2), privacy="central(4)")
         spent = lambda rounds: rc.run_sync(make(rounds), seed=3).last("epsilon")
         assert rc.run_sync(make(2), checkpoints="first", **pods).last("epsilon") == spent(2) > 0
         assert rc.run_sync(make(3), resume="first", checkpoints="second").last("epsilon") == spent(3)

@@ -84,12 +84,14 @@ class PodSession:
         self._is_terminated = True
 
     def _attempt(self) -> int:
-        server, file = self._server, self._exchange / OUTCOME_FILE
+        server = self._server
         if not self._wait_for_submitter(lambda: server.phase != "waiting" or self._is_terminated):
             notify("error: the submitter has not sent the application")
             return ExitCode.FAILED
-        if self._is_terminated:
-            return EXIT_EVICTED
+        return EXIT_EVICTED if self._is_terminated else self._run_and_deliver()
+
+    def _run_and_deliver(self) -> int:
+        server, file = self._server, self._exchange / OUTCOME_FILE
         if file.exists():  # the pod before was evicted after the end of the run
             outcome = load_value(file, JobOutcome)
             if runs := sorted(self._directory.glob("*/run.json"), key=os.path.getmtime):

@@ -24,7 +24,7 @@ from rolecall.observe.events import Format, line_of
 from rolecall.observe.failures import ExitCode
 from rolecall.runtime.hosting.event_loop import Interrupts, run_on_loop
 
-_FINISHED = {"event": "finished", "terminal": True, "status": "ok"}
+_FINISHED: dict[str, object] = {"event": "finished", "terminal": True, "status": "ok"}
 
 
 def print_manifests(deployed: Deployment, options: JobOptions, format: Format, out: TextIO) -> None:
@@ -75,7 +75,7 @@ def submit_detached(
             kept.open_ledger(deployed, is_resuming=resume is not None or last is not None)
         name = run_on_loop(interrupts.run, submit)
     if format is Format.JSONL:
-        events = [{"event": "detached", "id": name, "pid": None, "run_dir": None}, _FINISHED]
+        events: list[dict[str, object]] = [{"event": "detached", "id": name, "pid": None, "run_dir": None}, _FINISHED]
         out.writelines(map(line_of, events if name else [_FINISHED | {"status": "stopped"}]))
     elif name:
         out.write(f"{name} is running. Follow it: rolecall logs -f {name}. Stop it: rolecall stop {name}\n")

@@ -182,7 +182,7 @@ def _first_difference(expected: Spec, found: Spec) -> tuple[str, str]:
 def to_array(name: str, value: Any) -> tuple[str, Array]:
     """Return the dtype of an array or torch tensor, and its values as a numpy array, without a copy if possible."""
     torch = sys.modules.get("torch")
-    if torch is not None and isinstance(value, torch.Tensor):
+    if torch is not None and hasattr(torch, "Tensor") and isinstance(value, torch.Tensor):  # it may be half imported
         return _torch_source(torch, name, value)
     array = np.asarray(value)
     dtype = array.dtype.newbyteorder("=").name

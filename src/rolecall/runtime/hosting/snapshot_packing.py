@@ -155,11 +155,12 @@ def _is_data_type(value: Any) -> bool:
     """Return whether it is one of the random generators, or of torch's layers, optimizers and schedulers."""
     if value is RoleId or value is random.Random or value is np.random.Generator or value is np.random.RandomState:
         return True
-    torch, module = sys.modules.get("torch"), str(getattr(value, "__module__", ""))
+    module = str(getattr(value, "__module__", ""))
     if isinstance(value, type) and module.startswith("numpy.random."):
         return issubclass(value, np.random.BitGenerator)
-    if torch is None:
+    if "torch" not in (module.partition(".")[0], type(value).__module__):
         return False
+    torch = importlib.import_module("torch")  # waits if another thread is still importing it
     if isinstance(value, torch.dtype) or any(value is kind for kind in (torch.Generator, torch.device, torch.Size)):
         return True
     if isinstance(value, type):

@@ -107,8 +107,8 @@ class Submission:
                 try:
                     file = await self._submit(api, secret, follower)
                 except ApplicationFailed as failure:
-                    failure.history = history_so_far("failed")
-                    if run.checkpoints is not None and failure.history.last("epsilon") is not None:
+                    failure.history = history = history_so_far("failed")
+                    if run.checkpoints is not None and history.last("epsilon") is not None:
                         text = "the local privacy ledger may lack the last rounds; resume with `lost_rounds=` for them"
                         run.log("warning", str(self.id), text)
                     raise
