@@ -33,6 +33,7 @@ _STREAM_S: Final = 120
 """A stream is reopened after this much silence, because a load balancer may have dropped it without notice."""
 _PAUSES_S: Final = (0.2, 0.5, 1.0, 2.0, 4.0)
 """The pauses between the attempts of a request."""
+_RENEW_PAUSE_S: Final = 5
 _REOPEN_S: Final = 0.5
 _MESSAGE_CHARACTERS: Final = 1_000
 _HINTS: Final = {
@@ -268,9 +269,15 @@ class KubernetesApi:
                 message = f"no answer from {client.configuration.host} ({summary_of(failure)})"
                 error = KubernetesError(self.namespace, action, 0, message)
             if error.status == 401 and not is_renewed:
-                is_renewed = True
-                await self._renew(client)
-                continue
+                try:
+                    await self._renew(client)
+                except ConfigError as failure:  # an outage: the login service may return, or the user may log in
+                    message, asked_s = f"the credentials cannot be renewed: {failure}", _RENEW_PAUSE_S
+                    error = KubernetesError(self.namespace, action, 401, message)
+                    error.is_transient = True
+                else:
+                    is_renewed = True
+                    continue
             if method == "POST" and may_have_arrived and message.endswith("already exists"):
                 raise _AlreadyCreated
             may_have_arrived |= error.status == 0 or error.status >= 500
