@@ -23,7 +23,7 @@ print("ready", flush=True)
 server.serve_forever()
 """
 CLIENT = """
-import asyncio, os, resource, time, zlib
+import asyncio, os, resource, zlib
 from rolecall.engines.launchers.kubernetes.api import connect
 from rolecall.engines.launchers.kubernetes.forwarding import forward
 
@@ -48,10 +48,9 @@ async def main():
             sending = asyncio.create_task(send(writer))
             done, _ = await asyncio.wait([sending], timeout=25)  # includes a keep-alive message
             assert not done, "the sender must wait for the reader"
-            check, began = 0, time.monotonic()
+            check = 0
             for _ in range(400):
                 check = zlib.crc32(await reader.readexactly(1 << 20), check)
-            print(f"{400 / (time.monotonic() - began):.0f} MiB/s")
             assert check == await sending
             assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kb < 100_000
         assert await reader.read() == b"", "leaving closes the connections"
@@ -82,7 +81,6 @@ def echo(cluster):
 
 def test_large_transfer_is_intact_with_bounded_memory_and_connections_close(cluster, echo):
     done = cluster.run("python", "-W", "always::ResourceWarning", "-c", CLIENT)
-    print(done.stdout)
     assert (done.returncode, done.stderr) == (0, "")
 
 

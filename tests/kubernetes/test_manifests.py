@@ -14,6 +14,7 @@ import rolecall as rc
 from rolecall.app.files import load, save
 from rolecall.app.portable import apart, portable
 from rolecall.config import Containers, PodSettings
+from rolecall.engines.launchers.docker.settings import ContainerSettings
 from rolecall.engines.launchers.kubernetes import manifests
 from rolecall.errors import ConfigError
 
@@ -72,6 +73,22 @@ def test_conductor_gets_a_gpu_only_on_request(setting):
     app = make_app(setting)
     assert limits(conductor(app)) == {}
     assert limits(worker(app)) == limits(conductor(make_app(f"conductor.{setting}"))) != {}
+
+
+@pytest.mark.parametrize(
+    ("settings", "threads", "with_docker"),
+    [
+        (["cpus=1.5"], ["2"], "2"),
+        (["cpus=4", "env={OMP_NUM_THREADS: '1'}"], ["1"], "1"),
+        (["resources.requests.cpu=1"], [], None),
+        (["pod_template.spec.containers=[{name: rolecall, resources: {limits: {cpu: 3}}}]"], ["3"], None),
+    ],
+)
+def test_cpu_limit_is_the_default_number_of_threads(settings, threads, with_docker):
+    app = make_app(*settings)
+    for pod in worker(app), conductor(app):
+        assert [each["value"] for each in pod["containers"][0]["env"] if each["name"] == "OMP_NUM_THREADS"] == threads
+    assert ContainerSettings.from_spec(app.containers, "toy", {}).environment.get("OMP_NUM_THREADS") == with_docker
 
 
 def test_template_merges_by_name():

@@ -267,7 +267,7 @@ def _module(name: str, search: Sequence[str] = ()) -> types.ModuleType:
         lines = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
         own = [at for at in lines if is_users(at[0])] or [at for at in lines if not is_runtime(at[0])]
         place = f" ({own[-1][0]}:{own[-1][1]})" if own else ""
-        raise NotFound(f"importing the module {name} failed: {summary_of(error)}{place}") from error
+        raise NotFound(f"importing the module {name} failed: {summary_of(error)}{place}", _files_hint(error)) from error
     finally:
         _imported.reset(before)
     _check_origin(module, search)
@@ -286,6 +286,15 @@ def _check_origin(module: types.ModuleType, search: Sequence[str]) -> None:
                         "Rename one of them, or run the two applications in separate processes",
                     )
                 return
+
+
+def _files_hint(error: BaseException) -> str:
+    if not isinstance(error, FileNotFoundError) or SCRATCH not in os.environ:
+        return ""
+    return (
+        "Containers receive only modules and packages. Put other files in the image with `rolecall image "
+        "--with-project` and set `containers.project_dir` to /app, or use `containers.claims` (with Docker, `mounts`)"
+    )
 
 
 def _packages_hint() -> str:

@@ -141,9 +141,8 @@ def require_savable(path: str, elements: RoleElements, name: str, directory: str
     if not parent.is_dir():
         raise DataError(path, f"there is no directory {parent} to save it in")
     scratch = os.environ.get(SCRATCH)
-    hint = (
-        "Save it in a directory of `containers.mounts` with `:rw` that `containers.user` may write" if scratch else ""
-    )
+    key = "containers.claims" if "KUBERNETES_SERVICE_HOST" in os.environ else "containers.mounts"
+    hint = f"Save it in a directory of `{key}` with `:rw` that `containers.user` may write" if scratch else ""
     if not os.access(parent, os.W_OK):
         raise DataError(path, f"this node may not write to {parent}", hint)
     if scratch and parent.stat().st_dev == Path(scratch).stat().st_dev:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,8 @@ _SECRET_NAME: Final = "worker"
 SHARED_BYTES: Final = 1 << 30
 """The size of /dev/shm without a memory limit; the workers of a torch `DataLoader` need more than Docker's 64 MB."""
 SCRATCH_DIRECTORY: Final = "/tmp"
+THREADS_VARIABLE: Final = "OMP_NUM_THREADS"
+"""Without it, torch and BLAS start a thread for each core of the machine, whatever the container's CPU limit."""
 _WORLD_WRITABLE: Final = 0o1777
 _LABEL_CHARACTERS: Final = 1_000
 _KUBERNETES_KEYS: Final = {
@@ -53,10 +56,11 @@ class ContainerSettings:
     def from_spec(cls, spec: Containers, image: str, labels: Mapping[str, str]) -> ContainerSettings:
         """Return the settings for the key `containers` of an application."""
         memory_bytes = (spec.memory_mb or 0) << 20
+        threads = {THREADS_VARIABLE: str(math.ceil(spec.cpus))} if spec.cpus else {}
         return cls(
             image=image,
             user=spec.user,
-            environment={**default_environment(), **spec.env},
+            environment={**default_environment(), **threads, **spec.env},
             labels=labels,
             mounts=[mounted(mount) for mount in spec.mounts],
             memory_bytes=memory_bytes,

@@ -31,6 +31,8 @@ _PERMANENT: Final = re.compile(
     r"|cannot be pulled.*(not found|manifest unknown|access denied|[Uu]nauthorized|no such host|x509)"
 )
 """Obstacles that waiting does not remove. Others may pass: a cluster scales up, or another job frees its quota."""
+_ROUTINE: Final = re.compile(r"failed to sync \w+ cache")
+"""A busy kubelet reports this during healthy starts, so it is mentioned only if the time runs out."""
 _PULL_FAILURES: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 _HINTS: Final = {
     "cannot be pulled": "Check the image's name, push it to a registry that the cluster reaches, or set `pull_secrets`",
@@ -122,7 +124,7 @@ class StartTimer:
             hint = hint or "If the image is large or the cluster is busy, raise `start_timeout_s` under `containers:`"
             raise ConfigError(self._what, problem, hint=hint)
         kind = obstacle.partition(" (")[0]
-        if kind and kind not in self._reported and self._on_wait is not None:
+        if kind and kind not in self._reported and self._on_wait is not None and not _ROUTINE.search(obstacle):
             self._reported.add(kind)
             self._on_wait(f"waiting up to {self._timeout_s:g} s for {self._what}: {obstacle}")
 

@@ -30,6 +30,7 @@ from rolecall.engines.launchers.kubernetes.diagnosis import (
     find_obstacle,
     has_started,
 )
+from rolecall.engines.launchers.kubernetes.pod_spec import count_cpus
 from rolecall.engines.launchers.workers import Launcher, WorkerEngine, WorkerHost
 from rolecall.engines.node.process import WorkerConfig
 from rolecall.runtime.hosting.waits import list_some
@@ -161,7 +162,7 @@ class PodLauncher:
         app, name = self._app, manifests.name_worker(self._job, worker.name)
         manifest = manifests.worker_pod(app, self._job, name, worker.nodes, self._owner)
         if len(worker.nodes) > 1:
-            threads = app.limits.compute_threads or _count_cpus(manifest)
+            threads = app.limits.compute_threads or count_cpus(manifest, "limits") or count_cpus(manifest, "requests")
             config = msgspec.structs.replace(config, compute_threads=threads)
         encoded = await anyio.to_thread.run_sync(self._files.encode, config, "::" if ":" in self.host else "0.0.0.0")
         secret = manifests.secret(self._job, name, {manifests.WORKER_KEY: encoded}, self._owner)
@@ -288,12 +289,3 @@ async def _is_set_within(event: anyio.Event, seconds: float) -> bool:
     with anyio.move_on_after(seconds):
         await event.wait()
     return event.is_set()
-
-
-def _count_cpus(pod: Resource) -> int | None:
-    """Return a pod's CPU limit, or else its request, rounded up. Its process sees all cores of the machine."""
-    resources = pod["spec"]["containers"][0].get("resources", {})
-    amount = str(resources.get("limits", {}).get("cpu") or resources.get("requests", {}).get("cpu"))
-    with suppress(ValueError, OverflowError):
-        return math.ceil(float(amount.removesuffix("m")) / (1000 if amount.endswith("m") else 1)) or None
-    return None

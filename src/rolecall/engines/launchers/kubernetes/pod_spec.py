@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
 import posixpath
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import Any, Final
 
@@ -15,7 +17,13 @@ from rolecall.app.containers import RESOURCE_NAMES, apply_settings, list_section
 from rolecall.app.conversion import shown, tree_of
 from rolecall.app.spec import App, Containers, KeyPath, SourceMap
 from rolecall.core.errors import ConfigError
-from rolecall.engines.launchers.docker.settings import SCRATCH_DIRECTORY, SHARED_BYTES, default_environment, mounted
+from rolecall.engines.launchers.docker.settings import (
+    SCRATCH_DIRECTORY,
+    SHARED_BYTES,
+    THREADS_VARIABLE,
+    default_environment,
+    mounted,
+)
 
 CONTAINER: Final = "rolecall"
 SECRET_DIRECTORY: Final = "/etc/rolecall"
@@ -166,7 +174,19 @@ def build_pod(spec: Containers, command: Sequence[str], secret: str, own: Mappin
         "affinity": _build_affinity(spec),
     }
     defaults = merge_manifests({"metadata": {}, "spec": pod}, own)
-    return dict(_drop_nulls(merge_manifests(defaults, spec.pod_template)))
+    manifest = dict(_drop_nulls(merge_manifests(defaults, spec.pod_template)))
+    variables = manifest["spec"]["containers"][0]["env"]
+    if (cpus := count_cpus(manifest, "limits")) and all(each["name"] != THREADS_VARIABLE for each in variables):
+        variables.append({"name": THREADS_VARIABLE, "value": str(cpus)})
+    return manifest
+
+
+def count_cpus(pod: Mapping[str, Any], kind: str) -> int | None:
+    """Return the CPUs in a pod's "limits" or "requests", rounded up. Its process sees all cores of the machine."""
+    amount = str(pod["spec"]["containers"][0].get("resources", {}).get(kind, {}).get("cpu"))
+    with suppress(ValueError, OverflowError):
+        return math.ceil(float(amount.removesuffix("m")) / (1000 if amount.endswith("m") else 1)) or None
+    return None
 
 
 def _escape(text: str) -> str:
