@@ -47,6 +47,7 @@ def test_dry_run_as_events(rolecall):
         ((*PODS, "--listen", "127.0.0.1:0"), "--listen: a run on Kubernetes"),
         ((*PODS, "--data-dir", "."), "--data-dir: pods cannot read"),
         ((*PODS, "--dry-run", "--workers", "0"), "workers: it is 0"),
+        (("--resume", "k8s:team/a"), "rolecall fetch k8s:team/a"),
         (("--dry-run",), "--dry-run: the engine 'local'"),
         (("--namespace", "a"), "--namespace: the engine 'local'"),
         (("--image", "a"), "--image: the engine 'local'"),

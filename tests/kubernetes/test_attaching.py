@@ -11,7 +11,7 @@ from rolecall.cli.commands import main
 from rolecall.engines.launchers.kubernetes.runs import ClusterRunId
 from rolecall.observe.run_directory import read_metrics
 
-from .test_job import CONDUCTOR, ENDLESS, command, read_end, read_until, run_events, write_app
+from .test_job import CONDUCTOR, ENDLESS, command, read_end, read_until, run_events, script_of, write_app
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -186,3 +186,96 @@ def test_interrupted_fetch_leaves_nothing(cluster, number):
     assert "Traceback" not in fetching.communicate()[1]
     assert cluster.leftovers() == []
     assert not list((cluster.cwd / "runs").iterdir())
+
+
+def start_patched(cluster, patch, words):
+    """Start a command after some code, which stands in for a webhook or a fault of the submitter's machine."""
+    return cluster.start(
+        "python", "-c", f"{patch}\nimport runpy\nrunpy.run_module('rolecall', {{}}, '__main__')", *words[1:]
+    )
+
+
+def read_epsilon(directory):
+    return [each.values["epsilon"] for each in read_metrics(directory) if "epsilon" in each.values][-1]
+
+
+@pytest.mark.soak
+def test_private_run_resumes_only_after_its_detached_job_is_fetched(cluster):
+    write_app(cluster, 'federate(2, privacy="central(4)")')
+    first = run_events(cluster, command(cluster, engine="local"))[-1]["run_dir"]
+    claim = f"--set=containers.runs_claim={cluster.claim()}"
+    detaching = command(cluster, "-d", claim, "--resume", "last", f"--set=rounds={ENDLESS}")
+    run = run_events(cluster, detaching)[0]["id"]
+    ask(cluster, "pause", run)
+    again = command(cluster, "--resume", first, "--set=rounds=3", engine="local")
+    early = ask(cluster, "fetch", run, "--runs-dir", "early")[0]["run_dir"]
+    for words in (detaching, again, command(cluster, "--resume", early, engine="local")):
+        assert f"rolecall fetch {run}" in refused(cluster, *words[1:])
+    assert "is stopping" in cluster.run("rolecall", "stop", run, "--timeout", "240", check=True).stderr
+    assert ask(cluster, "ps", "k8s:")[0]["why"] == "it was stopped"
+    (ledger,) = (cluster.cwd / ask(cluster, "fetch", run)[0]["run_dir"]).glob("privacy-ledger-*")
+    releases = len(ledger.read_text().splitlines())
+    assert releases > 2
+    ledger.unlink()  # the first directory has to know them by itself
+    whole = command(cluster, f"--set=rounds={releases + 1}", engine="local")
+    resumed, expected = (cluster.cwd / run_events(cluster, words)[-1]["run_dir"] for words in (again, whole))
+    assert read_epsilon(resumed) == read_epsilon(expected)
+
+
+FAIL_AT_A_METRIC = """
+from rolecall.engines.launchers.kubernetes.mirroring import RecordMirror
+RecordMirror._filter = lambda self, metric: 1 / 0
+"""
+
+
+@pytest.mark.soak
+def test_job_outlives_any_failure_of_its_submitter_and_keeps_its_options(cluster):
+    write_app(cluster, "federate(3)")
+    words = command(cluster, "--set=rounds=5", f"--set=containers.runs_claim={cluster.claim()}", "--resume", "last")
+    assert "the Job is kept" in start_patched(cluster, FAIL_AT_A_METRIC, words).communicate()[0]
+    run = cluster.wait_until(lambda: [each["id"] for each in ask(cluster, "ps", "k8s:") if each["phase"] == "ended"])[0]
+    assert f"rolecall fetch {run}" in refused(cluster, *words[1:])
+    (own,) = cluster.cwd.glob("runs/*/run.json")
+    (fetched,) = ask(cluster, "fetch", run)
+    assert (fetched["status"], fetched["rounds"]) == ("ok", 5)
+    assert (cluster.cwd / fetched["run_dir"] / "run.json").read_text() == own.read_text()
+    resumed = run_events(cluster, command(cluster, "--resume", "last", "--set=rounds=6", engine="local"))
+    assert {event["round"] for event in resumed if "round" in event} == {6}
+
+
+@pytest.mark.soak
+def test_script_survives_its_monitor_and_names_the_job_that_sigterm_leaves(cluster):
+    body = f"\nrc.run_sync(federate({ENDLESS}), checkpoints='kept', resume='last', monitor=lambda load: 1 / 0, **pods)"
+    (cluster.cwd / "train.py").write_text(script_of(cluster, body))
+    script = cluster.start("python", "train.py")
+    run = next(line for line in script.stderr if line.startswith("Submitted")).split()[1]
+    assert any("no longer recorded: ZeroDivisionError" in line for line in script.stderr)
+    script.terminate()
+    assert script.wait() == -signal.SIGTERM
+    ask(cluster, "stop", run, "--timeout", "240")
+    assert f"rolecall fetch {run}" in cluster.run("python", "train.py").stderr
+    assert ask(cluster, "fetch", run)[0]["status"] == "stopped"
+
+
+INJECT_SIDECAR = """
+from rolecall.engines.launchers.kubernetes import manifests
+
+def inject(*arguments, build=manifests.conductor_job):
+    containers = (job := build(*arguments))["spec"]["template"]["spec"]["containers"]
+    containers.insert(0, containers[0] | {"name": "proxy", "command": ["sleep", "999"]})
+    return job
+
+manifests.conductor_job = inject
+"""
+
+
+@pytest.mark.soak
+def test_run_with_an_injected_sidecar_ends_and_stop_deletes_its_job(cluster):
+    write_app(cluster, "federate(500)")
+    words = command(cluster, "-d", f"--set=containers.runs_claim={cluster.claim()}")
+    run = read_end(start_patched(cluster, INJECT_SIDECAR, words), 0)[0]["id"]
+    assert f"rolecall fetch {run}" in refused(cluster, *words[1:], "--resume", "last")
+    cluster.wait_until(lambda: "sidecar" in ask(cluster, "ps", "k8s:")[0]["why"])
+    assert ask(cluster, "status", run)[0]["phase"] == "ended"
+    ask(cluster, "stop", run)
+    assert cluster.get("jobs") == []

@@ -45,6 +45,12 @@ def test_file_goes_both_ways_and_links_are_not_served(with_client, tmp_path, siz
     assert (tmp_path / "back" / "model").read_bytes() == file.read_bytes()
 
 
+def test_pod_says_that_it_is_stopping(with_client):
+    assert with_client(JobClient.read_phase) == "waiting"
+    with_client(JobClient.stop)
+    assert with_client(JobClient.read_phase) == "stopping"
+
+
 def test_listed_version_is_fetched_although_the_run_replaces_it(with_client, tmp_path):
     (tmp_path / "pod" / "model").write_text("old")
     listed = with_client(JobClient.list_files)["model"]

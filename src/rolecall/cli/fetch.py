@@ -17,14 +17,6 @@ from rolecall.core.files import new_directory
 from rolecall.observe.events import Format
 
 
-class _FetchedOutcome(msgspec.Struct):
-    status: str
-    rounds: int | None = None
-    accuracy: float | None = None
-    digest: str | None = None
-    error: str | None = None
-
-
 def fetch(
     run: Annotated[str, typer.Argument(metavar="RUN", help="The id that rolecall run -d printed: k8s:NAMESPACE/NAME.")],
     runs_dir: RunsDir = Path("runs"),
@@ -49,7 +41,7 @@ def fetch(
     Example:  rolecall fetch k8s:team/fedavg-3fa94c1e
     """
     with command(format, debug) as printer:
-        from rolecall.control.cluster_run import ClusterRun
+        from rolecall.control.cluster_run import ClusterRun, FetchedOutcome
         from rolecall.engines.launchers.kubernetes.job_client import report_unwritable
         from rolecall.runtime.hosting.event_loop import handled, list_stop_signals
 
@@ -64,14 +56,7 @@ def fetch(
         except BaseException:
             shutil.rmtree(directory, ignore_errors=True)  # a partial copy would look like a run that was killed
             raise
-        outcome = msgspec.structs.asdict(_read_outcome(directory))
+        outcome = msgspec.structs.asdict(FetchedOutcome.read(directory))
         shown = "".join(f"{key}: {value}\n" for key, value in outcome.items() if value is not None)
         facts = {"id": str(source.id), "run_dir": str(directory), "files": files, **outcome}
         printer.event("fetched", facts, f"{shown}run directory: {directory}")
-
-
-def _read_outcome(directory: Path) -> _FetchedOutcome:
-    try:
-        return msgspec.json.decode((directory / "summary.json").read_bytes(), type=_FetchedOutcome)
-    except (FileNotFoundError, msgspec.DecodeError):
-        return _FetchedOutcome("unfinished")

@@ -23,6 +23,7 @@ from rolecall.core.files import write_whole
 from rolecall.engines.launchers.slurm.requeuing import JOB_FILE, count_restarts, identify_command
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, describe_parameters
 from rolecall.engines.recovery.checkpoints import ANY_CHECKPOINT, LAST_CHECKPOINT, find_checkpoint
+from rolecall.engines.recovery.job_markers import require_fetched
 from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE
 from rolecall.observe.events import Summary
 from rolecall.observe.run_directory import RESUMED, RunOptions, read_options
@@ -78,19 +79,25 @@ def find_last_run(application: Path, runs_dir: Path, engine: str = "local") -> L
     Standing nodes have their own data, so their runs and the trials on other engines do not continue each other.
 
     Raises:
-        ConfigError: it is still running.
+        ConfigError: it is still running, or its results are in a cluster.
         DataError: a run that may be the one is damaged.
     """
     if (own := _find_requeued_run(runs_dir)) is not None:
         return own
+    directory: Path | None
     for index, (directory, options) in enumerate(_list_runs(application, runs_dir)):
         if (options.engine == "nodes") == (engine == "nodes"):
             break
         if index == 0:
             notify(f"resume last: ignoring {directory}, which ran with --engine {options.engine}, not {engine}")
     else:
+        directory = None
+    if engine != "nodes":  # a detached Job has no directory here
+        require_fetched(runs_dir, application, 0 if directory is None else _find_activity(directory)[0])
+    if directory is None:
         return None
     _require_ended(directory)
+    require_fetched(directory)
     return _with_checkpoint(directory, options, runs_dir)
 
 
@@ -128,12 +135,13 @@ def _with_checkpoint(directory: Path, options: RunOptions, runs_dir: Path) -> La
     return LastRun(directory, options, next((file for file in ordered if filecmp.cmp(file, copy, False)), copy))
 
 
-def _list_runs(application: Path, runs_dir: Path) -> Iterator[tuple[Path, RunOptions]]:
-    def find_activity(directory: Path) -> tuple[int, str]:
-        files = [file for name in ("run.json", LAST_CHECKPOINT) if (file := directory / name).exists()]
-        return max((file.stat().st_mtime_ns for file in files), default=0), directory.name
+def _find_activity(directory: Path) -> tuple[int, str]:
+    files = [file for name in ("run.json", LAST_CHECKPOINT) if (file := directory / name).exists()]
+    return max((file.stat().st_mtime_ns for file in files), default=0), directory.name
 
-    for directory in sorted((file.parent for file in runs_dir.glob("*/run.json")), key=find_activity, reverse=True):
+
+def _list_runs(application: Path, runs_dir: Path) -> Iterator[tuple[Path, RunOptions]]:
+    for directory in sorted((file.parent for file in runs_dir.glob("*/run.json")), key=_find_activity, reverse=True):
         options = read_options(directory)
         if options is None or options.application is None:
             continue

@@ -147,15 +147,23 @@ def ps(
 
 async def _show_namespace(printer: Printer, text: str) -> None:
     from rolecall.engines.launchers.kubernetes.api import connect
-    from rolecall.engines.launchers.kubernetes.runs import ClusterRunId, list_runs
+    from rolecall.engines.launchers.kubernetes.runs import ClusterRunId, ask_conductor, list_runs
 
     wanted = ClusterRunId.parse(text, needs_name=False)
     async with connect(wanted.namespace, wanted.context) as api:
         runs = {name: state for name, state in (await list_runs(api)).items() if wanted.name in ("", name)}
+
+        async def refine(name: str) -> None:
+            runs[name] = await ask_conductor(api, name, runs[name])
+
+        async with anyio.create_task_group() as tasks:
+            for name in runs:
+                tasks.start_soon(refine, name)
     for name, state in runs.items():
         run, age_s = ClusterRunId(api.namespace, name, wanted.context), max(time.time() - state.began_s, 0)
         facts = {"id": str(run), "phase": state.phase, "claim": state.stored and state.stored.claim}
-        columns = {**facts, "age": _duration(age_s), "why": textwrap.shorten(state.why, 120)}
+        why = state.why or ("`rolecall fetch` shows the result" if state.phase == "ended" and state.stored else "")
+        columns = {**facts, "age": _duration(age_s), "why": textwrap.shorten(why, 120)}
         printer.row("run", {**facts, "age_s": round(age_s), "why": state.why}, columns)
     if not runs:
         printer.event("nothing", {}, f"No runs were found in the namespace {api.namespace!r}.")
@@ -529,7 +537,7 @@ async def stop(
     run = targets.called(name)
     target = run or targets.of(name)
     if run is not None and run.cluster is not None:
-        printer.event("stopped", {"name": run.id}, await run.cluster.stop(timeout_s))
+        printer.event("stopped", {"name": run.id}, await run.cluster.stop(timeout_s, notify))
         return
     entry = target.entry
     if run is None and entry is not None and entry.kind == "run":

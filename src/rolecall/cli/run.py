@@ -43,7 +43,8 @@ Workers: TypeAlias = Annotated[
     typer.Option(
         "--workers",
         metavar="N|each",
-        help="Number of worker processes, containers or pods; by default one for each core. each: one for each node.",
+        help="Number of worker processes or containers (by default one for each core), or of pods. "
+        "each: one for each node.",
     ),
 ]
 Overrides: TypeAlias = Annotated[
@@ -244,6 +245,9 @@ def run(
     file, last = application or Path(), None
     if (source := _path(resume)) is not None:
         with shared.report_errors(debug, *([EventStream(sys.stdout).failed] if format is Format.JSONL else [])):
+            if shared.is_cluster_id(str(resume)):
+                hint = f"Run `rolecall fetch {resume}`, and resume from the directory that it prints"
+                raise ConfigError("--resume", "it takes a directory, not the id of a run in a cluster", hint=hint)
             if is_last:
                 last, options = _resume_last(file, options, _given(context))
                 source = None if last is None else last.checkpoint

@@ -323,7 +323,7 @@ class _Session:
 
     def _run(self, deployed: Deployment, directory: RunDirectory) -> History:
         from rolecall.control.server import control_server
-        from rolecall.engines.handle import FORWARDED_CONTROL
+        from rolecall.engines.handle import COMMAND_OPTIONS, FORWARDED_CONTROL
         from rolecall.engines.node.output import captured
         from rolecall.engines.recovery.checkpoints import stateless
         from rolecall.engines.run import run
@@ -342,6 +342,7 @@ class _Session:
 
             async def body(stop: anyio.Event) -> History:
                 log, run_dir = _RunLog(writer), str(directory.path.resolve())
+                COMMAND_OPTIONS.set(settings.recorded)
                 FORWARDED_CONTROL.set(partial(self._publish, deployed.app, run_dir))
                 unfinished = getattr(self._reporter, "unfinished", None)
                 with captured(log.record, log.clock, unfinished):

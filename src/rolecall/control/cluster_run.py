@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Final
 
 import anyio
+import anyio.to_thread
+import msgspec
 from msgspec import structs
 
 from rolecall.control.client import Client, RunUnavailable, connect
@@ -17,20 +19,42 @@ from rolecall.core.records import LogLine
 from rolecall.engines.launchers.kubernetes import api as kubernetes
 from rolecall.engines.launchers.kubernetes.fetching import fetch_from_claim
 from rolecall.engines.launchers.kubernetes.forwarding import forward
-from rolecall.engines.launchers.kubernetes.job_client import JobClient, PodUnreachable, read_secret
+from rolecall.engines.launchers.kubernetes.job_client import JobClient, PodUnreachable, read_secret, report_unwritable
 from rolecall.engines.launchers.kubernetes.protocol import CONTROL_PORT
 from rolecall.engines.launchers.kubernetes.runs import (
     ClusterRunId,
     ClusterRunState,
     StoredRun,
+    ask_conductor,
     describe_waiting_worker,
     find_run,
+    has_conductor,
     list_runs,
+    remember_end,
 )
+from rolecall.engines.recovery.job_markers import JobMarker
 from rolecall.wire.transport.identity import Unreachable
 
 _POLL_S: Final = 1.0
 _HELLO_S: Final = 30.0
+
+
+class FetchedOutcome(msgspec.Struct):
+    """The main entries of a fetched `summary.json`."""
+
+    status: str
+    rounds: int | None = None
+    accuracy: float | None = None
+    digest: str | None = None
+    error: str | None = None
+
+    @classmethod
+    def read(cls, directory: Path) -> FetchedOutcome:
+        """Return the outcome in a run directory, which is "unfinished" without a summary."""
+        try:
+            return msgspec.json.decode((directory / "summary.json").read_bytes(), type=cls)
+        except (FileNotFoundError, msgspec.DecodeError):
+            return cls("unfinished")
 
 
 class ClusterRun:
@@ -53,7 +77,7 @@ class ClusterRun:
                 address = await stack.enter_async_context(forward(api, state.pod, CONTROL_PORT))
                 client = await stack.enter_async_context(connect(address, secret=secret, timeout_s=_HELLO_S))
             except (Unreachable, ConfigError) as error:
-                if (state := await self._read_state(api)).pod is None:
+                if (state := await self._ask_state(api)).phase != "running":
                     raise self._explain(state) from None
                 if isinstance(error, ConfigError):
                     raise
@@ -107,50 +131,68 @@ class ClusterRun:
                 pass
             await anyio.sleep(_POLL_S)
 
-    async def stop(self, timeout_s: float) -> str:
+    async def stop(self, timeout_s: float, on_wait: Callable[[str], object]) -> str:
         """Stop the run gracefully, or delete its Job if no conductor runs; return a sentence about its end."""
         deadline, asked = anyio.current_time() + timeout_s, None
         async with self._open_api() as api:
-            while (state := await self._read_state(api)).phase != "ended":
+            while (state := await self._ask_state(api)).phase != "ended":
                 if state.pod is None:
                     await api.delete("Job", self.id.name)
+                    await self._remember_end(api, "stopped")
                     return f"{self.id} was {state.phase}, and its Job has been deleted."
                 if state.pod != asked:
                     with suppress(PodUnreachable):
                         async with JobClient.open(api, state.pod, await read_secret(api, self.id.name)) as client:
                             await client.stop()
                         asked = state.pod
+                        on_wait(f"{self.id} is stopping; waiting up to {timeout_s:g} s for it to save its results.")
                 if anyio.current_time() >= deadline:
                     problem = "is stopping, and has not ended" if asked else "has not answered"
                     context = f" --context {self.id.context}" if self.id.context else ""
                     hint = f"Raise --timeout, or run kubectl delete job {self.id.name} -n {api.namespace}{context}"
                     raise RolecallError(f"{self.id} {problem} within {timeout_s:g} s. {hint}.")
                 await anyio.sleep(_POLL_S)
+            if asked:
+                await self._remember_end(api, "stopped")
+            if state.is_held:
+                await api.delete("Job", self.id.name)
+                state = ClusterRunState("ended", "", state.began_s, state.stored)
         return str(self._explain(state))
 
     async def fetch(
         self, directory: Path, claim: str | None, image: str | None, timeout_s: float, on_wait: Callable[[str], object]
     ) -> list[str]:
         """Copy the run directory from the conductor, or else from the claim; return the names of its files."""
-        name = self.id.name
+        name, names = self.id.name, list[str]()
         async with self._open_api() as api:
-            state = await (find_run(api, name) if claim and image else self._read_state(api))
-            stored = state.stored if state else None
-            if state is not None and state.pod is not None and claim is None:
+            state = await find_run(api, name) if claim and image else await self._ask_state(api)
+            stored, pod = (state.stored, state.pod) if state else (None, None)
+            is_final = (state is None or state.phase == "ended") and bool(pod or not await has_conductor(api, name))
+            if pod is not None and claim is None:
                 with suppress(*([PodUnreachable] if stored else [])):
-                    async with JobClient.open(api, state.pod, await read_secret(api, name)) as client:
-                        if names := await client.fetch_directory(directory):
-                            return names
-            if stored is None and not (claim and image):
-                problem = "no conductor has its files, and it has no volume claim"
-                raise ConfigError(str(self.id), problem, hint="Set `containers.runs_claim` to keep the results of runs")
-            stored = stored or StoredRun("")
-            container = stored.container | ({"image": image} if image else {})
-            stored = structs.replace(stored, claim=claim or stored.claim, container=container)
-            if names := await fetch_from_claim(api, name, stored, directory, timeout_s, on_wait):
-                return names
-        problem = f"the claim {stored.claim!r} has no run directory in {name}/"
-        raise ConfigError(str(self.id), problem, hint="The run has not started, or its files were removed")
+                    async with JobClient.open(api, pod, await read_secret(api, name)) as client:
+                        names = await client.fetch_directory(directory)
+            if not names:
+                stored = self._choose_storage(stored, claim, image)
+                if not (names := await fetch_from_claim(api, name, stored, directory, timeout_s, on_wait)):
+                    problem = f"the claim {stored.claim!r} has no run directory in {name}/"
+                    raise ConfigError(str(self.id), problem, hint="The run has not started, or its files were removed")
+            marker = JobMarker(str(self.id), name)
+            if is_final:
+                await self._remember_end(api, FetchedOutcome.read(directory).status)
+                with report_unwritable(directory.parent):
+                    await anyio.to_thread.run_sync(marker.settle, directory)
+            else:
+                await anyio.to_thread.run_sync(marker.write, [directory])
+        return names
+
+    def _choose_storage(self, stored: StoredRun | None, claim: str | None, image: str | None) -> StoredRun:
+        if stored is None and not (claim and image):
+            problem = "no conductor has its files, and it has no volume claim"
+            raise ConfigError(str(self.id), problem, hint="Set `containers.runs_claim` to keep the results of runs")
+        stored = stored or StoredRun("")
+        container = stored.container | ({"image": image} if image else {})
+        return structs.replace(stored, claim=claim or stored.claim, container=container)
 
     @asynccontextmanager
     async def _open_api(self) -> AsyncIterator[kubernetes.KubernetesApi]:
@@ -164,6 +206,13 @@ class ClusterRun:
             if error.is_transient and was_reached:
                 raise RunUnavailable("unreachable", str(error)) from error
             raise
+
+    async def _remember_end(self, api: kubernetes.KubernetesApi, status: str) -> None:
+        if self._last_state is not None and self._last_state.stored is not None:
+            await remember_end(api, self.id.name, self._last_state.stored.claim, status)
+
+    async def _ask_state(self, api: kubernetes.KubernetesApi) -> ClusterRunState:
+        return await ask_conductor(api, self.id.name, await self._read_state(api))
 
     async def _read_state(self, api: kubernetes.KubernetesApi) -> ClusterRunState:
         state, last = await find_run(api, self.id.name), self._last_state
@@ -181,5 +230,5 @@ class ClusterRun:
         why = f": {state.why}" if state.why else ""
         if state.phase != "ended":
             return RunUnavailable(state.phase, f"{self.id} is {state.phase}{why}.")
-        hint = f" Get its results and its log: rolecall fetch {self.id}" if state.stored else ""
+        hint = f" Get its results and its log: rolecall fetch {self.id}" if state.stored or state.pod else ""
         return RunUnavailable(state.phase, f"{self.id} has ended{why}.{hint}")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from rolecall.app.node_role import MovedRole, NodeRole
     from rolecall.app.spec import App
     from rolecall.engines.targets import TargetRule
+    from rolecall.observe.run_directory import RunOptions
     from rolecall.wire.link.manager import LinkManager
 
 
@@ -176,6 +177,8 @@ REMOTE_CONTROL: ContextVar[Callable[[LinkManager, ControlHandle], Awaitable[None
 """Adds the control service to a conductor's port. The commands set it around a run; a script's run has none."""
 FORWARDED_CONTROL: ContextVar[Callable[[str, bytes], AbstractContextManager[object]]] = ContextVar("forwarded_control")
 """Lets commands find a run on Kubernetes at a forwarded address, with its secret. Only the commands set it."""
+COMMAND_OPTIONS: ContextVar[RunOptions | None] = ContextVar("command_options", default=None)
+"""The options of the command that submits a run to Kubernetes, for the `run.json` in the cluster."""
 IN_CONDUCTOR_POD: ContextVar[bool] = ContextVar("in_conductor_pod", default=False)
 """Whether a run on Kubernetes is conducted by this process, and not submitted by it."""
 

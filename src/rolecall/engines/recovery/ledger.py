@@ -156,6 +156,11 @@ class Ledger:
         """The name of the account's file in any directory."""
         return LEDGER_FILE.format(self._account)
 
+    @property
+    def directories(self) -> list[Path]:
+        """The directories in which the ledger is kept."""
+        return [file.parent for file in self._unwritten]
+
     def export(self, directory: Path) -> Path | None:
         """Write the whole ledger for a conductor elsewhere, and return its file; None without an account."""
         if self._account is None:

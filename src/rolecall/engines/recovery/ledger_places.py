@@ -19,6 +19,7 @@ from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import remove_unfinished, write_whole
 from rolecall.core.ids import RoleId
 from rolecall.engines.recovery.checkpoint_file import Checkpoint
+from rolecall.engines.recovery.job_markers import require_fetched
 from rolecall.engines.recovery.ledger import LEDGER_FILE, Ledger, LedgerCopy
 from rolecall.engines.recovery.old_ledgers import convert_accounts, find_newest
 
@@ -40,7 +41,10 @@ def open_ledger(
 
     Raises:
         DataError: the ledger is damaged, or the directory cannot be written.
+        ConfigError: the run or its account has continued in a cluster, and has not been fetched.
     """
+    if is_resuming and (source is None or source.parent.resolve() == directory.resolve()):
+        require_fetched(directory)
     if not (roles := _list_private_roles(deployed)):
         return Ledger()
     directory = directory.resolve()
@@ -59,6 +63,8 @@ def open_ledger(
     ledger.merge(copy.releases.items())
     # The origin may have been moved or deleted.
     nearby = sorted(glob.glob(f"{glob.escape(str(beside.parent))}/*/{name}")) if is_resuming else []
+    for place in (beside, origin, *(Path(file).parent for file in nearby)) if is_resuming else ():
+        require_fetched(place)
     written = set[str]().union(*map(ledger.read, [origin, beside.parent, *(Path(f).parent for f in nearby), beside]))
     if any(id not in written and release.mechanism != "unknown" for id, release in copy.releases.items()):
         problem = f"{beside / name} is missing or incomplete, so epsilon may lack rounds after the checkpoint"

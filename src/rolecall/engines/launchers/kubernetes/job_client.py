@@ -84,6 +84,10 @@ class JobClient:
         """Let the pod exit as soon as the run has ended."""
         await self._request("POST", "/release")
 
+    async def read_phase(self) -> str:
+        """Return a `JobPhase` or "stopping". It is "ended" while the pod only waits for its submitter."""
+        return str(await self._get("/phase", str))
+
     async def read_records(self, position: int) -> JobRecords:
         """Return the phase of the run, and its records from a position on."""
         found: JobRecords = await self._get(f"/records/{position}", JobRecords)

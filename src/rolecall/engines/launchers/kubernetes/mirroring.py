@@ -113,7 +113,12 @@ class FileMirror:
                 if not (lines := piece[: piece.rfind(b"\n") + 1]):
                     break
                 self._load_offset += len(lines)
-                await self._loads(_LOADS.decode_lines(lines))
+                try:
+                    await self._loads(_LOADS.decode_lines(lines))
+                except Exception as error:  # a full disk, or the user's function
+                    self._loads = None
+                    logger.error("the load is no longer recorded: %s: %s", type(error).__name__, error)
+                    break
         if (kept := self._checkpoints) is not None:
             if (file := files.get(kept.ledger.file_name)) is not None:
                 await self._copy_growing(client, file, self._scratch)

@@ -9,22 +9,25 @@ import logging
 import re
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
+import anyio
 import msgspec
 
-from rolecall.core.errors import ConfigError
-from rolecall.engines.launchers.kubernetes.api import KubernetesApi, KubernetesError, Resource
+from rolecall.core.errors import ConfigError, RolecallError
+from rolecall.engines.launchers.kubernetes.api import KubernetesApi, KubernetesError, Resource, container_state
 from rolecall.engines.launchers.kubernetes.diagnosis import (
     current_warning,
     describe_end,
     find_condition,
     find_obstacle,
     has_started,
+    main_container,
 )
-from rolecall.engines.launchers.kubernetes.manifests import COMPONENT_LABEL, RUN_LABEL
+from rolecall.engines.launchers.kubernetes.job_client import JobClient, read_secret
+from rolecall.engines.launchers.kubernetes.manifests import COMPONENT_LABEL, EXIT_EVICTED, RUN_LABEL
 from rolecall.engines.launchers.kubernetes.protocol import RUNS_DIR
 
 logger = logging.getLogger(__name__)
@@ -34,6 +37,8 @@ _ID: Final = re.compile(rf"k8s:(?P<namespace>{_NAME})?(?:/(?P<name>{_NAME}))?(?:
 _CLAIM: Final = "PersistentVolumeClaim"
 _ANNOTATION: Final = "rolecall.run/"
 _ANNOTATION_BYTES: Final = 128 << 10  # half of what Kubernetes allows for an object
+_ANSWER_S: Final = 10.0
+_ENDS: Final = {"ok": "it finished", "stopped": "it was stopped", "failed": "it failed"}
 POD_FIELDS: Final = ("imagePullSecrets", "nodeSelector", "tolerations", "securityContext")
 CONTAINER_FIELDS: Final = ("image", "imagePullPolicy")
 
@@ -68,17 +73,20 @@ class StoredRun(msgspec.Struct, frozen=True):
     began_s: int = 0
     pod: dict[str, Any] = {}
     container: dict[str, Any] = {}
+    end: str = ""
 
 
 @dataclass(frozen=True)
 class ClusterRunState:
     """What the cluster knows about a run. `pod` is set while the conductor runs."""
 
-    phase: Literal["pending", "running", "restarting", "ended"]
+    phase: Literal["pending", "running", "stopping", "restarting", "ended"]
     why: str
     began_s: float
     stored: StoredRun | None
     pod: str | None = None
+    is_held: bool = False
+    """Whether a sidecar keeps the Job from finishing."""
 
 
 async def remember_run(api: KubernetesApi, job: Resource) -> None:
@@ -99,6 +107,32 @@ async def remember_run(api: KubernetesApi, job: Resource) -> None:
         logger.warning("`rolecall fetch` will need --claim and --image for this run. %s", error)
 
 
+async def remember_end(api: KubernetesApi, name: str, claim: str | None, status: str) -> None:
+    """Add the status of a run to its record, if possible. The conductor itself has no rights on claims."""
+    with anyio.move_on_after(_ANSWER_S, shield=True), suppress(ConfigError):
+        if claim and (found := await api.get(_CLAIM, claim)) and (stored := _read_records(found).get(name)):
+            record = msgspec.json.encode(msgspec.structs.replace(stored, end=_ENDS.get(status, "it was interrupted")))
+            await api.patch(_CLAIM, claim, {"metadata": {"annotations": {_ANNOTATION + name: record.decode()}}})
+
+
+async def ask_conductor(api: KubernetesApi, name: str, state: ClusterRunState) -> ClusterRunState:
+    """Refine the state of a run by what only its pod knows, if that answers."""
+    if state.pod is not None:
+        with anyio.move_on_after(_ANSWER_S), suppress(RolecallError):
+            async with JobClient.open(api, state.pod, await read_secret(api, name)) as client:
+                phase = await client.read_phase()
+            if phase == "stopping":
+                return replace(state, phase="stopping")
+            if phase == "ended":
+                return replace(state, phase="ended", why="its pod waits for the submitter")
+    return state
+
+
+async def has_conductor(api: KubernetesApi, name: str) -> bool:
+    """Return whether a conductor may still write, which it does for a while after its Job was deleted."""
+    return not all(map(describe_end, await api.list("Pod", {RUN_LABEL: name, COMPONENT_LABEL: "conductor"})))
+
+
 async def find_run(api: KubernetesApi, name: str) -> ClusterRunState | None:
     """Return the state of a run, or None if it has neither a Job nor a record."""
     job = await api.get("Job", name)
@@ -110,7 +144,11 @@ async def find_run(api: KubernetesApi, name: str) -> ClusterRunState | None:
 async def list_runs(api: KubernetesApi) -> dict[str, ClusterRunState]:
     """Return the runs of the namespace by name, the oldest first."""
     jobs = filter(_is_conductor, await api.list("Job", RUN_LABEL))
-    runs = await _list_recorded(api) | {job["metadata"]["name"]: await _examine(api, job) for job in jobs}
+    runs = await _list_recorded(api)
+    for job in jobs:
+        name, state = job["metadata"]["name"], await _examine(api, job)
+        if state.phase != "ended" or state.why or name not in runs:  # otherwise the record may know more
+            runs[name] = state
     return dict(sorted(runs.items(), key=lambda item: item[1].began_s))
 
 
@@ -140,6 +178,11 @@ async def _examine(api: KubernetesApi, job: Resource) -> ClusterRunState:
         return ClusterRunState("ended", why or failed.get("message", ""), began_s, stored)
     if "deletionTimestamp" in job["metadata"]:
         return ClusterRunState("ended", "its Job was deleted", began_s, stored)
+    code = container_state(pod, main_container(pod)).get("terminated", {}).get("exitCode") if pod else None
+    if pod and code not in (None, 137, EXIT_EVICTED):  # the Job does not replace this pod
+        is_held = len(pod["spec"]["containers"]) > 1
+        reasons = ["a sidecar keeps its Job, which `rolecall stop` deletes" if is_held else "", why if code else ""]
+        return ClusterRunState("ended", "; ".join(filter(None, reasons)), began_s, stored, is_held=is_held)
     if end:
         return ClusterRunState("restarting" if stored else "ended", why, began_s, stored)
     if pod is not None and has_started(pod):
@@ -173,7 +216,7 @@ async def _list_recorded(api: KubernetesApi) -> dict[str, ClusterRunState]:
             raise
         return {}
     return {
-        name: ClusterRunState("ended", "", stored.began_s, stored)
+        name: ClusterRunState("ended", stored.end, stored.began_s, stored)
         for claim in claims
         for name, stored in _read_records(claim).items()
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,29 +17,32 @@ from msgspec import structs
 
 from rolecall import __version__
 from rolecall.app.portable import packed, portable
-from rolecall.core.errors import ApplicationFailed, ConfigError, DataError
+from rolecall.core.errors import ApplicationFailed, ConfigError
 from rolecall.core.records import DEPLOYMENT
 from rolecall.engines.conductor.run_state import RunResult, RunState
+from rolecall.engines.handle import COMMAND_OPTIONS
 from rolecall.engines.history import History, history_of
 from rolecall.engines.launchers.docker.modules import WorkerFiles
 from rolecall.engines.launchers.kubernetes import manifests
-from rolecall.engines.launchers.kubernetes.api import KubernetesApi, KubernetesError, Resource, connect
+from rolecall.engines.launchers.kubernetes.api import KubernetesApi, Resource, connect
 from rolecall.engines.launchers.kubernetes.exchange import JobOptions, JobOutcome, JobRequest, separate_objects
 from rolecall.engines.launchers.kubernetes.following import JobFollower
-from rolecall.engines.launchers.kubernetes.job_client import PodUnreachable, report_unwritable
+from rolecall.engines.launchers.kubernetes.job_client import report_unwritable
 from rolecall.engines.launchers.kubernetes.launcher import PodEngine
 from rolecall.engines.launchers.kubernetes.mirroring import FileMirror
 from rolecall.engines.launchers.kubernetes.protocol import REQUEST_FILE, SECRET_KEY, SILENCE_S
-from rolecall.engines.launchers.kubernetes.runs import ClusterRunId, remember_run
+from rolecall.engines.launchers.kubernetes.runs import ClusterRunId, remember_end, remember_run
 from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 from rolecall.engines.placement.sampling import LoadSink, open_sink
 from rolecall.engines.placement.settings import read_offloading
+from rolecall.engines.recovery.job_markers import JobMarker
 from rolecall.wire.serialization.inspection import load_value, save_value
 from rolecall.wire.serialization.objects import NotPortable
 from rolecall.wire.transport.identity import new_secret
 
 _COMMAND: Final = ("python", "-P", "-m", "rolecall.cli.conductor_pod", __version__)
 _DELETE_S: Final = 30.0
+_CHECK_S: Final = 5.0
 _DEADLINE_MARGIN_S: Final = 120
 
 
@@ -57,6 +61,7 @@ async def run_as_job(
         offload=offload,
         monitor=monitor is not None,
         trace=trace is not None,
+        recorded=COMMAND_OPTIONS.get(),
     )
     loads = await anyio.to_thread.run_sync(open_sink, monitor)
     history = await Submission(run, options, None if trace is None else Path(trace), loads).run()
@@ -105,16 +110,17 @@ class Submission:
                     return history_of(run.app, RunResult(status), follower.records.metrics, time.perf_counter() - began)
 
                 try:
-                    file = await self._submit(api, secret, follower)
+                    outcome = await self._submit(api, secret, follower)
                 except ApplicationFailed as failure:
                     failure.history = history = history_so_far("failed")
-                    if run.checkpoints is not None and history.last("epsilon") is not None:
+                    if self._spec.runs_claim and follower.has_begun:
+                        run.log("warning", str(self.id), f"its checkpoints are on the claim: rolecall fetch {self.id}")
+                    elif run.checkpoints is not None and history.last("epsilon") is not None:
                         text = "the local privacy ledger may lack the last rounds; resume with `lost_rounds=` for them"
                         run.log("warning", str(self.id), text)
                     raise
-            if file is None:
+            if outcome is None:
                 return None if follower.is_detached else history_so_far("stopped")
-            outcome = await anyio.to_thread.run_sync(lambda: load_value(file, JobOutcome))
         resumed = None if run.checkpoints is None else run.checkpoints.resumed
         resumed_round = None if resumed is None else resumed.round
         return await anyio.to_thread.run_sync(outcome.unpack, run.deployed, time.perf_counter() - began, resumed_round)
@@ -148,32 +154,55 @@ class Submission:
         save_value(directory / REQUEST_FILE, request)
         return inputs | {REQUEST_FILE: directory / REQUEST_FILE}
 
-    async def _submit(self, api: KubernetesApi, secret: bytes, follower: JobFollower) -> Path | None:
+    def _list_outdated(self) -> list[Path]:
+        """Return the directories in which a resume would miss the rounds of this run."""
+        kept, recorded = self._run.checkpoints, self._options.recorded
+        directories = [] if kept is None else kept.ledger.directories or [kept.directory]
+        return directories + ([Path(recorded.runs_dir)] if recorded and self._options.is_detached else [])
+
+    async def _submit(self, api: KubernetesApi, secret: bytes, follower: JobFollower) -> JobOutcome | None:
         # The Job gets no pod until its account exists. Unlike a suspended Job, it expires if this process is killed.
         held = {"parallelism": 0, "completions": 1}
         held["activeDeadlineSeconds"] = int(min(self._spec.start_timeout_s, 1e9)) + _DEADLINE_MARGIN_S
         with anyio.CancelScope(shield=True):
             job = await api.create(self._job | {"spec": self._job["spec"] | held})
-        is_left = False
+        recorded, outdated = self._options.recorded, self._list_outdated()
+        marker = JobMarker(str(self.id), self._name, recorded.application if recorded else None)
+        is_left, is_fetched, status = False, False, "interrupted"
         try:
+            await anyio.to_thread.run_sync(marker.write, outdated)
             await api.create(manifests.secret(self._name, self._name, {SECRET_KEY: secret}, job))
             for manifest in manifests.conductor_access(self._name, job):
                 await api.create(manifest)
             await api.patch("Job", self._name, {"spec": {"parallelism": 1}})
             await remember_run(api, job)
             self._run.log("info", DEPLOYMENT, f"waiting for the conductor of {self.id}")
-            return await follower.follow()
-        except (PodUnreachable, KubernetesError, DataError):
-            if is_left := follower.has_begun:  # the problem is on this side, and must not cost the results
+            if self._run.is_script:  # which shows no log, and leaves the Job behind if it is killed
+                sys.stderr.write(f"Submitted {self.id}\n")
+            if (file := await follower.follow()) is None:
+                return None
+            outcome = await anyio.to_thread.run_sync(lambda: load_value(file, JobOutcome))
+            is_fetched = bool(outcome.errors) or not self._options.is_detached
+            status = "failed" if outcome.errors else "stopped" if outcome.exit_code else "ok"
+            return outcome
+        except Exception as error:
+            # Unless the conductor was lost, the problem is on this side, and must not cost the results.
+            is_left, status = follower.has_begun and not isinstance(error, ApplicationFailed), "failed"
+            with anyio.move_on_after(_CHECK_S), suppress(Exception):
+                is_left = is_left and await api.get("Job", self._name) is not None
+            if is_left:
                 limit = "" if self._spec.runs_claim else f" within {SILENCE_S / 60:g} minutes"
                 self._run.log("warning", str(self.id), f"the Job is kept: run `rolecall fetch {self.id}`{limit}")
             raise
         finally:
             if not (is_left or follower.is_detached):
                 await self._delete(api)
+                if is_fetched or not (follower.has_begun and self._spec.runs_claim):
+                    marker.remove(outdated)
+                await remember_end(api, self._name, self._spec.runs_claim, status)
 
     async def _delete(self, api: KubernetesApi) -> None:
-        with anyio.move_on_after(_DELETE_S, shield=True), suppress(KubernetesError):
+        with anyio.move_on_after(_DELETE_S, shield=True), suppress(ConfigError):
             await api.delete("Job", self._name)
             return
         command = f"kubectl delete job {self._name} --namespace {api.namespace}"

@@ -87,6 +87,7 @@ class TransferServer:
     async def _listen(self, port: int) -> web.AppRunner:
         app = web.Application(middlewares=[self._admit], client_max_size=2 * PIECE_BYTES)
         app.router.add_get(r"/records/{offset:\d{1,18}}", self._read_records)
+        app.router.add_get("/phase", self._read_phase)
         app.router.add_get("/files", self._list_files)
         app.router.add_get(r"/files/{name}/{offset:\d{1,18}}", self._read_piece)
         app.router.add_put(r"/files/{name}/{offset:\d{1,18}}", self._write_piece)
@@ -112,6 +113,10 @@ class TransferServer:
     async def _set_event(self, request: web.Request) -> web.Response:
         (self.stop_requested if request.match_info["event"] == "stop" else self.released).set()
         return web.Response()
+
+    async def _read_phase(self, request: web.Request) -> web.Response:
+        is_stopping = (self.released if self.phase == "ended" else self.stop_requested).is_set()
+        return web.Response(body=msgspec.msgpack.encode("stopping" if is_stopping else self.phase))
 
     async def _read_records(self, request: web.Request) -> web.Response:
         start, phase, records = int(request.match_info["offset"]), self.phase, []
