@@ -204,6 +204,7 @@ def run(
     """
     from rolecall.cli import resuming
     from rolecall.cli.session import RunSettings, run_application
+    from rolecall.cli.targets import is_cluster_id
     from rolecall.observe.run_directory import RunOptions
 
     if "SLURM_RESTART_COUNT" in os.environ:
@@ -245,7 +246,7 @@ def run(
     file, last = application or Path(), None
     if (source := _path(resume)) is not None:
         with shared.report_errors(debug, *([EventStream(sys.stdout).failed] if format is Format.JSONL else [])):
-            if shared.is_cluster_id(str(resume)):
+            if is_cluster_id(str(resume)):
                 hint = f"Run `rolecall fetch {resume}`, and resume from the directory that it prints"
                 raise ConfigError("--resume", "it takes a directory, not the id of a run in a cluster", hint=hint)
             if is_last:
@@ -261,6 +262,8 @@ def run(
     def loaded() -> App:
         from rolecall.app.files import load
 
+        if starter is not None and options.engine == "slurm" and os.environ.get("ENVIRONMENT") == "BATCH":
+            raise ConfigError("--detach", "Slurm ends the run when the batch script ends", hint="Omit it")
         trackers = {name for name in _IN_THIS_PROCESS if getattr(options, name, None)}
         typed = {name for name in _given(context, "ENVIRONMENT") if context.params[name]}
         shared.use_access(_path(options.certs), _path(options.secret_file), options.listen)

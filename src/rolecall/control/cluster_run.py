@@ -100,15 +100,16 @@ class ClusterRun:
             while True:
                 try:
                     client = await stack.enter_async_context(self.connected())
-                    break
                 except RunUnavailable as error:
                     if error.phase == "ended":
                         raise
                     if str(error) not in reported:
                         reported.add(str(error))
                         on_wait(str(error))
+                else:
+                    yield client
+                    return
                 await anyio.sleep(_POLL_S)
-            yield client
 
     async def follow_logs(
         self, source: str, level: str, past: int, on_wait: Callable[[str], object]

@@ -161,9 +161,11 @@ async def run(
     if is_submitted and on_control is not None:
         hint = "Use `observers` and `stop`, or the commands, which find the run with `rolecall ps k8s:`"
         raise ConfigError("on_control", "on Kubernetes, the control handle is in the conductor's pod", hint=hint)
+    is_requeued = False
     if engine == "slurm":
-        from rolecall.engines.launchers.slurm.requeuing import choose_checkpoint
+        from rolecall.engines.launchers.slurm.requeuing import choose_checkpoint, count_restarts
 
+        is_requeued = count_restarts() > 0  # rounds before the first checkpoint have spent privacy too
         resume = await anyio.to_thread.run_sync(choose_checkpoint, resume, checkpoints)
     if is_resuming := resume is not None:
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
@@ -180,7 +182,7 @@ async def run(
         deployed = await anyio.to_thread.run_sync(_admit_resumed, deployed, resume, checkpoints)
     kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
     if kept is not None:
-        await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming)
+        await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming or is_requeued)
         deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
     engine, options = engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:
