@@ -25,6 +25,8 @@ class Client(rc.Role):
         if round == 1:
             place = [socket.gethostname(), os.environ.get("CUDA_VISIBLE_DEVICES"), os.getpid()]
             print("place", json.dumps(place))
+        if Path("fail").exists():  # noqa: ASYNC240
+            raise RuntimeError("no data")
         return round
 
 
@@ -33,6 +35,11 @@ class Server(rc.Role):
 
     state = rc.State(Sum)
     clients: rc.Group[Client] = rc.many()
+
+    async def teardown(self) -> None:
+        while Path("hold").exists():  # noqa: ASYNC240
+            print("tearing down")
+            await anyio.sleep(0.1)
 
     @rc.task(resumable=True)
     async def run(self) -> int:

@@ -114,6 +114,13 @@ def rounds(job: str) -> str:
     return "".join(re.findall(r"server: begins round (\d)", output(job)))
 
 
+def write_fedavg_script(options: str = "", every: int = 1) -> None:
+    shutil.copy(Path(__file__).with_name("slurm_children.py"), ".")
+    shutil.copy(Path(__file__).parents[2] / "kubernetes/counting.py", ".")
+    run = f"rc.run_sync(slurm_children.app({options}), engine='slurm', checkpoints='kept', checkpoint_every={every})"
+    Path("train.py").write_text(f"import rolecall as rc, slurm_children\nprint('loss', {run}.last('loss'))")
+
+
 @pytest.mark.soak
 @pytest.mark.integration
 class TestJobs:
@@ -123,6 +130,7 @@ class TestJobs:
         job = slurm.submit("--nodes=2", "job.sh", "--seed", "7", "--set", "rounds=300")
         wait_until(lambda: list(Path().glob("runs/*/last-checkpoint.safetensors")), lambda: output(job))
         slurm.run("scancel", "--signal=USR1", job)
+        wait_for(job, "received SIGUSR1")
         digest = rc.run_sync("../fedavg/app.yaml", seed=7, overrides=["rounds=300"]).digest
         slurm.wait()
         first, second = (json.loads(file.read_text()) for file in sorted(Path().glob("runs/*/summary.json")))
@@ -241,6 +249,100 @@ class TestJobs:
         slurm.wait()
         assert re.search("JobState=CANCELLED .* Restarts=0", slurm.run("scontrol", "-o", "show", "job", job))
         assert "requeuing" not in output(job)
+
+    @pytest.mark.parametrize(("child_dies", "saved"), [(False, 3), (True, 2)])
+    def test_sigusr1_with_child_processes_keeps_the_result(self, slurm, child_dies, saved):
+        write_fedavg_script()
+        job = slurm.submit("--wrap", "exec python train.py")
+        wait_for(job, "child ")
+        slurm.run("scancel", "--signal=USR1", job)
+        wait_for(job, "received SIGUSR1")
+        if child_dies:
+            os.kill(int(re.search(r"child (\d+)", output(job))[1]), signal.SIGKILL)
+        Path("go").touch()
+        slurm.wait()
+        assert f"resume after round {saved}" in output(job), output(job)
+        assert f"loss {5 * (0 + 1 + 2 + 3) / 4}" in output(job), output(job)
+
+    def test_rounds_after_sigterm_to_the_tasks_are_not_saved(self, slurm):
+        job = slurm.submit("--wrap", f"exec {RUN} --checkpoint-every 1")
+        wait_for(job, "begins round 3")
+        wait_for(job, ": place", 7)
+        os.kill(places(job)["client1"][2], signal.SIGTERM)
+        slurm.run("scancel", "--signal=USR1", job)
+        wait_for(job, "received SIGUSR1")
+        Path("go").touch()
+        slurm.wait()
+        assert rounds(job) == "123345", output(job)
+        assert f"total {TOTAL}." in output(job)
+
+    def test_stop_after_the_signal_ends_the_job_and_a_failed_round_is_not_saved(self, slurm):
+        job = slurm.submit("--wrap", f"exec {RUN} --checkpoint-every 1")
+        wait_for(job, "begins round 3")
+        slurm.run("scancel", "--signal=USR1", job)
+        wait_for(job, "received SIGUSR1")
+        slurm.run("scancel", "--batch", "--signal=INT", job)
+        wait_for(job, "Stopping gracefully")
+        Path("fail").touch()
+        Path("go").touch()
+        slurm.wait()
+        assert "none was saved after round 3: server/server.run failed" in output(job), output(job)
+        assert rounds(job) == "123"
+
+    def test_job_from_a_step_of_an_array_requeues_itself_despite_timeouts(self, slurm):
+        Path("scontrol").write_text(
+            '#!/bin/sh\nmkdir "tried$1" 2>/dev/null && echo Socket timed out on send/recv operation >&2 && exit 1\n'
+            f'exec {shutil.which("scontrol")} "$@"'
+        )
+        Path("scontrol").chmod(0o755)
+        Path("job.sh").write_text(f"#!/bin/sh\nPATH=$PWD:$PATH exec {RUN}")
+        submit = "test $SLURM_PROCID = 1 || sbatch -n1 -Jchild -oslurm-child.out --open-mode=append job.sh"
+        slurm.submit("--array=1", "-n2", "--wrap", f"srun sh -c '{submit}'")
+        wait_for("child", "begins round 3")
+        slurm.run("scancel", "--signal=USR1", "--name=child")
+        wait_for("child", "received SIGUSR1")
+        Path("go").touch()
+        slurm.wait()
+        assert rounds("child") == "12345", output("child")
+        assert Path("triedrequeue").exists()
+
+    def test_sweep_remembers_the_signal_and_needs_a_directory_for_each_run(self, slurm):
+        Path("go").touch()
+        Path("hold").touch()
+        run = "rc.run_sync('app.yaml', engine='slurm', checkpoints=name)"
+        Path("train.py").write_text(f"import rolecall as rc\nfor name in 'abb': {run}")
+        job = slurm.submit("--wrap", "exec python train.py")
+        wait_for(job, "tearing down")
+        slurm.run("scancel", "--batch", "--signal=USR1", job)
+        wait_for(job, "received SIGUSR1")
+        Path("hold").unlink()
+        slurm.wait()
+        assert "requeuing the job" in output(job), output(job)
+        assert rounds(job) == "1234512345", output(job)
+        assert "an earlier run of this script has used b" in output(job)
+
+    def test_requeued_script_keeps_its_privacy_account_and_leaves_no_keys(self, slurm):
+        write_fedavg_script("privacy='local(1.0)'", every=5)
+        Path("scratch").mkdir()
+        Path("go").touch()
+        slurm.submit("--wrap", "exec python train.py")
+        slurm.wait()
+        Path("go").unlink()
+        job = slurm.submit("--wrap", "TMPDIR=$PWD/scratch exec python train.py")
+        wait_for(job, "child ")
+        account = Path("kept/privacy-account.json").read_text()
+        slurm.run("scontrol", "requeue", job)
+        wait_for(job, "belongs to another job")
+        Path("go").touch()
+        slurm.wait()
+        assert not [file for file in Path("scratch").rglob("*.key") if not file.is_symlink()]
+        assert Path("kept/privacy-account.json").read_text() == account
+
+    def test_detaching_is_refused(self, slurm):
+        Path("go").touch()
+        job = slurm.submit("--wrap", f"{RUN} -d")
+        slurm.wait()
+        assert "--detach: Slurm ends the run" in output(job)
 
     def test_command_under_srun_is_refused(self, slurm):
         job = slurm.submit("-n2", "--wrap", f"srun {RUN}")

@@ -20,6 +20,7 @@ from rolecall.engines.conductor.final_states import CallAll, collect_best, whole
 from rolecall.engines.conductor.model_role import started_roles
 from rolecall.engines.conductor.private_sites import choose_model_role, collect_snapshots
 from rolecall.engines.conductor.run_state import DRAIN_S, RunState
+from rolecall.engines.handle import IN_CONDUCTOR_POD
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
 from rolecall.engines.node.reports import FOREVER, Legend, SnapshotReference, TypedValue
@@ -41,7 +42,7 @@ PERIOD_S: Final = 60.0
 PATIENCE_S: Final = 60.0
 """How long routines wait for the others, besides three times as long as since the last checkpoint."""
 _JOB_END_S: Final = 5.0
-"""How much earlier than the conductor the hosts of a Slurm job may learn of its end."""
+"""How much earlier than the conductor the hosts of a job may learn of its end."""
 
 logger = logging.getLogger(__name__)
 
@@ -90,6 +91,9 @@ class Checkpointer:
         """The last two rounds whose model was tested."""
         self._legends: dict[RoleId, Legend] = {}
         self._are_checksums_known = False
+        self._is_job = run.job is not None or IN_CONDUCTOR_POD.get()
+        """Whether a cluster may end the hosts together with this process, and then resume the run."""
+        self._most_failures = 0
         self._rule = find_stopping_rule(run.deployed)
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
         run.observers.append(self._observe)
@@ -154,6 +158,10 @@ class Checkpointer:
         if not isinstance(record, Metric):
             return
         self._metrics.append(record)
+        if isinstance(failures := record.values.get("failures"), int) and failures > self._most_failures:
+            self._most_failures = failures
+            if self._is_job and self._run.stopped:
+                self._run.disruption = "clients failed while the job was ending"
         round = record.values.get("round")
         if isinstance(round, int) and any(name in record.values for name in SCORED_METRICS):
             self._tests.append(record)
@@ -278,11 +286,11 @@ class Checkpointer:
                 self._warn("not all roles finished the round in time")
                 return
             taken = await self._taken()
-            if self._run.job and self._run.stopped and self._run.last_loss_s > stopped_s - _JOB_END_S:
-                # Slurm ends the hosts and this process together. A requeued job must repeat the round with all nodes.
-                self._warn("nodes were lost while the job was ending")
-            else:
-                await self._write(taken)
+            if not self._run.stopped:  # no round will be repeated
+                self._run.disruption = None
+            elif self._is_job and self._run.last_loss_s > stopped_s - _JOB_END_S:
+                self._run.disruption = "nodes were lost while the job was ending"
+            await self._write(taken)
 
     async def rescue(self) -> None:
         """Save the roles of a run that has failed as they are, beside the last checkpoint between two rounds.
@@ -411,6 +419,9 @@ class Checkpointer:
 
     async def _write(self, taken: _Taken | None) -> None:
         if taken is None:
+            return
+        if self._run.disruption is not None:
+            self._warn(self._run.disruption)
             return
         before = self._stat_model()
         try:

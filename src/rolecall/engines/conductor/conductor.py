@@ -386,7 +386,7 @@ class Conductor:
         self.places.later = {name: node.engine for name, node in nodes.items() if node.join == "later"}
         self._handle = ControlHandle(
             lambda: run.app.name, self._node_names, self._connections.agent, observers=run.observers,
-            stop=run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=nodes,
+            stop=run.stop_request or run.stop, join=join, audit=run.audit, clock=lambda: run.elapsed_s, expected=nodes,
             home=self.places.home, begun=self._at_work, app=run.app, places=self.places, workers=run.process_of,
             lost=self._lost, targets=self.places.targets, dormant=self.dormant, waiting=self._members.waiting,
         )  # fmt: skip

@@ -133,6 +133,8 @@ class Routines:
             is_judged = is_gone or role in self.supervisor.outages or role in self._hung or self._run.stop.is_set()
             if not (is_judged and isinstance(error, errors.RolecallError)):
                 self._fail(role, call.channel, error)
+            elif self._run.stop.is_set():
+                self._run.disruption = f"{call.call} failed while the run was stopping: {errors.summary_of(error)}"
             return False
         finally:
             del self._calls[number]

@@ -104,6 +104,10 @@ class RunState:
         """How long the last checkpoint of a stopped run waits for the end of the round, if not `DRAIN_S`."""
         self.job: str | None = None
         """See `Checkpoint.job`."""
+        self.disruption: str | None = None
+        """Why the current round may be incomplete, so that a resumed run must repeat it."""
+        self.stop_request: anyio.Event | None = None
+        """The event by which users stop the run, if the engine also sets `stop` for reasons of its own."""
         self.last_loss_s: float = float("-inf")
         """The value of `elapsed_s` when a node was last lost."""
         self.application: dict[str, Any] = {}

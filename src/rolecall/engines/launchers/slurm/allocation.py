@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from rolecall.core.errors import ConfigError
 
 WHERE: Final = "engine slurm"
 _COMMAND_S: Final = 60.0
+_PAUSES_S: Final = (1.0, 2.0, 4.0)
+_BUSY: Final = re.compile("timed out|Unable to contact|temporarily|Zero Bytes|try again|standby mode", re.IGNORECASE)
 _TASK_COUNTS: Final = ("SLURM_NTASKS", "SLURM_NTASKS_PER_NODE", "SLURM_NTASKS_PER_GPU")
 _WITHOUT_SRUN: Final = "Remove `srun` before the command: the engine starts the tasks itself"
 
@@ -32,7 +35,8 @@ def read_allocation(environment: Mapping[str, str]) -> list[TaskSlot]:
         hint = "Submit the command with `sbatch`, or run it inside `salloc`. On one machine, use the engine `processes`"
         raise ConfigError(WHERE, "this is not a Slurm job (SLURM_JOB_ID is not set)", hint=hint)
     copies = environment.get("SLURM_STEP_NUM_TASKS", "1")
-    if copies != "1" and "SLURM_PTY_PORT" not in environment:  # under `srun --pty`, only one task reads commands
+    # Under `srun --pty`, only one task reads commands.
+    if copies != "1" and "SLURM_PTY_PORT" not in environment and not _is_step_inherited(environment):
         raise ConfigError(WHERE, f"srun has started this command {copies} times", hint=_WITHOUT_SRUN)
     if "SLURM_HET_SIZE" in environment:
         raise ConfigError(WHERE, "heterogeneous jobs are not supported", hint="Submit a job without `hetjob`")
@@ -49,6 +53,14 @@ def read_allocation(environment: Mapping[str, str]) -> list[TaskSlot]:
         for machine, count in enumerate(tasks)
         for rank in range(count)
     ]
+
+
+def _is_step_inherited(environment: Mapping[str, str]) -> bool:
+    """Return whether the step's variables come from another job, which has submitted this one."""
+    if (step := environment.get("SLURM_STEP_ID")) is None:
+        return False
+    steps = run_slurm("squeue", "--steps", "--noheader", "--format=%i", f"--jobs={name_job()}").split()
+    return not any(name.endswith(f".{step}") for name in steps)
 
 
 def _read_counts(environment: Mapping[str, str], name: str) -> list[int]:
@@ -80,13 +92,31 @@ def show_job() -> str:
 
 def name_job() -> str:
     """Return the job's id for `scontrol`, to which the plain id of an array's last task means the whole array."""
-    if "SLURM_ARRAY_TASK_ID" in os.environ:
-        return f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ['SLURM_ARRAY_TASK_ID']}"
-    return os.environ["SLURM_JOB_ID"]
+    job = os.environ["SLURM_JOB_ID"]
+    if os.environ.get("SLURM_ARRAY_JOB_ID") == job:  # another id may be inherited from the job that submitted this one
+        return f"{job}_{os.environ['SLURM_ARRAY_TASK_ID']}"
+    return job
 
 
 def run_slurm(*command: str) -> str:
     """Return the output of a Slurm command, or raise `ConfigError`; blocks."""
+    return retry_while_busy(lambda: run_once(*command))
+
+
+def retry_while_busy(action: Callable[[], str]) -> str:
+    """Return the result of an action, which is repeated a few times if Slurm's controller does not answer; blocks."""
+    for pause_s in _PAUSES_S:
+        try:
+            return action()
+        except ConfigError as error:
+            if not _BUSY.search(str(error)):
+                raise
+        time.sleep(pause_s)
+    return action()
+
+
+def run_once(*command: str) -> str:
+    """Like `run_slurm`, without retries."""
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_COMMAND_S

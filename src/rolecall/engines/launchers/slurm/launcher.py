@@ -20,13 +20,14 @@ import msgspec
 from rolecall.core.errors import ConfigError
 from rolecall.core.python_internals import list_interpreter_flags
 from rolecall.engines.launchers.slurm.allocation import WHERE, TaskSlot, list_machines
-from rolecall.engines.launchers.slurm.task import SIGNALLED
+from rolecall.engines.launchers.slurm.task import SIGNAL_LINES
 from rolecall.engines.launchers.workers import WorkerHost
 from rolecall.engines.node.output import Output
 from rolecall.engines.node.process import WorkerConfig
 
 _MAIN: Final = (
-    "import signal, sys; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]); sys.path[:] = {path!r}; "
+    "import signal, sys; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]); "
+    "signal.signal(signal.SIGUSR1, signal.SIG_IGN); sys.path[:] = {path!r}; "
     "from rolecall.engines.launchers.slurm.task import main; main()"
 )
 # Each step sees all that the job has on its machine, and the task takes its share. Steps with exact resources would
@@ -43,12 +44,12 @@ _STEP_OPTIONS: Final = re.compile(
 
 
 class SlurmLauncher:
-    """Starts workers with `srun`; see `Launcher`. `on_signal` is called when a task receives SIGUSR1."""
+    """Starts workers with `srun`; see `Launcher`. `on_signal` gets the name of a signal that a task receives."""
 
     kind, replacements = "task", 0
     host = "0.0.0.0"  # Slurm tells each task the address of this machine
 
-    def __init__(self, slots: list[TaskSlot], on_signal: Callable[[], None]) -> None:
+    def __init__(self, slots: list[TaskSlot], on_signal: Callable[[str], None]) -> None:
         self._slots, self._on_signal = slots, on_signal
         self._running: dict[WorkerHost, asyncio.subprocess.Process] = {}
         self._followers: list[asyncio.Task[None]] = []
@@ -124,15 +125,15 @@ def _read_certificates(config: WorkerConfig) -> dict[str, bytes]:
 
 
 class _TaskOutput(Output):
-    """The output of a task, without the line that reports SIGUSR1."""
+    """The output of a task, without the lines that report signals."""
 
-    def __init__(self, worker: WorkerHost, on_signal: Callable[[], None]) -> None:
+    def __init__(self, worker: WorkerHost, on_signal: Callable[[str], None]) -> None:
         super().__init__(worker.name, worker.nodes, worker.host or "")
         self._on_signal = on_signal
 
     def write(self, stream: str, line: bytes, *, whole: bool = True) -> None:
         """See `Output`."""
-        if line.endswith(SIGNALLED):
-            self._on_signal()
+        if name := next((name for name, end in SIGNAL_LINES.items() if line.endswith(end)), None):
+            self._on_signal(name)
         elif not line.endswith(b"lacks support for cpu binding"):  # srun's remark on --cpu-bind=none
             super().write(stream, line, whole=whole)

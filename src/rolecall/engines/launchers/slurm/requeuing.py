@@ -8,12 +8,12 @@ import os
 import re
 import signal
 import sys
-from collections import Counter
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from rolecall.core.errors import ConfigError
-from rolecall.engines.launchers.slurm.allocation import name_job, run_slurm, show_job
+from rolecall.engines.launchers.slurm.allocation import name_job, retry_while_busy, run_once, show_job
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import LAST_CHECKPOINT, find_checkpoint
 
@@ -22,7 +22,18 @@ JOB_FILE: Final = "slurm-job.txt"
 MAX_RESTARTS: Final = 100
 
 logger = logging.getLogger(__name__)
-_runs: Final = Counter[Path]()  # how many runs of this process have used a checkpoint directory
+
+
+@dataclass
+class JobAttempt:
+    """What the runs of one script share until the job is requeued."""
+
+    directories: set[Path] = field(default_factory=set)
+    is_signalled: bool = False
+    has_progress: bool = False
+
+
+attempt: Final = JobAttempt()
 
 
 def count_restarts() -> int:
@@ -37,11 +48,6 @@ def identify_command() -> str:
     return f"job {os.environ.get('SLURM_JOB_ID')} on {os.environ.get('SLURM_CLUSTER_NAME')}, command {command}"
 
 
-def identify_run(directory: Path) -> str:
-    """Return the key that the current run stores in its checkpoints."""
-    return f"{identify_command()}, run {_runs[directory.resolve()]}"
-
-
 def choose_checkpoint(resume: str | Path | None, checkpoints: str | Path | None) -> str | Path | None:
     """Return the `resume` of a run that begins: after a requeue, its own last checkpoint takes precedence; blocks."""
     if checkpoints is not None:
@@ -50,12 +56,14 @@ def choose_checkpoint(resume: str | Path | None, checkpoints: str | Path | None)
         directory = find_checkpoint(resume).parent
     else:
         return None
-    _runs[directory.resolve()] += 1
+    if directory.resolve() in attempt.directories and os.environ.get("ENVIRONMENT") == "BATCH":
+        problem = f"an earlier run of this script has used {directory}, so a requeued job could not resume both"
+        raise ConfigError("checkpoints", problem, hint="Give each run its own `checkpoints=` directory")
     if not count_restarts():
         return resume
     if not (file := directory / LAST_CHECKPOINT).exists():
-        return resume or "last"  # which continues the privacy account
-    if read_checkpoint(file).job == identify_run(directory):
+        return resume or "last"  # which warns that the run starts again
+    if read_checkpoint(file).job == identify_command():
         return file
     if resume is None:
         logger.warning("slurm: %s belongs to another job or command, so the run starts from the beginning", file)
@@ -86,9 +94,13 @@ def is_ending() -> bool:
 def requeue() -> None:
     """Put the job back into the queue, unless it has been cancelled meanwhile; Slurm then ends all its processes."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # this process is exiting, and has yet to flush its files
+
+    def request() -> str:
+        is_running = " JobState=RUNNING " in run_once("scontrol", "show", "job", name_job())
+        return run_once("scontrol", "requeue", name_job()) if is_running else ""
+
     try:
-        if " JobState=RUNNING " in show_job():
-            run_slurm("scontrol", "requeue", name_job())
+        retry_while_busy(request)
     except ConfigError as error:
-        hint = "Add `#SBATCH --requeue`, or resume from the checkpoint in a new job"
-        sys.stderr.write(f"error: {error} {hint}.\n")
+        hint = " Next time, add `#SBATCH --requeue`." if "disabled" in str(error) else ""
+        sys.stderr.write(f"error: {error} Resume from the checkpoint in a new job.{hint}\n")

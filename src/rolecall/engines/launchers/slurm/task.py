@@ -7,6 +7,8 @@ import os
 import signal
 import sys
 import tempfile
+import threading
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -15,8 +17,8 @@ import msgspec
 from rolecall.engines.launchers.slurm.allocation import TaskSlot
 from rolecall.runtime.hosting.event_loop import handled
 
-SIGNALLED: Final = b"\x1erolecall: SIGUSR1"
-"""The line by which a task passes on the signal before the time limit, which Slurm sends to tasks by default."""
+SIGNAL_LINES: Final = {name: f"\x1erolecall: {name}".encode() for name in ("SIGUSR1", "SIGTERM")}
+"""The lines by which a task passes on the signals that Slurm may send only to tasks."""
 _GPU_LISTS: Final = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "GPU_DEVICE_ORDINAL")
 
 T = TypeVar("T")
@@ -26,12 +28,21 @@ def main() -> None:
     """Run the host whose slot and configuration come by standard input."""
     faulthandler.enable()
     # SIGTERM announces a preemption or a cancellation. The conductor needs its hosts for a last checkpoint.
-    with handled({signal.SIGUSR1: lambda *_: os.write(2, SIGNALLED + b"\n"), signal.SIGTERM: lambda *_: None}):
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+    with handled({signal.SIGTERM: lambda *_: os.write(2, SIGNAL_LINES["SIGTERM"] + b"\n")}):
+        threading.Thread(target=_report_sigusr1, name="rolecall-sigusr1", daemon=True).start()
         slot, config = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[TaskSlot, msgspec.Raw])
         _bind_cpus(slot)
         _bind_gpus(slot)
         _run_host(config)
+
+
+def _report_sigusr1() -> None:
+    """Wait for the signal, which the launcher has blocked and ignored.
+
+    Slurm also sends it to child processes, such as a DataLoader's workers. They inherit this protection, not a handler.
+    """
+    while signal.sigwait([signal.SIGUSR1]):
+        os.write(2, SIGNAL_LINES["SIGUSR1"] + b"\n")
 
 
 def take_share(items: list[T], slot: TaskSlot) -> list[T]:
@@ -66,7 +77,9 @@ def _run_host(encoded: msgspec.Raw) -> None:
     config = msgspec.msgpack.decode(encoded, type=process.WorkerConfig)
     host, port = parse_address(config.address)
     address = format_address(os.environ["SLURM_LAUNCH_NODE_IPADDR"] if is_wildcard(host) else host, port)
-    with tempfile.TemporaryDirectory(prefix="rolecall-certs-") as certs:
+    with tempfile.TemporaryDirectory(prefix="rolecall-certs-") as certs, ExitStack() as files:
         for name, content in config.files.items():
+            file = files.enter_context(tempfile.TemporaryFile())  # has no name, so a killed task leaves no key
+            Path(certs, name).symlink_to(f"/proc/self/fd/{file.fileno()}")
             Path(certs, name).write_bytes(content)
         process.main(msgspec.msgpack.encode(msgspec.structs.replace(config, address=address, certs=certs, files={})))
