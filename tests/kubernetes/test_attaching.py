@@ -208,8 +208,8 @@ def test_private_run_resumes_only_after_its_detached_job_is_fetched(cluster):
     run = run_events(cluster, detaching)[0]["id"]
     ask(cluster, "pause", run)
     again = command(cluster, "--resume", first, "--set=rounds=3", engine="local")
-    early = ask(cluster, "fetch", run, "--runs-dir", "early")[0]["run_dir"]
-    for words in (detaching, again, command(cluster, "--resume", early, engine="local")):
+    ask(cluster, "fetch", run, "--runs-dir", "early")
+    for words in (detaching, again, command(cluster, "--resume", "last", "--runs-dir", "early", engine="local")):
         assert f"rolecall fetch {run}" in refused(cluster, *words[1:])
     assert "is stopping" in cluster.run("rolecall", "stop", run, "--timeout", "240", check=True).stderr
     assert ask(cluster, "ps", "k8s:")[0]["why"] == "it was stopped"
