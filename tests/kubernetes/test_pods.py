@@ -140,7 +140,8 @@ def container(**settings):
     ids=["root", "crash", "frozen", "no-python", "selector", "secret", "typo"],
 )
 def test_failure_of_a_worker_is_explained(cluster, clients, expected):
-    write_app(cluster, clients, start_timeout_s=40)
+    # Only an unschedulable pod waits for the timeout, which also applies to the healthy pods.
+    write_app(cluster, clients, start_timeout_s=120 if "node_selector" in clients else 3600)
     assert expected in fail(cluster)
 
 

@@ -16,15 +16,14 @@ from rolecall.core.errors import ConfigError
 from rolecall.engines.launchers.docker.modules import PROJECT_HINT
 from rolecall.engines.launchers.docker.settings import describe_nodes, worker_command
 from rolecall.engines.launchers.kubernetes.pod_spec import CONTAINER as CONTAINER
-from rolecall.engines.launchers.kubernetes.pod_spec import SECRET_DIRECTORY as SECRET_DIRECTORY
 from rolecall.engines.launchers.kubernetes.pod_spec import build_pod, check_settings, conductor_settings
+from rolecall.engines.launchers.kubernetes.protocol import RUNS_DIR, SECRET_DIR
 
 Manifest: TypeAlias = dict[str, Any]
 
 RUN_LABEL: Final = "rolecall.run"
 COMPONENT_LABEL: Final = "rolecall.component"
 APPLICATION_ANNOTATION: Final = "rolecall.application"
-RUNS_DIRECTORY: Final = "/runs"
 WORKER_KEY: Final = "worker"
 """The key of a worker's Secret that holds its configuration."""
 SECRET_MAX_BYTES: Final = 1 << 20
@@ -91,7 +90,7 @@ def worker_pod(app: App, run: str, name: str, nodes: Sequence[str], owner: Manif
     metadata = _metadata(run, name, owner)
     metadata["labels"][COMPONENT_LABEL] = "worker"
     metadata["annotations"] = {APPLICATION_ANNOTATION: app.name, "rolecall.nodes": describe_nodes(nodes)}
-    command = worker_command(f"{SECRET_DIRECTORY}/{WORKER_KEY}")
+    command = worker_command(f"{SECRET_DIR}/{WORKER_KEY}")
     pod = build_pod(settings_for(app.containers, nodes[0]), command, name, {"metadata": metadata})
     return {"apiVersion": "v1", "kind": "Pod", **pod}
 
@@ -106,15 +105,15 @@ def conductor_job(app: App, run: str, command: Sequence[str]) -> Manifest:
     container: Manifest = {"name": CONTAINER, "env": [*env, {"name": "ROLECALL_JOB", "value": run}]}
     pod: Manifest = {"containers": [container], "terminationGracePeriodSeconds": _GRACE_S}
     if claim:
-        spec = structs.replace(spec, claims=[*spec.claims, f"{claim}:{RUNS_DIRECTORY}:rw"])
+        spec = structs.replace(spec, claims=[*spec.claims, f"{claim}:{RUNS_DIR}:rw"])
     metadata = {
         "labels": {RUN_LABEL: run, COMPONENT_LABEL: "conductor"},
         "annotations": {APPLICATION_ANNOTATION: app.name},
     }
     template = build_pod(spec, command, run, {"metadata": metadata, "spec": pod})
     mounts = template["spec"]["containers"][0]["volumeMounts"]
-    if all(mount["mountPath"] != RUNS_DIRECTORY for mount in mounts):
-        mounts.append({"name": "runs", "mountPath": RUNS_DIRECTORY})
+    if all(mount["mountPath"] != RUNS_DIR for mount in mounts):
+        mounts.append({"name": "runs", "mountPath": RUNS_DIR})
         template["spec"]["volumes"].append({"name": "runs", "emptyDir": {}})
     # An account in the common template is the workers', which lacks the conductor's rights.
     account = (spec.conductor.pod_template or {}).get("spec", {}).get("serviceAccountName") or run

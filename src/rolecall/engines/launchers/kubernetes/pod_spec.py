@@ -24,9 +24,9 @@ from rolecall.engines.launchers.docker.settings import (
     default_environment,
     mounted,
 )
+from rolecall.engines.launchers.kubernetes.protocol import SECRET_DIR
 
 CONTAINER: Final = "rolecall"
-SECRET_DIRECTORY: Final = "/etc/rolecall"
 _USER: Final = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
 _CONSTRAINT: Final = re.compile(r"\s*node\.(?:hostname|labels\.([^\s=!]+))\s*([=!])=\s*(\S*)\s*")
 _RESERVED: Final = {
@@ -219,7 +219,7 @@ def _build_volumes(spec: Containers, secret: str, shm_size: str) -> tuple[list[A
         {"name": "tmp", "emptyDir": {}},
         {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": shm_size}},
     ]
-    places = {"rolecall-secret": SECRET_DIRECTORY, "tmp": SCRATCH_DIRECTORY, "shm": "/dev/shm"}
+    places = {"rolecall-secret": SECRET_DIR, "tmp": SCRATCH_DIRECTORY, "shm": "/dev/shm"}
     mounts: list[Any] = [{"name": name, "mountPath": path} for name, path in places.items()]
     for number, mount in enumerate(map(mounted, spec.mounts), 1):
         name = f"mount-{number}"
