@@ -62,6 +62,7 @@ SOAK = {
     "architectures": (["tests/architectures"], 3),
     "contract": (["tests/contract"], 2),
     "messaging": (["tests/faults", "tests/wire", "tests/runtime", "tests/sim"], 1),
+    "slurm": (["tests/engines/launchers/test_slurm.py"], 1),
     "engines": (["tests/engines"], 2),
     "commands": (["tests/cli"], 2),
     "kubernetes": (["tests/kubernetes"], 2),

@@ -1,6 +1,6 @@
 """A pytest plugin that skips the tests that turn out to need PyTorch, where that is not installed.
 
-No test has to be marked: one whose failure names a missing package of the extras `torch` or `dev` counts as skipped.
+No test has to be marked: one whose failure names a missing package of `dev` or of a model library counts as skipped.
 Where those packages are installed, as in `nox -s tests`, this changes nothing.
 The marker `without_torch` exempts a test.
 """
@@ -16,7 +16,8 @@ import pytest
 from packaging.requirements import Requirement
 
 EXTRAS = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-MODULES = {Requirement(text).name.replace("-", "_") for text in EXTRAS["torch"] + EXTRAS["dev"]} | {"grpc_tools"}
+OPTIONAL = [text for extra in ("torch", "keras", "jax", "dev") for text in EXTRAS[extra]]
+MODULES = {Requirement(text).name.replace("-", "_") for text in OPTIONAL} | {"grpc_tools"}
 ABSENT = sorted(name for name in MODULES if importlib.util.find_spec(name) is None)
 NAMED = re.compile(r"No\s+module\s+named\s+\W*(\w+)|needs\s+(\w+),\s+which\s+is\s+not\s+installed")
 
