@@ -101,6 +101,10 @@ def run_events(cluster, words, code=0):
 
 
 def read_until(process, condition):
+    import fcntl
+
+    if process.stderr is not None:  # it is read only afterwards, and a full pipe would block the process
+        fcntl.fcntl(process.stderr, fcntl.F_SETPIPE_SZ, 1 << 20)
     events = []
     for line in process.stdout:
         events.append(json.loads(line))
