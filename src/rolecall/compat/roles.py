@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
@@ -84,7 +85,8 @@ class LegacyClientTester(base.RoundHooks):
         """Log the accuracy and loss of the round."""
         old_form: Any = base.Trainer.evaluate
         score = learn.weighted_metrics((await self.trainers.call(old_form, params)).values())
-        self.log(round=round, client_accuracy=score.accuracy, client_loss=score.loss)
+        accuracy = {} if math.isnan(score.accuracy) else {"client_accuracy": score.accuracy}
+        self.log(round=round, **accuracy, client_loss=score.loss)
         await super().after_round(round, params)
 
 

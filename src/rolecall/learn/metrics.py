@@ -48,7 +48,7 @@ def as_number(value: Any) -> float | None:
 def numbers(measured: Measured) -> dict[str, float]:
     """Return all that was measured by name, `loss` and `accuracy` among it; those that are missing are left out."""
     found = {} if isinstance(measured, Gradient) else dict(measured.metrics)
-    if isinstance(measured, Score):
+    if isinstance(measured, Score) and not math.isnan(measured.accuracy):
         found["accuracy"] = measured.accuracy
     if measured.loss is not None:
         found["loss"] = measured.loss

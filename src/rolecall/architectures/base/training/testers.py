@@ -102,12 +102,11 @@ class Tester(PeriodicTests):
     async def _test_model(self, round: int, params: Tensors) -> dict[str, float]:
         """Return the metrics of a round's model on all test sets."""
         score = await self.compute(self.model.evaluate, params, self.test_data)
-        values = {**score.metrics, "round": round, "accuracy": score.accuracy, "loss": score.loss}
+        values = {**score.metrics, "round": round, **numbers(score)}
         test_sets: Mapping[str, Dataset] = getattr(self.test_data, "test_sets", {})
         for number, (prefix, data) in enumerate(test_sets.items()):
             score = await self.compute(self.model.evaluate, params, data) if number else score
-            measured = {**score.metrics, "accuracy": score.accuracy, "loss": score.loss}
-            values |= {f"{prefix}_{name}": value for name, value in measured.items()}
+            values |= {f"{prefix}_{name}": value for name, value in numbers(score).items()}
         return values
 
 
