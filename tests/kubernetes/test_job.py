@@ -286,7 +286,7 @@ def test_script_runs_inside_a_pod(cluster):
         {"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles", "rolebindings"], "verbs": ["create"]},
     ]
     app = rc.App(name="user", containers=Containers(image=cluster.image))
-    job = manifests.conductor_job(app, "user", ["python", f"{manifests.SECRET_DIRECTORY}/train.py"])
+    job = manifests.conductor_job(app, "user", ["python", f"{manifests.SECRET_DIR}/train.py"])
     job["spec"]["suspend"] = False
     script = manifests.secret("user", "user", {"train.py": script_of(cluster, body).encode()})
     cluster.apply(account, role, binding, script, job)
