@@ -127,11 +127,22 @@ class TestJobs:
     def test_requeued_example_has_the_digest_of_local(self, slurm, monkeypatch):
         shutil.copytree(EXAMPLES, "examples")
         monkeypatch.chdir("examples/slurm")
-        job = slurm.submit("--nodes=2", "job.sh", "--seed", "7", "--set", "rounds=300")
+        app = Path("../fedavg/app.yaml")
+
+        def set_rounds(count: int) -> None:
+            app.write_text(re.sub(r"\brounds: \d+", f"rounds: {count}", app.read_text(), count=1))
+
+        set_rounds(1_000_000)  # so that the run cannot finish before the signal
+        job = slurm.submit("--nodes=2", "job.sh", "--seed", "7")
         wait_until(lambda: list(Path().glob("runs/*/last-checkpoint.safetensors")), lambda: output(job))
-        slurm.run("scancel", "--signal=USR1", job)
-        wait_for(job, "received SIGUSR1")
-        digest = rc.run_sync("../fedavg/app.yaml", seed=7, overrides=["rounds=300"]).digest
+        slurm.run("scontrol", "update", "PartitionName=all", "State=DOWN")  # the requeued job waits
+        try:
+            slurm.run("scancel", "--signal=USR1", job)
+            wait_for(job, "will resume after round")
+            set_rounds(int(re.search(r"will resume after round (\d+)", output(job))[1]) + 20)
+        finally:
+            slurm.run("scontrol", "update", "PartitionName=all", "State=UP")
+        digest = rc.run_sync(app, seed=7).digest
         slurm.wait()
         first, second = (json.loads(file.read_text()) for file in sorted(Path().glob("runs/*/summary.json")))
         assert (first["status"], second["status"], second["digest"]) == ("stopped", "ok", digest)
@@ -233,8 +244,13 @@ class TestJobs:
         assert rounds(job).count("1") == 1
 
     def test_job_without_progress_is_not_requeued_again(self, slurm):
-        job = slurm.submit("--time=2", "--signal=USR1@50", "--wrap", f"{RUN} --checkpoint-every 1")
-        wait_for(job, "will resume after round 2")
+        script = f"scontrol update JobId=$SLURM_JOB_ID TimeLimit=20; {RUN} --checkpoint-every 1"
+        job = slurm.submit("--time=20", "--signal=USR1@50", "--wrap", script)
+        for attempt in (1, 2):  # the limit comes near only once the run is in its endless round
+            wait_for(job, "begins round 3", attempt)
+            minutes = int(slurm.run("squeue", "-hj", job, "-o%M").split(":")[0])
+            slurm.run("scontrol", "update", f"JobId={job}", f"TimeLimit={minutes + 2}")
+        assert "will resume after round 2" in output(job)
         slurm.wait()
         assert "not requeued: it has saved no new round" in output(job)
         assert rounds(job) == "1233"
