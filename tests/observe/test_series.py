@@ -34,10 +34,10 @@ def test_loss_leads_where_there_is_no_accuracy_and_anything_where_there_is_neith
 
 def test_what_clients_measure_leads_before_what_is_no_measure() -> None:
     series = Series([metric("client1/trainer", round=1, trained=16)])
-    for name in ("train_loss", "client_loss", "val_accuracy", "loss"):
+    for name in ("train_loss", "val_accuracy", "client_loss", "loss"):
         series.add(metric("server/coordinator", round=1, **{name: 0.5}))
         assert series.primary == name
-    assert series.names() == ["loss", "val_accuracy", "client_loss", "train_loss"]
+    assert series.names() == ["loss", "client_loss", "val_accuracy", "train_loss"]
 
 
 def test_the_mean_over_peers_is_one_point() -> None:

@@ -21,6 +21,7 @@ from rolecall.app import importing, structure
 from rolecall.app.containers import override_containers
 from rolecall.app.conversion import app_of, is_form, is_numbers, is_packed, shown, tree_of
 from rolecall.app.files import merged
+from rolecall.app.main_metric import monitor_main_metric, read_main_metric
 from rolecall.app.name_patterns import name_template, require_unnumbered
 from rolecall.app.population import LARGE, Population, RolesByName
 from rolecall.app.spec import (
@@ -76,6 +77,7 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
     else:
         result = app if seed is None else with_fields(app, seed=_seed(app, seed))
     structure.check(result)
+    read_main_metric(result)
     if (size := result.limits.message_bytes) is not None and size < LEAST_MESSAGE_BYTES:
         problem = f"found {size}, expected at least {LEAST_MESSAGE_BYTES} (1 MiB)"
         raise result.source.error(("limits", "message_bytes"), problem)
@@ -90,12 +92,15 @@ def unfold_population(app: App) -> App:
 
 
 def override_limits(app: App, overrides: Iterable[str]) -> tuple[App, list[str]]:
-    """Apply the overrides of `limits` and `containers` that name no parameter; return the result and the others."""
+    """Apply the overrides of `limits`, `containers` and `main_metric` that name no parameter; return the others too."""
     others = []
     for text in overrides:
         name, _, value = (part.strip() for part in text.partition("="))
         group, _, key = name.partition(".")
         own = app.parameters.get(group)
+        if name == "main_metric" and name not in app.parameters:
+            app = with_fields(app, main_metric=None if value.lower() in ("none", "null") else value)
+            continue
         if group not in ("limits", "containers") or not key or (isinstance(own, dict) and key.partition(".")[0] in own):
             others.append(text)
             continue
@@ -126,7 +131,7 @@ def _seed(app: App, given: int | None) -> int:
 
 def _substituted(app: App, overrides: Iterable[str]) -> App:
     """Return the application with its parameters overridden and replaced, and its types checked again."""
-    parameters = overridden(app.parameters, overrides)
+    parameters = monitor_main_metric(app, overridden(app.parameters, overrides))
     substitution = Substitution(parameters, app.source)
     tree = substitution.of(
         {**separate_own_parameters(tree_of(app)), "parameters": parameters, "presets": _presets(app)}, ()

@@ -347,6 +347,7 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
       routine.
     - `model`: the role whose parameters are the model of the run, such as `server/coordinator`. It is needed only if
       several kinds of roles hold parameters and the application starts none of them.
+    - `main_metric`: the metric that chooses the best model and is shown first, such as `max f1` or `min rmse`.
     - `until`: the end of the run: "all-returned" (start calls and main routines), "stopped" (on request), `StopAfter`.
     - `heartbeat_timeout_s`: a node is lost after this many seconds of silence, connected or not; 90 by default. The end
       of a process, and its restart, are noticed at once.
@@ -368,6 +369,7 @@ class App(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_de
     presets: Presets = field(default_factory=dict)
     start: StartCall | list[StartCall] | None = None
     model: str | None = None
+    main_metric: str | None = None
     until: Until = "all-returned"
     on_failure: OnFailure | None = None
     recovery: Recovery = field(default_factory=Recovery)

@@ -35,7 +35,9 @@ class CenterVariable(cosgd.AuxiliaryVariable):
     holds_run_model = True
 
     def log(self, **values: Loggable) -> None:
-        is_score = Tester in type(self).__mro__ and ("accuracy" in values or "stopping_score" in values)
+        is_score = Tester in type(self).__mro__ and (
+            "accuracy" in values or "loss" in values or "stopping_score" in values
+        )
         super().log(**values, **({RUN_MODEL: True} if is_score else {}))
 
     def _count_model_updates(self, round: int) -> int:

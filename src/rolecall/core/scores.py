@@ -1,19 +1,30 @@
-"""What makes one round better than another; the best model and early stopping both use this."""
+"""The rule that chooses a run's main metric and its direction, for everything that ranks or shows results."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
+
+from rolecall.core.errors import ConfigError
 
 SCORED_METRICS: Final = (
-    "stopping_score", "personal_accuracy", "accuracy", "client_accuracy", "personal_loss", "loss", "client_loss",
+    "personal_accuracy", "accuracy", "client_accuracy", "pooled_accuracy",
+    "personal_loss", "loss", "client_loss", "pooled_loss",
 )  # fmt: skip
-"""The metrics that can rank rounds. The first one that was logged counts.
+"""Unless the user names a main metric, it is the first of these that is logged.
 
-`stopping_score` is logged by early stopping, whose metric may be any other; higher is better. `personal_accuracy` and
-`personal_loss` repeat the clients' scores where their own models are the purpose, and a server tests its model too.
+`personal_accuracy` and `personal_loss` repeat the clients' scores where their own models are the purpose, and a server
+tests its model too.
 """
+
+STOPPING_SCORE: Final = "stopping_score"
+"""Logged by early stopping for the metric that it monitors; higher is better."""
+
+MEASURES: Final = ("accuracy", "loss")
+"""The endings of the names whose direction is known."""
+
+UNRANKED: Final = len(SCORED_METRICS) + 2 * len(MEASURES)
 
 RUN_MODEL: Final = "is_run_model"
 """Logged as True with the scores of a role whose model is the run's, where other roles of its name have scores too."""
@@ -24,18 +35,68 @@ def group_of(role: str, values: Mapping[str, object]) -> str:
     return str(role) if values.get(RUN_MODEL) else role.rpartition("/")[2]
 
 
-def scored_metric(values: Mapping[str, object]) -> tuple[str, float] | None:
+class MainMetric(NamedTuple):
+    """A metric and its direction."""
+
+    name: str
+    should_fall: bool
+
+    @classmethod
+    def parse(cls, text: object, where: str = "main_metric") -> MainMetric:
+        """Read `max NAME`, `min NAME`, or a name that ends in `accuracy` or `loss`; else raise `ConfigError`."""
+        if not isinstance(text, str) or text.strip() in ("", "min", "max"):
+            raise ConfigError(where, f"found {text!r}, expected a metric", hint="Give one such as 'max f1' or 'loss'")
+        mode, _, name = (text := text.strip()).partition(" ")
+        if mode in ("min", "max"):
+            return cls(name.strip(), mode == "min")
+        if not text.endswith(MEASURES):
+            problem = f"it is not known whether {text!r} should rise or fall"
+            raise ConfigError(where, problem, hint=f"Write 'max {text}' or 'min {text}'")
+        return cls(text, text.endswith("loss"))
+
+    def score(self, value: float) -> float:
+        """Return a value with the sign that makes higher better."""
+        return float(-value if self.should_fall else value)
+
+    def __str__(self) -> str:
+        return f"{'min' if self.should_fall else 'max'} {self.name}"
+
+
+def rank_metric(name: str, named: str | None = None) -> int:
+    """Return a metric's place in the order of preference; the main metric has the lowest of those that are logged.
+
+    The one that the user has `named` is followed by `SCORED_METRICS`, other tests, training, and the `UNRANKED` rest.
+    """
+    if name == named:
+        return -1
+    if name in SCORED_METRICS:
+        return SCORED_METRICS.index(name)
+    if (measure := name.rpartition("_")[2]) not in MEASURES:
+        return UNRANKED
+    return len(SCORED_METRICS) + len(MEASURES) * name.startswith("train") + MEASURES.index(measure)
+
+
+_DEFAULTS: Final = (MainMetric(STOPPING_SCORE, False), *map(MainMetric.parse, SCORED_METRICS))
+
+
+def list_candidates(named: MainMetric | None) -> tuple[MainMetric, ...]:
+    """Return the metrics that can rank rounds, in order. A named one has no fallback: their scores would mix."""
+    return _DEFAULTS if named is None else (named,)
+
+
+def scored_metric(values: Mapping[str, object], named: MainMetric | None = None) -> tuple[str, float] | None:
     """Return the name of the metric that ranks a round, and its score; None if no such metric is a finite number."""
-    for name in SCORED_METRICS:
-        value = values.get(name)
+    for metric in list_candidates(named):
+        if (value := values.get(metric.name)) is None:
+            continue
         if isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value):
-            return name, float(-value if name.endswith("loss") else value)
-        if value is not None and name == "stopping_score":
+            return metric.name, metric.score(value)
+        if metric.name == STOPPING_SCORE:
             return None
     return None
 
 
-def score_of(values: Mapping[str, object]) -> float | None:
+def score_of(values: Mapping[str, object], named: MainMetric | None = None) -> float | None:
     """Return the score of a round from its metrics, such as the accuracy or the negated loss. Higher is better."""
-    found = scored_metric(values)
+    found = scored_metric(values, named)
     return None if found is None else found[1]

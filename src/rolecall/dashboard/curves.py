@@ -15,8 +15,8 @@ from statistics import fmean
 import msgspec
 
 from rolecall.core.records import Metric
-from rolecall.core.scores import group_of
-from rolecall.observe.curve import CLOCKS, PREFERRED, clock_of
+from rolecall.core.scores import group_of, rank_metric
+from rolecall.observe.curve import CLOCKS, clock_of
 
 MAX_POINTS = 600
 _LARGEST = 1e100  # sums and axis ranges of larger values overflow
@@ -97,12 +97,12 @@ class CurveIndex:
                 tracks[key] = _Track(*key)
             tracks[key].add(metric, x, value)
 
-    def names(self) -> list[str]:
-        """Return the names of the metrics, accuracy and loss first."""
+    def names(self, main_metric: str | None = None) -> list[str]:
+        """Return the names of the metrics: the main one first, and last those that never had a finite value."""
 
-        def rank(name: str) -> tuple[bool, bool, bool]:
-            measure = name.rpartition("_")[2]
-            return measure not in PREFERRED, measure != "accuracy", name != measure
+        def rank(name: str) -> tuple[bool, int]:
+            points = (point for track in self._tracks[name].values() for point in track.points.values())
+            return not any(point.count for point in points), rank_metric(name, main_metric)
 
         return sorted(self._tracks, key=rank)
 

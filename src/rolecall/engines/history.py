@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from rolecall.app import importing
+from rolecall.app.main_metric import find_metric_name, read_main_metric
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
 from rolecall.core.data_layout import NEEDS_FITTED
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 else:  # runs without data need no numpy
     Preprocessing = Any
 
+logger = logging.getLogger(__name__)
+
 _COSTS = ("time_s", "samples", "bytes")
 
 
@@ -39,8 +43,8 @@ class History(msgspec.Struct, kw_only=True):
         returned: the result of each start call, by its name (`server/coordinator.run`).
         states: the declared state of every role at the end, unless `run(states=...)` asks for fewer.
         final: the last parameters of the role that holds the model of the run; see `App.model`.
-        best: that role's parameters after the tested round with the highest accuracy, or else the lowest loss. None if
-            the role logs neither with a `round`.
+        best: that role's parameters after the round with the best `main_metric`. None if the role does not log it with
+            a `round`.
         best_round: the number of that round.
         resumed_round: the number of rounds in the checkpoint that the run resumed from, if any.
         digest: a hash of the weights in the states of all roles, and in the elements whose weights have changed; equal
@@ -76,6 +80,13 @@ class History(msgspec.Struct, kw_only=True):
         """
         found = {role: own_model(state, self.final) for role, state in self.states.items()}
         return {role: model for role, model in found.items() if model is not None}
+
+    @property
+    def main_metric(self) -> str | None:
+        """The name of the main metric: the one that the application names, or else an accuracy, or else a loss."""
+        from rolecall.observe.curve import Series
+
+        return find_metric_name(self.app) or Series(self.metrics).main_metric
 
     def last(self, name: str, role: str | None = None) -> float | int | str | None:
         """Return the last value of a metric, or None; for numbers from several roles, the mean of their last values.
@@ -201,7 +212,9 @@ class History(msgspec.Struct, kw_only=True):
         """Return a table and a plot of the main metrics, for notebooks."""
         from rolecall.observe.notebook import render_history
 
-        return render_history(f"{self.app.name}: {self.status} after {self.wall_s:.1f} s", self.metrics)
+        return render_history(
+            f"{self.app.name}: {self.status} after {self.wall_s:.1f} s", self.metrics, find_metric_name(self.app)
+        )
 
     def __repr__(self) -> str:
         return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest or 'none'})"
@@ -217,6 +230,8 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
     for role in sorted(result.digests):
         for digest in result.digests[role]:
             hashed.update(f"{role}={digest};".encode())
+    if result.status != "failed" and result.best is None and metrics and (named := read_main_metric(app)) is not None:
+        _warn_of_unused(named.name, metrics, has_model=result.final is not None)
     preprocessing = None
     if (fitted := result.preprocessing) is not None:
         from rolecall.learn.data.site_tables import parse_fitted
@@ -237,6 +252,17 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
         failures=list(result.failures),
         preprocessing=preprocessing,
     )
+
+
+def _warn_of_unused(name: str, metrics: Sequence[Metric], *, has_model: bool) -> None:
+    """Say why the main metric has not chosen a best model."""
+    logged = sorted({key for metric in metrics for key, value in metric.values.items() if not isinstance(value, str)})
+    if name not in logged:
+        text = "main_metric: %r was never logged, so there is no best model.%s The numeric metrics are %s."
+        logger.warning(text, name, nearest(name, logged), ", ".join(logged))
+    elif has_model:
+        text = "main_metric: there is no best model. The role that holds the model must log a finite %r with `round`."
+        logger.warning(text, name)
 
 
 def _with_fitted(app: App, fitted: str) -> App:

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.scores import scored_metric
+from rolecall.core.scores import MEASURES, MainMetric, scored_metric
 
 __all__ = ("EarlyStopping", "StoppingState")
 
@@ -39,8 +39,7 @@ class EarlyStopping:
     Args:
         patience: how many tests in a row may fail to improve. There is a test every `test_every` rounds. One of a
             model that the server has not updated since the last test does not count.
-        metric: the name of a logged metric. By default the first of `accuracy`, `client_accuracy`, `loss` and
-            `client_loss` that is logged.
+        metric: the name of a logged metric. By default the run's main metric.
         min_delta: a test improves only if it beats the best value so far by more than this.
         mode: whether the metric should rise (`max`) or fall (`min`). It is required unless the metric's name ends in
             `accuracy` or `loss`.
@@ -70,27 +69,24 @@ class EarlyStopping:
                 raise ConfigError(where, f"mode is {self.mode!r}, but no metric is named", hint="Give metric= too")
         elif not isinstance(metric, str) or not metric:
             raise ConfigError(where, f"metric is {self.metric!r}", hint="Give the name of a logged metric")
-        elif self.mode is None and not self.metric.endswith(("accuracy", "loss")):
+        elif self.mode is None and not self.metric.endswith(MEASURES):
             problem = f"it is not known whether {self.metric!r} should rise or fall"
             raise ConfigError(where, problem, hint="Give mode='max' or mode='min'")
 
     @property
     def criterion(self) -> str:
         """What is monitored, such as "min loss"; empty for the default. Scores of two criteria cannot be compared."""
-        return "" if self.metric is None else f"{'min' if self._should_fall else 'max'} {self.metric}"
+        return str(self._monitored or "")
 
     @property
-    def _should_fall(self) -> bool:
-        return (self.metric or "").endswith("loss") if self.mode is None else self.mode == "min"
+    def _monitored(self) -> MainMetric | None:
+        if self.metric is None:
+            return None
+        return MainMetric.parse(self.metric) if self.mode is None else MainMetric(self.metric, self.mode == "min")
 
     def score(self, values: Mapping[str, float]) -> tuple[str, float] | None:
         """Return the monitored metric of a round and its score, where higher is better; None without a finite value."""
-        if self.metric is None:
-            return scored_metric(values)
-        value = values.get(self.metric, math.nan)
-        if not math.isfinite(value):
-            return None
-        return self.metric, -value if self._should_fall else value
+        return scored_metric({name: float(value) for name, value in values.items()}, self._monitored)
 
     def update(self, state: StoppingState | None, round: int, values: Mapping[str, float]) -> StoppingState:
         """Return the state after a test that has logged `values`.

@@ -1,7 +1,6 @@
 """The curve of a run: found among its metrics, and drawn in a terminal or as a PNG file.
 
-An application logs many metrics from many roles. The *primary metric* is accuracy, else loss, else one of these by a
-longer name (`client_accuracy`, `train_loss`), else the first number that was logged. If roles of several kinds log it
+The *primary metric* is the run's main metric, as `core.scores` chooses it. If roles of several kinds log it
 (a coordinator the accuracy of the global model, every trainer that of its own), the curve is that of the kind with the
 fewest members; if several roles of that kind log it for the same round (the peers of gossip learning), their mean,
 which is NaN if any of them is. A role that marks its scores as those of the run's model comes first.
@@ -21,7 +20,7 @@ from typing import TYPE_CHECKING, BinaryIO, TypeGuard
 from rolecall.core.ids import RoleId
 from rolecall.core.imports import require_package
 from rolecall.core.records import Metric, Record
-from rolecall.core.scores import group_of
+from rolecall.core.scores import SCORED_METRICS, UNRANKED, group_of, rank_metric
 from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
@@ -31,10 +30,6 @@ if TYPE_CHECKING:
 CLOCKS = ("round", "step", "epoch", "iteration")
 """Names of values that can be the x axis of a metric, best first; without any, it is the time in seconds."""
 
-PREFERRED = ("accuracy", "loss")
-"""The best primary metrics."""
-
-_OTHERS = 3 * len(PREFERRED)
 _POINTS_PER_TRACK = 8192
 
 
@@ -81,9 +76,10 @@ class _Track:
 
 
 class Series:
-    """Collects metrics, and finds the primary one."""
+    """Collects metrics, and finds the primary one; `named` is the name of the one that the user has chosen."""
 
-    def __init__(self, metrics: Iterable[Metric] = ()) -> None:
+    def __init__(self, metrics: Iterable[Metric] = (), named: str | None = None) -> None:
+        self.named: str | None = named
         self._tracks: dict[tuple[str, str], _Track] = {}
         for metric in metrics:
             self.add(metric)
@@ -110,6 +106,16 @@ class Series:
         return key[1] if key else None
 
     @property
+    def main_metric(self) -> str | None:
+        """The primary metric if it rates a model, unlike the arbitrary number that is drawn for lack of such a one."""
+        return name if (name := self.primary) == self.named or name in SCORED_METRICS else None
+
+    @property
+    def main_value(self) -> float | None:
+        """The latest value of `main_metric`."""
+        return None if self.main_metric is None else self.last()
+
+    @property
     def clock(self) -> str:
         """The x axis of the primary metric: "round", "step", ..., or "time_s"."""
         key = self._primary_key()
@@ -121,7 +127,7 @@ class Series:
         if key is None:
             return []
         names = [name for (kind, name), track in self._tracks.items() if kind == key[0] and track.has_number]
-        return sorted(names, key=_rank)
+        return sorted(names, key=lambda name: rank_metric(name, self.named))
 
     def names_on_clock(self) -> list[str]:
         """Return those of `names()` that share the x axis of the primary metric."""
@@ -159,25 +165,17 @@ class Series:
 
     def tested(self, measure: str) -> float | None:
         """Return the latest accuracy or loss on the test data, or else on the held-out data of clients."""
-        own = self.last(measure)
-        return self.last(f"client_{measure}") if own is None else own
+        names = self.names()
+        return next(
+            (self.last(name) for name in (measure, f"client_{measure}", f"pooled_{measure}") if name in names), None
+        )
 
     def _primary_key(self) -> tuple[str, str] | None:
         return min((key for key, track in self._tracks.items() if track.has_number), key=self._place, default=None)
 
     def _place(self, key: tuple[str, str]) -> tuple[int, int]:
-        rank = _rank(key[1])
-        return rank, 0 if rank == _OTHERS or "/" in key[0] else len(self._tracks[key].roles)
-
-
-def _rank(name: str) -> int:
-    """Return the place of a metric in the order of preference: test metrics come before training metrics."""
-    if name in PREFERRED:
-        return PREFERRED.index(name)
-    measured = name.rpartition("_")[2]
-    if measured not in PREFERRED:
-        return _OTHERS
-    return len(PREFERRED) * (2 if name.startswith("train") else 1) + PREFERRED.index(measured)
+        rank = rank_metric(key[1], self.named)
+        return rank, 0 if rank == UNRANKED or "/" in key[0] else len(self._tracks[key].roles)
 
 
 def _is_number(value: object) -> TypeGuard[float]:

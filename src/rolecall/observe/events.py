@@ -285,6 +285,7 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     roles: int
     rounds: int | None = None
     run_dir: str | None = None
+    main_metric: str | None = None
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
@@ -294,6 +295,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     run without a server, `consensus`, `local_only` and `accuracy` are those of `rolecall.comparing.measuring.outcome`.
     `left_out` has the roles that were absent from rounds; `best_round` is that of `best-model.safetensors`.
     `lost_nodes` has the reason for each node that was lost, and `failures` what was done about each role that failed.
+    `main_metric` is the name of the run's main metric, and `main_value` its last value.
     """
 
     status: Status
@@ -303,6 +305,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     wall_s: float
     digest: str | None
     loss: float | None = None
+    main_metric: str | None = None
+    main_value: float | None = None
     consensus: float | None = None
     local_only: float | None = None
     solo: float | None = None  # the deprecated name of `local_only`

@@ -14,7 +14,8 @@ from typing import IO, TYPE_CHECKING, Any
 
 from rolecall.core.ids import RoleId, natural_key
 from rolecall.core.records import DEPLOYMENT, SIMULATION, DeadLetter, LogLine, Metric, Record, RoleFailure
-from rolecall.observe.curve import PREFERRED, Series, draw
+from rolecall.core.scores import MEASURES
+from rolecall.observe.curve import Series, draw
 from rolecall.observe.events import Failure, RunInfo, Summary, printable
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class PlainProgress:
     def started(self, plan: RunInfo) -> None:
         """Write the name and the size of the run."""
         self.plan = plan
+        self.series.named = plan.main_metric
         seed = "" if plan.seed is None else f", seed {plan.seed}"
         size = f"{_count(plan.nodes, 'node')}, {_count(plan.roles, 'role')}"
         self.log(f"{plan.name}: {size}, engine {plan.engine}{seed}")
@@ -95,8 +97,8 @@ class PlainProgress:
             self._current, self._reports = x, 0
         self._reports += 1
         self._latest_s = time_s
-        # In the first round, other metrics may come before the accuracy.
-        known = self._shown is not None or self.series.primary == PREFERRED[0]
+        # In the first round, other metrics may come before the main one.
+        known = self._shown is not None or self.series.primary == (self.series.named or "accuracy")
         reporters = self.series.reporters()
         if self._shown is None and self.plan is not None and self._is_numbered_node:
             reporters = max(reporters, self.plan.nodes)  # the other peers are not known before they report
@@ -107,7 +109,7 @@ class PlainProgress:
         """Write the curve and the result."""
         self._flush()
         self.curve(_FINAL_HEIGHT)
-        if self.series.primary not in PREFERRED:
+        if self.series.main_metric is None:
             self._log_latest()
         for name, value in summary.returned.items():
             if value is not None:
@@ -167,7 +169,10 @@ class PlainProgress:
     def values_at(self, x: float) -> str:
         """Return the metrics at `x` of the roles that log the primary metric, as text."""
         values = self.series.at(x)
-        shown = [name for name in PREFERRED if name in values] or list(values)[:_VALUES_SHOWN]
+        shown = list(values)[:_VALUES_SHOWN]
+        if (main := self.series.main_metric) is not None:
+            prefix = "" if values.keys() & MEASURES else "client_"
+            shown = [name for name in dict.fromkeys((main, *(prefix + each for each in MEASURES))) if name in values]
         failures = [f"failures {values['failures']:.0f}"] if values.get("failures") else []
         words = [f"{printable(name)} {_short(values[name])}" for name in shown if name != "failures"]
         return "  ".join([*words, *failures])
@@ -287,10 +292,13 @@ def _position(clock: str, x: float, plan: RunInfo | None) -> str:
 
 def _result(summary: Summary) -> str:
     how = {"ok": "finished", "stopped": "stopped early"}.get(summary.status, summary.status)
-    accuracy = "" if summary.accuracy is None else f" with accuracy {summary.accuracy:.4f}"
+    name = summary.main_metric or "accuracy"
+    value = summary.accuracy if name == "accuracy" else summary.main_value  # peers' final models are tested again
+    score = "" if value is None else f" with {name} {_short(value)}"
+    unit = "" if name == "accuracy" else "accuracy "
     rounds = "" if summary.rounds is None else f" after {_count(summary.rounds, 'round')}"
-    alone = "" if summary.local_only is None else f"; the same nodes alone: {summary.local_only:.4f}"
-    return f"{summary.name or summary.architecture} {how}{accuracy}{rounds} in {summary.wall_s:.1f} s{alone}"
+    alone = "" if summary.local_only is None else f"; the same nodes alone: {unit}{summary.local_only:.4f}"
+    return f"{summary.name or summary.architecture} {how}{score}{rounds} in {summary.wall_s:.1f} s{alone}"
 
 
 def _describe_failures(failures: Sequence[RoleFailure]) -> list[str]:

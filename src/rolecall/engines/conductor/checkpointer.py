@@ -11,10 +11,11 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from rolecall.app.main_metric import read_main_metric
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record
-from rolecall.core.scores import SCORED_METRICS, score_of
+from rolecall.core.scores import MainMetric, list_candidates, score_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.final_states import CallAll, collect_best, whole_best
 from rolecall.engines.conductor.model_role import started_roles
@@ -94,8 +95,11 @@ class Checkpointer:
         self._is_job = run.job is not None or IN_CONDUCTOR_POD.get()
         """Whether a cluster may end the hosts together with this process, and then resume the run."""
         self._most_failures = 0
-        self._rule = find_stopping_rule(run.deployed)
+        self._metric = read_main_metric(run.app)
+        self._rule = find_stopping_rule(run.deployed) if self._metric is None else None
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
+        if self._metric is not None:
+            self._criterion = f"main {self._metric}"
         run.observers.append(self._observe)
         run.on_routine_ended = self._tell
 
@@ -143,10 +147,10 @@ class Checkpointer:
     def _rescore(self, holder: RoleId, state: Any) -> None:
         """Make the best model and checkpoint from before the resume comparable with the rounds to come."""
         metrics = [metric for metric in self._checkpoints.earlier_metrics if metric.role.name == holder.name]
-        scores = score_rounds(metrics, self._rule)
+        scores = score_rounds(metrics, self._rule, self._metric)
         self._checkpoints.rescore({round: scored.score for round, scored in scores.items()})
         if self._rule is None:  # each peer has its own best round
-            scores = score_rounds((metric for metric in metrics if metric.role == holder), None)
+            scores = score_rounds((metric for metric in metrics if metric.role == holder), None, self._metric)
         self._run.best = choose_best(scores, self._run.best, state)
 
     @property
@@ -163,7 +167,7 @@ class Checkpointer:
             if self._is_job and self._run.stopped:
                 self._run.disruption = "clients failed while the job was ending"
         round = record.values.get("round")
-        if isinstance(round, int) and any(name in record.values for name in SCORED_METRICS):
+        if isinstance(round, int) and any(each.name in record.values for each in list_candidates(self._metric)):
             self._tests.append(record)
             if round != self._tested[1]:
                 self._tested = self._tested[1], round
@@ -336,7 +340,7 @@ class Checkpointer:
             tests = [test for node, test in self._last_tests.items() if taken.holder and node == taken.holder.home]
         else:
             tests = [test for test in tests if test.values["round"] == self._round]
-        return taken._replace(checkpoint=msgspec.structs.replace(taken.checkpoint, score=_score(tests)))
+        return taken._replace(checkpoint=msgspec.structs.replace(taken.checkpoint, score=_score(tests, self._metric)))
 
     async def _take(self) -> _Taken:
         """Collect the snapshots of all roles, the metrics so far, and the last and the best model."""
@@ -454,7 +458,7 @@ class Checkpointer:
         return msgspec.structs.replace(checkpoint, packed_metrics=packed)
 
 
-def _score(tests: list[Metric]) -> float | None:
+def _score(tests: list[Metric], named: MainMetric | None) -> float | None:
     """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""
-    series = Series(tests)
-    return score_of({name: series.last(name) for name in SCORED_METRICS})
+    series = Series(tests, named.name if named else None)
+    return score_of({each.name: series.last(each.name) for each in list_candidates(named)}, named)

@@ -10,7 +10,7 @@ import msgspec
 
 from rolecall.core.ids import RoleId
 from rolecall.core.records import MetricValue
-from rolecall.core.scores import SCORED_METRICS, scored_metric
+from rolecall.core.scores import STOPPING_SCORE, MainMetric, rank_metric, scored_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import HeldModel, memory_of, params_of, round_of
 from rolecall.runtime.hosting.role_host import RoleInstance
@@ -32,7 +32,7 @@ class ScoredRound(msgspec.Struct, frozen=True):
             return True
         if self.metric is None or other.metric is None or self.metric == other.metric:
             return self.score > other.score
-        return SCORED_METRICS.index(self.metric) < SCORED_METRICS.index(other.metric)
+        return rank_metric(self.metric, STOPPING_SCORE) < rank_metric(other.metric, STOPPING_SCORE)
 
 
 class BestModel(msgspec.Struct, frozen=True):
@@ -66,11 +66,13 @@ class BestModels:
 
     Args:
         named: the roles that the application starts or names as its model, which may hold it whatever peers they have.
+        metric: the main metric, if the application names one.
     """
 
-    __slots__ = ("_best", "_counts_from_zero", "_explicit", "_named", "_pending")
+    __slots__ = ("_best", "_counts_from_zero", "_explicit", "_metric", "_named", "_pending")
 
-    def __init__(self, named: Collection[str] = ()) -> None:
+    def __init__(self, named: Collection[str] = (), metric: MainMetric | None = None) -> None:
+        self._metric = metric
         self._named = named
         self._best: dict[RoleId, BestModel] = {}
         self._pending: dict[RoleId, _Pending] = {}
@@ -79,7 +81,7 @@ class BestModels:
 
     def on_metric(self, instance: RoleInstance, values: Mapping[str, MetricValue]) -> None:
         """Note what a role has logged."""
-        round, scored = values.get("round"), scored_metric(values)
+        round, scored = values.get("round"), scored_metric(values, self._metric)
         if scored is None or type(round) is not int or instance.status.over:
             return
         role, tested = instance.id, ScoredRound(round, scored[1], scored[0])

@@ -8,6 +8,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from rolecall.app.main_metric import read_main_metric
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
 from rolecall.core.declarations import declarations
@@ -69,7 +70,9 @@ class RoleStates:
         started = frozenset(call.call for call in calls(app))
         limit = request.hold_at
         self._node.cache.takes_snapshots = limit is not None or request.snapshot_every is not None
-        self.best = BestModels({call.role for call in calls(app)} | ({app.model} if app.model else set()))
+        self.best = BestModels(
+            {call.role for call in calls(app)} | ({app.model} if app.model else set()), read_main_metric(app)
+        )
         self._node.round_watcher = self.best
         self._node.gate = None if limit is None else RoundGate(started, limit, on_wait, request.is_asynchronous)
 

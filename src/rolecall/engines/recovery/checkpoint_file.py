@@ -54,7 +54,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         application, seed: those of the run.
         round: how many rounds had been done.
-        score: the accuracy of the model after that round, or else minus its loss; None where it was not tested.
+        score: the main metric after that round, negated if it should fall; None where it was not tested.
         best: the highest score of all checkpoints of the run so far.
         best_model: the best tested round so far, which need not have a checkpoint.
         data: what the data of each role was made of.
@@ -62,7 +62,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         packed_metrics: all metrics so far, see `pack_metrics`.
         frozen: the checksums of the model's entries that no state has; None in format 1.
         legends: how the data of one role of each name numbered their features and classes.
-        criterion: what the scores are of, see `EarlyStopping.criterion`; None without early stopping.
+        criterion: what the scores are of, `main max NAME` or an `EarlyStopping.criterion`; None for the default.
         preprocessing: that of the run's `SiteTable`, as JSON.
         ledger: the privacy ledger, see `Ledger.pack`; None without one, and before version 0.4.
         job: identifies the run within its Slurm job, which resumes it after a requeue.

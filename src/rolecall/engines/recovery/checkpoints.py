@@ -3,7 +3,7 @@
 | file                          | content                                                                      |
 |-------------------------------|------------------------------------------------------------------------------|
 | `last-checkpoint.safetensors` | the states of all roles after the last round that was saved                  |
-| `best-checkpoint.safetensors` | the same, after the saved round with the highest accuracy or the lowest loss |
+| `best-checkpoint.safetensors` | the same, after the saved round with the best value of the main metric       |
 | `model.safetensors`           | the parameters after the last one: `load_state_dict` takes them              |
 | `best-model.safetensors`      | those of the best tested round, whether or not it has a checkpoint           |
 

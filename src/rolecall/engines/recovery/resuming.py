@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from msgspec import structs
@@ -21,7 +21,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import seed_for
 from rolecall.core.records import Metric
-from rolecall.core.scores import scored_metric
+from rolecall.core.scores import MainMetric, scored_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, ScoredRound
 from rolecall.engines.node.models import HeldModel, round_of
@@ -135,18 +135,17 @@ def find_stopping_rule(deployed: Deployment) -> Any | None:
     return None
 
 
-def score_rounds(metrics: Iterable[Metric], rule: Any | None) -> dict[int, ScoredRound]:
-    """Return the scores that earlier rounds would have got with a stopping rule, or with none; of peers, the mean."""
+def score_rounds(metrics: Iterable[Metric], rule: Any | None, named: MainMetric | None) -> dict[int, ScoredRound]:
+    """Return the scores of earlier rounds by a stopping rule, or else by the main metric; of peers, the mean."""
     by_round = defaultdict[int, list[Metric]](list)
     for metric in metrics:
         if isinstance(round := metric.values.get("round"), int):
             by_round[round].append(metric)
-    score: Callable[[dict[str, float]], tuple[str, float] | None] = scored_metric if rule is None else rule.score
     found = {}
     for round, logged in by_round.items():
         values = Series(logged).at(round)
         values.pop("stopping_score", None)
-        if (scored := score(values)) is not None:
+        if (scored := scored_metric(values, named) if rule is None else rule.score(values)) is not None:
             found[round] = ScoredRound(round, scored[1], scored[0] if rule is None else "stopping_score")
     return found
 

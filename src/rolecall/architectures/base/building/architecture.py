@@ -14,6 +14,7 @@ from msgspec import UNSET
 
 import rolecall as rc
 from rolecall.app import importing
+from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.sites import SiteNames
 from rolecall.core.errors import ConfigError, nearest
@@ -27,6 +28,7 @@ from rolecall.core.options import (
     with_default,
 )
 from rolecall.core.randomness import is_packaged
+from rolecall.core.scores import MainMetric
 
 F = TypeVar("F", bound=Callable[..., rc.App])
 
@@ -137,6 +139,8 @@ class Architecture:
         """
         build = Build(self, model, data, given)
         app = self.assemble(build)
+        if (main_metric := build.get("main_metric")) is not None:
+            app = with_fields(app, main_metric=str(MainMetric.parse(main_metric)))
         build.require_all_used()
         if build.sites is not None and build.sites.pattern not in app.nodes:
             raise ConfigError("clients", f"{self.name} names its nodes itself", hint="Give their number")
