@@ -129,8 +129,7 @@ def test_a_directory_of_format_1_resumes_with_its_metrics_and_its_best_model(run
 
 
 def test_the_password_of_a_tracker_is_not_stored():
-    from rolecall.cli.resuming import for_storage
-    from rolecall.observe.run_directory import RunOptions
+    from rolecall.observe.run_directory import RunOptions, for_storage
 
     assert for_storage(RunOptions(mlflow="postgresql://me:s3cr@t@db/ml")).mlflow == "postgresql://me@db/ml"
     assert for_storage(RunOptions(mlflow="http://127.0.0.1:5000")).mlflow == "http://127.0.0.1:5000"

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Collection
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -18,20 +16,6 @@ from rolecall.observe.run_directory import RunOptions
 
 if TYPE_CHECKING:
     from rolecall.app.spec import App
-
-_PATHS = ("application", "runs_dir", "data_dir", "certs", "secret_file", "tensorboard")
-_PASSWORD = re.compile(r"(?<=://)([^/:@]*):[^/]*@")
-
-
-def for_storage(options: RunOptions) -> RunOptions:
-    """Return options that mean the same from any working directory, without the password of a tracker."""
-    paths = {name: path for name in _PATHS if (path := getattr(options, name)) and "://" not in path}
-    changes: dict[str, Any] = {name: str(Path(path).absolute()) for name, path in paths.items()}
-    if options.mlflow:
-        database = options.mlflow.removeprefix("sqlite:///")
-        is_file = database != options.mlflow
-        changes["mlflow"] = f"sqlite:///{Path(database).absolute()}" if is_file else _PASSWORD.sub(r"\1@", database)
-    return structs.replace(options, **changes)
 
 
 def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> RunOptions:

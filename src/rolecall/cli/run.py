@@ -202,10 +202,9 @@ def run(
 
     Example:  rolecall run examples/fedavg/app.yaml --set rounds=5 --seed 7
     """
-    from rolecall.cli import resuming
     from rolecall.cli.session import RunSettings, run_application
     from rolecall.cli.targets import is_cluster_id
-    from rolecall.observe.run_directory import RunOptions
+    from rolecall.observe.run_directory import RunOptions, for_storage
 
     if "SLURM_RESTART_COUNT" in os.environ:
         from rolecall.cli.last_run import choose_resume
@@ -287,7 +286,7 @@ def run(
         last_run=last,
         min_nodes=options.min_nodes,
         wait_for_nodes_s=options.wait_for_nodes_s,
-        recorded=resuming.for_storage(options),
+        recorded=for_storage(options),
         tensorboard=options.tensorboard or None,
         mlflow=options.mlflow or None,
         wandb=options.wandb or None,
@@ -459,11 +458,20 @@ def demo(
             for key, one in CATALOGUE.items():
                 printer.row("demo", {"name": key, "shows": one.shows}, {"demo": key, "what it shows": one.shows})
         return
+    from rolecall.observe.run_directory import RunOptions
+
     given = [*([] if rounds is None else [f"rounds={rounds}"]), *(overrides or ())]
     given += _container_overrides(image, namespace)
     flags = {flag for flag, value in {"image": image, "namespace": namespace, "dry_run": dry_run}.items() if value}
     settings = RunSettings(
-        engine=engine, seed=seed, format=format, runs_dir=runs_dir, debug=debug, evaluate=True, dry_run=dry_run
+        engine=engine,
+        seed=seed,
+        format=format,
+        runs_dir=runs_dir,
+        debug=debug,
+        evaluate=True,
+        dry_run=dry_run,
+        recorded=RunOptions(engine=engine, overrides=given),
     )
     with attach_dashboard(settings, dashboard) as settings:
         run_application(lambda: _check_flags(_packaged(name, nodes, given), engine, flags), settings)

@@ -19,8 +19,8 @@ from msgspec import structs
 
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import discard, notify, report_errors, report_failure
-from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, MissingDependency
-from rolecall.observe.events import Failure, Format, RunInfo, Summary
+from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError
+from rolecall.observe.events import Failure, Format, Summary
 from rolecall.observe.failures import ExitCode, failure_of
 
 if TYPE_CHECKING:
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from rolecall.control.server import OnEntry
     from rolecall.core.records import LogLine, Observer, Record
     from rolecall.engines.handle import ControlHandle, OnControl
+    from rolecall.engines.recording import Recording
     from rolecall.engines.recovery.checkpoint_file import Checkpoint
     from rolecall.engines.run import History
-    from rolecall.observe.curve import Series
     from rolecall.observe.events import Reporter
-    from rolecall.observe.run_directory import RunDirectory, RunOptions
+    from rolecall.observe.run_directory import RunOptions
 
 _PACKAGED = re.compile(r"rolecall\.architectures\.(?!base\b)(\w+)")  # roles that architectures share name none
 
@@ -112,23 +112,18 @@ class _Session:
     """One run of the command line, with its directory, reporter and signal handlers."""
 
     def __init__(self, reporter: Reporter, settings: RunSettings) -> None:
-        from rolecall.observe.curve import Series
         from rolecall.runtime.hosting.event_loop import Interrupts
 
         self.output_closed = False
         self._reporter, self._out = reporter, sys.stdout
         self._settings = settings
-        self._series = Series()
-        self._directory: RunDirectory | None = None
-        self._info: RunInfo | None = None
-        self._model: str | None = None
-        self._failed_history: History | None = None
-        self._write_error: Exception | None = None
+        self._recording: Recording | None = None
         self._interrupts = Interrupts(notice=notify, last_words=self._last_words)
 
     def run(self, load: Callable[[], App]) -> ExitCode:
         """Validate and run the application; write and show its summary."""
         from rolecall.cli.resuming import still_applicable
+        from rolecall.engines.recording import Recording, describe_run
         from rolecall.engines.run import check_membership, prepare, require_engine
         from rolecall.observe.run_directory import RunDirectory, RunOptions
 
@@ -163,39 +158,24 @@ class _Session:
             from rolecall.engines.launchers.kubernetes.pod_spec import check_settings
 
             check_settings(app)
-        directory = self._directory = RunDirectory.create(self._settings.runs_dir, app.name, now=datetime.now())
-        directory.save_app(app)
-        if resumed is not None:
-            self._keep_earlier(directory, resumed)
-        elif last is not None:
+        directory = RunDirectory.create(settings.runs_dir, app.name, now=datetime.now())
+        info = describe_run(app, _architecture(app), settings.engine, directory.path)
+        recording = self._recording = Recording(directory, info, notify)
+        if resumed is None and last is not None:
             last.hand_over_account(directory.path)
-        # After the others: `--resume last` ignores a directory without this file, so a kill until here loses nothing.
-        directory.save_options(settings.recorded or RunOptions(engine=settings.engine))
+        recording.begin(app, settings.recorded or RunOptions(engine=settings.engine), resumed)
         del resumed  # the run reads it again, and it may be large
         directory.checkpoint_every = settings.checkpoint_every
-        self._settings.on_directory(directory.path)
-        info = self._info = _run_info(app, self._settings.engine, directory.path)
+        settings.on_directory(directory.path)
         self._show(lambda: self._reporter.started(info))
         try:
-            history = self._run(deployed, directory)
+            history = self._run(deployed, recording)
         except ApplicationFailed as failure:
-            self._failed_history = failure.history
-            self._save_failed(directory, failure.history)
+            recording.failed_history = failure.history
             raise
-        if isinstance(self._write_error, ConfigError):
-            raise self._write_error
-        if self._write_error is not None:
-            raise ConfigError(
-                str(directory.path), f"the run could not be recorded ({self._write_error})"
-            ) from self._write_error
-        if settings.is_submitted:
-            self._correct_metrics(directory, history)
-        summary = _summary(history, info, self._series)
-        if self._settings.evaluate:
-            summary = _evaluated(summary, history)
-        self._draw(directory, info)
-        self._save_best(directory, history)
-        directory.finish(summary, history.final)
+        summary = recording.finish(
+            history, is_submitted=settings.is_submitted, amend=_evaluated if settings.evaluate else None
+        )
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
 
@@ -230,15 +210,6 @@ class _Session:
             last=settings.last_run,
         )
 
-    def _correct_metrics(self, directory: RunDirectory, history: History) -> None:
-        """Keep the metrics that count: a replaced conductor may have repeated rounds, with other results."""
-        from rolecall.observe.curve import Series
-
-        directory.replace_metrics(history.metrics)
-        self._series = Series()
-        for metric in history.metrics:
-            self._series.add(metric)
-
     @contextmanager
     def _publish(self, app: App, run_dir: str, address: str, secret: bytes) -> Iterator[None]:
         """Let the commands of this machine find a run on Kubernetes."""
@@ -262,66 +233,27 @@ class _Session:
 
     def _show_finished(self, app: App, directory: Path, summary: Summary) -> ExitCode:
         """Show the result of an earlier run, without waiting for nodes that may have left since."""
+        from rolecall.engines.recording import describe_run
+
         notify("resume last: that run has finished. To continue it, raise its rounds; to start anew, omit --resume")
         self._settings.on_directory(directory)
         self._settings.on_entry(None)
-        self._show(lambda: self._reporter.started(_run_info(app, summary.engine, directory)))
+        self._show(lambda: self._reporter.started(describe_run(app, summary.architecture, summary.engine, directory)))
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.OK
 
-    def _keep_earlier(self, directory: RunDirectory, resumed: Checkpoint) -> None:
-        from rolecall.engines.recovery.checkpoint_file import write_checkpoint
-
-        metrics = resumed.metrics()
-        directory.save_earlier(metrics, lambda path: write_checkpoint(path, resumed))
-        for metric in metrics:
-            self._series.add(metric)
-
-    def _save_best(self, directory: RunDirectory, history: History) -> None:
-        """Write the best model and the preprocessing of a run without checkpoints."""
-        if history.preprocessing is not None:
-            directory.save_preprocessing(history.preprocessing)
-        if history.best is not None and "best-model.safetensors" not in directory.files():
-            directory.save_best_model(history.best)
-
-    def _save_failed(self, directory: RunDirectory, history: History | None) -> None:
-        """Write the parameters of a failed run; those of its last checkpoint are there already."""
-        try:
-            if history is not None and history.final is not None and self._write_error is None:
-                directory.save_model(history.final)
-                self._save_best(directory, history)
-        except ConfigError as error:
-            notify(f"warning: {error}")
-        if (model := directory.path / "model.safetensors").exists():
-            self._model = str(model)
-
     def failed(self, failure: Failure) -> None:
         """Write and show the failure of the run."""
-        if self._info is not None:
-            failure = structs.replace(
-                failure, architecture=self._info.architecture, run_dir=self._info.run_dir, model=self._model
-            )
-        if (history := self._failed_history) is not None:
-            failure = structs.replace(failure, lost_nodes=history.lost_nodes, failures=history.failures)
-        try:
-            self._record_failure(failure)
-        except ConfigError as error:
-            notify(f"warning: {error}")
+        if self._recording is not None:
+            failure = self._recording.fail(failure)
         self._show(lambda: self._reporter.failed(failure))
-
-    def _record_failure(self, failure: Failure) -> None:
-        if self._directory is None or self._write_error is not None:
-            return
-        if failure.status != "aborted" and self._info is not None:
-            self._draw(self._directory, self._info)
-        self._directory.fail(failure)
 
     def close(self) -> None:
         """Close the files of the run directory."""
-        if self._directory is not None:
-            self._directory.close()
+        if self._recording is not None:
+            self._recording.directory.close()
 
-    def _run(self, deployed: Deployment, directory: RunDirectory) -> History:
+    def _run(self, deployed: Deployment, recording: Recording) -> History:
         from rolecall.control.server import control_server
         from rolecall.engines.handle import COMMAND_OPTIONS, FORWARDED_CONTROL
         from rolecall.engines.node.output import captured
@@ -331,14 +263,14 @@ class _Session:
         from rolecall.observe.trace_recorder import default_trace_directory
         from rolecall.runtime.hosting.event_loop import run_on_loop
 
-        settings = self._settings
+        settings, directory = self._settings, recording.directory
         asked = settings.checkpoint_every is not None or settings.resume is not None or settings.resumes_last
         usual = settings.engine != "sim" and stateless(deployed) is None
         is_controlled = settings.engine != "sim" and not settings.is_submitted
-        sinks: list[Observer] = [directory.record, self._collect, self._reporter.record, *settings.observers]
+        sinks: list[Observer] = [recording.record, self._reporter.record, *settings.observers]
         if settings.engine == "sim":  # it runs in virtual time, so that it cannot be controlled from outside
             sinks.append(_at_first(lambda: settings.on_entry(None)))
-        with WriterThread(*sinks, on_error=self._sink_failed) as writer, self._interrupts:
+        with WriterThread(*sinks, on_error=partial(self._sink_failed, recording)) as writer, self._interrupts:
 
             async def body(stop: anyio.Event) -> History:
                 log, run_dir = _RunLog(writer), str(directory.path.resolve())
@@ -371,17 +303,14 @@ class _Session:
 
             return run_on_loop(self._interrupts.run, body)
 
-    def _collect(self, record: Record) -> None:
-        self._series.add(record)
-
-    def _sink_failed(self, error: Exception) -> None:
+    def _sink_failed(self, recording: Recording, error: Exception) -> None:
         """Stop the run, in the writer's thread, since its records cannot be written."""
         from rolecall.runtime.hosting.event_loop import is_output_closed
 
         if is_output_closed(error):
             self.output_closed = True
         else:
-            self._write_error = error
+            recording.write_error = error
         self._interrupts.stop()
 
     def _show(self, show: Callable[[], None]) -> None:
@@ -395,14 +324,6 @@ class _Session:
             if not is_output_closed(error):
                 raise
             self.output_closed = True
-
-    def _draw(self, directory: RunDirectory, info: RunInfo) -> None:
-        from rolecall.observe.curve import save_curves
-
-        try:
-            directory.save_curve(lambda path: save_curves(path, self._series, title=info.name))
-        except (ConfigError, MissingDependency) as error:
-            notify(f"warning: {error}" if isinstance(error, ConfigError) else str(error))
 
     def _last_words(self, exit_code: int) -> None:
         failure = failure_of(Aborted(exit_code - 128))
@@ -463,24 +384,6 @@ class _RunLog:
             observer(line)
 
 
-def _run_info(app: App, engine: str, run_dir: Path) -> RunInfo:
-    from rolecall.app.name_patterns import list_templates
-    from rolecall.app.structure import role_ids
-
-    templates = list_templates(app)
-    rounds = app.parameters.get("rounds")
-    return RunInfo(
-        name=app.name,
-        architecture=_architecture(app),
-        engine=engine,
-        seed=app.seed,
-        nodes=len(app.nodes) - len(templates),
-        roles=len(role_ids(app)) - sum(len(app.roles.get(node, ())) for node in templates),
-        rounds=rounds if isinstance(rounds, int) and not isinstance(rounds, bool) else None,
-        run_dir=str(run_dir),
-    )
-
-
 def _architecture(app: App) -> str:
     """Return the name of the packaged architecture, by the application's name or its roles; else the application's."""
     from rolecall.app.population import sample_roles
@@ -504,29 +407,4 @@ def _evaluated(summary: Summary, history: History) -> Summary:
     accuracy = summary.accuracy if found.accuracy is None else found.accuracy
     return structs.replace(
         summary, accuracy=accuracy, consensus=found.consensus, local_only=found.local_only, solo=found.local_only
-    )
-
-
-def _summary(history: History, info: RunInfo, series: Series) -> Summary:
-    from rolecall.observe.events import absences
-    from rolecall.wire.serialization.inspection import as_json
-
-    points = series.points()
-    return Summary(
-        status="stopped" if history.status == "stopped" else "ok",
-        architecture=info.architecture,
-        rounds=int(points[-1][0]) if points and series.clock == "round" else None,
-        accuracy=series.tested("accuracy"),
-        wall_s=history.wall_s,
-        digest=history.digest if history.final is not None else None,
-        loss=series.tested("loss"),
-        name=info.name,
-        engine=info.engine,
-        seed=info.seed,
-        run_dir=info.run_dir,
-        returned={name: as_json(result) for name, result in history.returned.items()},
-        left_out=absences(history.metrics),
-        best_round=history.best_round,
-        lost_nodes=history.lost_nodes,
-        failures=history.failures,
     )

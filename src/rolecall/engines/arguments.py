@@ -72,6 +72,7 @@ _EXPECTED: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
     "monitor": (lambda value: _is_path(value) or _is_function(value), "a path, or a function that is not `async`"),
     "min_nodes": (lambda value: _is_number(Integral)(value) and value >= 1, "a whole number of nodes, 1 or more"),
     "wait_for_nodes_s": (lambda value: _is_number(Real)(value) and value >= 0, "a number of seconds, 0 or more"),
+    "run_dir": (_is_path, "the path of a directory"),
     "trace": (_is_path, "the path of a directory"),
 }
 

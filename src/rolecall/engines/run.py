@@ -95,6 +95,7 @@ async def run(
     trace: str | Path | None = None,
     min_nodes: int | None = None,
     wait_for_nodes_s: float | None = None,
+    run_dir: str | Path | None = None,
 ) -> History:
     """Run an application to its end and return its history.
 
@@ -141,6 +142,9 @@ async def run(
         min_nodes: on the engine `nodes`, start or resume once this many nodes have joined, servers included; the others
             may join later. Nodes that the run cannot do without are always awaited.
         wait_for_nodes_s: how long the run then waits for the others, or for more nodes of a pattern; 30 by default.
+        run_dir: a new directory for the files that `rolecall run` writes, which the dashboard opens. If it holds an
+            earlier run, this one gets `NAME-2`, and so on; see `History.run_dir`. `checkpoints` and `trace` default
+            to it.
 
     Raises:
         ConfigError: the application is invalid.
@@ -151,7 +155,7 @@ async def run(
         app=app, engine=engine, verify_messages=verify_messages, heartbeat_timeout_s=heartbeat_timeout_s, stop=stop,
         on_control=on_control, checkpoints=checkpoints, checkpoint_every=checkpoint_every, resume=resume,
         tensorboard=tensorboard, mlflow=mlflow, wandb=wandb, monitor=monitor, trace=trace, min_nodes=min_nodes,
-        wait_for_nodes_s=wait_for_nodes_s,
+        wait_for_nodes_s=wait_for_nodes_s, run_dir=run_dir,
     )  # fmt: skip
     overrides, states = check_list("overrides", overrides), check_list("states", states)
     observers = check_list("observers", observers)
@@ -180,54 +184,83 @@ async def run(
     check_membership(deployed.app, engine, min_nodes, wait_for_nodes_s)
     if resume is not None and list_templates(deployed.app):
         deployed = await anyio.to_thread.run_sync(_admit_resumed, deployed, resume, checkpoints)
-    kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
-    if kept is not None:
-        await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming or is_requeued)
-        deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
+    given_engine = engine
     engine, options = engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:
         await anyio.to_thread.run_sync(_require_importable, deployed.app, engine, line)
-    state = RunState(
-        deployed,
-        list(map(_Guarded, observers)),
-        verify_messages=verify_messages,
-        stop=anyio.Event(),
-        states=states,
-        checkpoints=kept,
-        is_script=is_script,
-        min_nodes=min_nodes,
-        wait_for_nodes_s=wait_for_nodes_s,
-    )
-    for pattern in state.states:
-        check_target(pattern, RoleId("run/states"), "states")
-    places = {"tensorboard": tensorboard, "mlflow": mlflow, "wandb": wandb}
-    if is_submitted:
-        from rolecall.engines.launchers.kubernetes.submitting import run_as_job
 
-        async def submit(trackers: list[Observer]) -> History:
+    async def execute(checkpoints: str | Path | None, default_trace: Path | None, *recorders: Observer) -> History:
+        nonlocal deployed
+        trace_dir = trace if trace is not None else default_trace
+        kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
+        if kept is not None:
+            await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming or is_requeued)
+            deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
+        state = RunState(
+            deployed,
+            [*recorders, *map(_Guarded, observers)],
+            verify_messages=verify_messages,
+            stop=anyio.Event(),
+            states=states,
+            checkpoints=kept,
+            is_script=is_script,
+            min_nodes=min_nodes,
+            wait_for_nodes_s=wait_for_nodes_s,
+        )
+        for pattern in state.states:
+            check_target(pattern, RoleId("run/states"), "states")
+        places = {"tensorboard": tensorboard, "mlflow": mlflow, "wandb": wandb}
+        if is_submitted:
+            from rolecall.engines.launchers.kubernetes.submitting import run_as_job
+
+            async def submit(trackers: list[Observer]) -> History:
+                state.observers.extend(trackers)
+                with follow_stop(stop, state.observers) as state.stop:
+                    return await run_as_job(state, workers, offload, monitor, trace_dir)
+
+            return await tracked(deployed.app, places, submit)
+
+        controls = on_control
+        if offload is not None or monitor is not None:
+            from rolecall.engines.placement.planner import add_placement
+
+            controls = await anyio.to_thread.run_sync(add_placement, on_control, state.app, offload, monitor)
+
+        async def body(trackers: list[Observer]) -> History:
             state.observers.extend(trackers)
-            with follow_stop(stop, state.observers) as state.stop:
-                return await run_as_job(state, workers, offload, monitor, trace)
+            is_watched = bool(state.observers) or on_control is not None
+            has_deadline = any(role.options.get("deadline_s") for role in deployed.samples())  # a test would use it up
+            state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline
+            earlier_s = kept.earlier_metrics[-1].time_s if kept is not None and kept.earlier_metrics else 0.0
+            async with record_trace(trace_dir, deployed.app, engine, earlier_s) as state.cache.trace:
+                with follow_stop(stop, state.observers) as state.stop:
+                    return await _run(state, engine, controls, options)
 
-        return await tracked(deployed.app, places, submit)
+        return await tracked(deployed.app, places, body)
 
-    controls = on_control
-    if offload is not None or monitor is not None:
-        from rolecall.engines.placement.planner import add_placement
+    if run_dir is None:
+        return await execute(checkpoints, None)
+    from rolecall.engines.recording import record_script
+    from rolecall.observe.run_directory import RunOptions
 
-        controls = await anyio.to_thread.run_sync(add_placement, on_control, state.app, offload, monitor)
-
-    async def body(trackers: list[Observer]) -> History:
-        state.observers.extend(trackers)
-        is_watched = bool(state.observers) or on_control is not None
-        has_deadline = any(role.options.get("deadline_s") for role in deployed.samples())  # a test would use it up
-        state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline
-        earlier_s = kept.earlier_metrics[-1].time_s if kept is not None and kept.earlier_metrics else 0.0
-        async with record_trace(trace, deployed.app, engine, earlier_s) as state.cache.trace:
-            with follow_stop(stop, state.observers) as state.stop:
-                return await _run(state, engine, controls, options)
-
-    return await tracked(deployed.app, places, body)
+    recorded = RunOptions(
+        application=None if isinstance(app, App | Deployment) else os.fspath(app),
+        engine=given_engine,
+        overrides=list(map(str, overrides)),
+        heartbeat_timeout_s=None if heartbeat_timeout_s is None else float(heartbeat_timeout_s),
+        on_failure=on_failure,
+        workers=None if workers is None else str(workers),
+        checkpoint_every=checkpoint_every,
+        tensorboard=None if tensorboard is None else os.fspath(tensorboard),
+        mlflow=None if mlflow is None else os.fspath(mlflow),
+        wandb=wandb,
+        check=bool(verify_messages),
+        offload=offload if isinstance(offload, str) else None,
+        monitor=monitor is not None,
+        min_nodes=None if min_nodes is None else int(min_nodes),
+        wait_for_nodes_s=None if wait_for_nodes_s is None else float(wait_for_nodes_s),
+    )
+    return await record_script(execute, deployed, Path(run_dir), recorded, checkpoints, resume)
 
 
 def check_membership(app: App, engine: str, min_nodes: int | None, wait_for_nodes_s: float | None) -> None:

@@ -18,6 +18,7 @@ for `rolecall replay`. A directory without `run.json` has format 1.
 from __future__ import annotations
 
 import json
+import os
 import platform
 import re
 import sys
@@ -27,7 +28,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TextIO
+from typing import Any, Protocol, TextIO
 
 import msgspec
 
@@ -45,6 +46,8 @@ from rolecall.runtime.hosting.context import audit_line
 FORMAT = 2
 RESUMED = "resumed-checkpoint.safetensors"
 _NAME_LENGTH = 60
+_PATHS = ("application", "runs_dir", "data_dir", "certs", "secret_file", "tensorboard")
+_PASSWORD = re.compile(r"(?<=://)([^/:@]*):[^/]*@")
 
 
 class RunOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -70,6 +73,17 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     monitor: bool = False
     min_nodes: int | None = None
     wait_for_nodes_s: float | None = None
+
+
+def for_storage(options: RunOptions) -> RunOptions:
+    """Return options that mean the same from any working directory, without the password of a tracker."""
+    paths = {name: path for name in _PATHS if (path := getattr(options, name)) and "://" not in path}
+    changes: dict[str, Any] = {name: str(Path(path).absolute()) for name, path in paths.items()}
+    if options.mlflow:
+        database = options.mlflow.removeprefix("sqlite:///")
+        is_file = database != options.mlflow
+        changes["mlflow"] = f"sqlite:///{Path(database).absolute()}" if is_file else _PASSWORD.sub(r"\1@", database)
+    return msgspec.structs.replace(options, **changes)
 
 
 class _Manifest(msgspec.Struct):
@@ -142,6 +156,22 @@ class RunDirectory:
                 f"the run directory cannot be created ({error.strerror or error})",
                 hint="Choose a writable directory, such as --runs-dir /tmp/runs",
             ) from error
+
+    @classmethod
+    def claim(cls, path: Path) -> RunDirectory:
+        """Open a new or empty directory; if it holds another run, create `<path>-2`, `<path>-3` and so on."""
+        path, hint = Path(os.path.abspath(path)), 'Give a new directory, such as run_dir="runs/first"'
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+            if any(path.iterdir()) and not (path / "metrics.jsonl").exists():
+                raise ConfigError("run_dir", f"{path} has other files, which the run might overwrite", hint=hint)
+            try:
+                (path / "metrics.jsonl").touch(exist_ok=False)  # atomic, for runs that start together
+            except FileExistsError:
+                path = new_directory(path.parent, path.name)
+            return cls(path)
+        except OSError as error:
+            raise ConfigError("run_dir", f"{path} cannot be created ({error.strerror or error})", hint=hint) from error
 
     def save_app(self, app: App) -> None:
         """Write the expanded application; one of thousands of nodes keeps its ranges."""
@@ -220,7 +250,7 @@ class RunDirectory:
         except OSError as error:
             raise ConfigError(
                 str(self.path), f"the run cannot be recorded ({error.strerror or error})",
-                hint="Free some disk space, or choose another directory, such as --runs-dir /tmp/runs",
+                hint="Free some disk space, or choose another directory with --runs-dir or run_dir=",
             ) from error  # fmt: skip
 
     def finish(self, summary: Summary, final: Saveable | None) -> None:

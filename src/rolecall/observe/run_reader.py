@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import os
 import re
+import time
 from bisect import bisect_right
 from contextlib import suppress
 from itertools import accumulate
@@ -49,9 +50,15 @@ def find_run(path: Path) -> Path:
         if _is_run(path):
             return path
         runs = [found for found in path.iterdir() if _is_run(found)]
-        return max(runs, key=lambda run: (run.name[:15], run.stat().st_mtime), default=path)  # names begin with a time
+        return max(runs, key=_date_run, default=path)
     except (OSError, ValueError):  # `RunReader` explains it
         return path
+
+
+def _date_run(run: Path) -> tuple[str, float]:
+    """Return the time in the name that a command gave; for a name that a script gave, that of the last change."""
+    changed_s, named = run.stat().st_mtime, re.match(r"\d{8}-\d{6}", run.name)
+    return named[0] if named else time.strftime("%Y%m%d-%H%M%S", time.localtime(changed_s)), changed_s
 
 
 def _is_run(path: Path) -> bool:

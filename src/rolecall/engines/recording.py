@@ -1,0 +1,209 @@
+"""Records a run in its run directory, for the commands and for `rc.run(run_dir=...)`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import anyio
+import anyio.to_thread
+from msgspec import structs
+
+from rolecall.app.name_patterns import list_templates
+from rolecall.app.resolution import Deployment
+from rolecall.app.spec import App
+from rolecall.app.structure import role_ids
+from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency
+from rolecall.core.records import Observer, Record
+from rolecall.engines.history import History
+from rolecall.engines.recovery.checkpoint_file import Checkpoint, read_checkpoint, write_checkpoint
+from rolecall.engines.recovery.checkpoints import find_checkpoint, stateless
+from rolecall.observe.curve import Series, save_curves
+from rolecall.observe.events import Failure, RunInfo, Summary, WriterThread, absences
+from rolecall.observe.failures import failure_of
+from rolecall.observe.run_directory import RunDirectory, RunOptions, for_storage
+from rolecall.observe.trace_recorder import default_trace_directory
+from rolecall.wire.serialization.inspection import as_json
+
+logger = logging.getLogger(__name__)
+
+
+class Recording:
+    """Writes one run: `begin`, each `record`, and then `finish` or `fail`. All methods block."""
+
+    def __init__(self, directory: RunDirectory, info: RunInfo, notify: Callable[[str], object]) -> None:
+        self.directory: RunDirectory = directory
+        self.failed_history: History | None = None
+        self.write_error: Exception | None = None
+        """Why records are missing. The directory then gets no summary, which would mark it as complete."""
+        self._info, self._notify, self._series = info, notify, Series()
+
+    def begin(self, app: App, options: RunOptions, resumed: Checkpoint | None) -> None:
+        """Write the application, the options, and the checkpoint that the run resumes from."""
+        self.directory.save_app(app)
+        if resumed is not None:
+            metrics = resumed.metrics()
+            self.directory.save_earlier(metrics, lambda path: write_checkpoint(path, resumed))
+            for metric in metrics:
+                self._series.add(metric)
+        # After the others: `--resume last` ignores a directory without this file, so a kill until here loses nothing.
+        self.directory.save_options(options)
+
+    def record(self, record: Record) -> None:
+        """Write one record."""
+        self.directory.record(record)
+        self._series.add(record)
+
+    def finish(
+        self, history: History, *, is_submitted: bool, amend: Callable[[Summary, History], Summary] | None = None
+    ) -> Summary:
+        """Write the results, and return their summary; raise `ConfigError` if the run could not be recorded."""
+        if isinstance(error := self.write_error, ConfigError):
+            raise error
+        if error is not None:
+            raise ConfigError(str(self.directory.path), f"the run could not be recorded ({error})") from error
+        if is_submitted:  # a replaced conductor may have repeated rounds, with other results
+            self.directory.replace_metrics(history.metrics)
+            self._series = Series()
+            for metric in history.metrics:
+                self._series.add(metric)
+        summary = _summary(history, self._info, self._series)
+        if amend is not None:
+            summary = amend(summary, history)
+        self._draw()
+        self._save_best(history)
+        self.directory.finish(summary, history.final)
+        return summary
+
+    def fail(self, failure: Failure) -> Failure:
+        """Write as much of a failed run as possible; return the failure, with the facts of the run added."""
+        failure = structs.replace(failure, architecture=self._info.architecture, run_dir=self._info.run_dir)
+        if (history := self.failed_history) is not None:
+            failure = structs.replace(failure, lost_nodes=history.lost_nodes, failures=history.failures)
+            if history.final is not None:
+                self._try_writing(partial(self.directory.save_model, history.final))
+                self._try_writing(partial(self._save_best, history))
+        if (model := self.directory.path / "model.safetensors").exists():  # it may be that of a checkpoint
+            failure = structs.replace(failure, model=str(model))
+        if failure.status != "aborted":
+            self._draw()
+        self._try_writing(partial(self.directory.fail, failure))
+        return failure
+
+    def _save_best(self, history: History) -> None:
+        """Write the best model and the preprocessing of a run without checkpoints."""
+        if history.preprocessing is not None:
+            self.directory.save_preprocessing(history.preprocessing)
+        if history.best is not None and "best-model.safetensors" not in self.directory.files():
+            self.directory.save_best_model(history.best)
+
+    def _draw(self) -> None:
+        draw = partial(save_curves, series=self._series, title=self._info.name)
+        self._try_writing(partial(self.directory.save_curve, draw))
+
+    def _try_writing(self, write: Callable[[], object]) -> None:
+        try:
+            if self.write_error is None:
+                write()
+        except (ConfigError, MissingDependency) as error:
+            self._notify(f"warning: {error}" if isinstance(error, ConfigError) else str(error))
+
+
+async def record_script(
+    execute: Callable[[str | Path | None, Path | None, Observer], Awaitable[History]],
+    deployed: Deployment,
+    run_dir: Path,
+    options: RunOptions,
+    checkpoints: str | Path | None,
+    resume: str | Path | None,
+) -> History:
+    """Record `execute(checkpoints, trace, observer)` in a new run directory.
+
+    Unlike a command, a script has its results in memory, so a write that fails during the run is only logged.
+    """
+    app, stack = deployed.app, ExitStack()
+    is_asked = resume is not None or options.checkpoint_every is not None
+    if options.engine == "slurm" and is_asked and checkpoints is None:
+        problem = "a requeued job gets a new run directory, so it would not find its checkpoints"
+        raise ConfigError("run_dir", problem, hint='Also give checkpoints="another/directory"')
+    is_usual = options.engine not in ("sim", "slurm") and stateless(deployed) is None
+
+    def begin() -> tuple[Recording, WriterThread]:
+        if checkpoints is not None and Path(checkpoints).resolve() == run_dir.resolve():
+            problem = f"{checkpoints} is also the run_dir, which a later run must not change"
+            raise ConfigError("checkpoints", problem, hint="Omit it, or give another directory")
+        resumed = None if resume is None else read_checkpoint(find_checkpoint(resume, checkpoints))
+        directory = RunDirectory.claim(run_dir)
+        stack.callback(directory.close)
+        directory.checkpoint_every = options.checkpoint_every
+        made = Recording(directory, describe_run(app, app.name, options.engine, directory.path), logger.warning)
+        made.begin(app, for_storage(structs.replace(options, runs_dir=str(directory.path.parent))), resumed)
+        return made, WriterThread(made.record, on_error=partial(setattr, made, "write_error")).__enter__()
+
+    def end(outcome: History | BaseException) -> None:
+        writer.__exit__(None, None, None)
+        try:
+            if isinstance(outcome, History):
+                recording.finish(outcome, is_submitted=options.engine == "kubernetes")
+                return
+            recording.failed_history = outcome.history if isinstance(outcome, ApplicationFailed) else None
+            is_error = isinstance(outcome, Exception)
+            recording.fail(failure_of(outcome if is_error else KeyboardInterrupt("the run was interrupted")))
+        except (ConfigError, OSError) as error:
+            logger.error("run_dir: %s", error)
+
+    with stack:
+        recording, writer = await anyio.to_thread.run_sync(begin)
+        path = recording.directory.path
+        kept = path if checkpoints is None and (is_asked or is_usual) else checkpoints
+        outcome: History | BaseException
+        try:
+            outcome = await execute(kept, default_trace_directory(path), writer)
+            return outcome
+        except BaseException as error:
+            outcome = error
+            raise
+        finally:
+            with anyio.CancelScope(shield=True):
+                await anyio.to_thread.run_sync(end, outcome)
+
+
+def describe_run(app: App, architecture: str, engine: str, run_dir: Path) -> RunInfo:
+    """Return what is known of a run before it begins."""
+    templates = list_templates(app)
+    rounds = app.parameters.get("rounds")
+    return RunInfo(
+        name=app.name,
+        architecture=architecture,
+        engine=engine,
+        seed=app.seed,
+        nodes=len(app.nodes) - len(templates),
+        roles=len(role_ids(app)) - sum(len(app.roles.get(node, ())) for node in templates),
+        rounds=rounds if isinstance(rounds, int) and not isinstance(rounds, bool) else None,
+        run_dir=str(run_dir),
+    )
+
+
+def _summary(history: History, info: RunInfo, series: Series) -> Summary:
+    points = series.points()
+    return Summary(
+        status="stopped" if history.status == "stopped" else "ok",
+        architecture=info.architecture,
+        rounds=int(points[-1][0]) if points and series.clock == "round" else None,
+        accuracy=series.tested("accuracy"),
+        wall_s=history.wall_s,
+        digest=history.digest if history.final is not None else None,
+        loss=series.tested("loss"),
+        name=info.name,
+        engine=info.engine,
+        seed=info.seed,
+        run_dir=info.run_dir,
+        returned={name: as_json(result) for name, result in history.returned.items()},
+        left_out=absences(history.metrics),
+        best_round=history.best_round,
+        lost_nodes=history.lost_nodes,
+        failures=history.failures,
+    )
