@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeAlias
+
+import numpy as np
 
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import CallerError
@@ -17,6 +19,8 @@ MOST_METRICS = 256
 LONGEST_NAME = 100
 
 Measured: TypeAlias = Update | Gradient | Score
+StateSpec: TypeAlias = tuple[str, str, tuple[int, ...]]
+"""The name, dtype and shape of a metric's state."""
 
 
 def metrics_fault(metrics: object) -> str | None:
@@ -85,12 +89,13 @@ def _by_name(measured: Iterable[Measured]) -> dict[str, list[tuple[float, int]]]
     found: dict[str, list[tuple[float, int]]] = {}
     for item in measured:
         for name, value in numbers(item).items():
-            if math.isfinite(value) and (weight := _get_weight(item, name)) > 0:
+            if math.isfinite(value) and (weight := get_weight(item, name)) > 0:
                 found.setdefault(name, []).append((value, weight))
     return found
 
 
-def _get_weight(measured: Measured, name: str) -> int:
+def get_weight(measured: Measured, name: str) -> int:
+    """Return the weight of a metric in a mean."""
     if isinstance(measured, Score) and measured.labels is not None and name in ("accuracy", "loss"):
         return measured.labels
     return measured.samples
@@ -109,5 +114,32 @@ def weighted_metrics(scores: Iterable[Score]) -> Score:
     means = mean_metrics(items)
     accuracy, loss = (means.pop(name, math.nan) for name in ("accuracy", "loss"))
     has_labels = any(item.labels is not None for item in items)
-    labels = sum(_get_weight(item, "loss") for item in items) if has_labels else None
+    labels = sum(get_weight(item, "loss") for item in items) if has_labels else None
     return Score(accuracy, loss, samples, means, labels)
+
+
+def describe_states(score: Score, limit: float = math.inf) -> set[StateSpec]:
+    """Return the states of a score that can be summed: those whose magnitudes are below `limit`."""
+    usable = ((name, each) for name, each in score.states.items() if each.dtype.name in ("int64", "float64"))
+    return {(name, each.dtype.name, each.shape) for name, each in usable if (abs(each) < limit).all()}
+
+
+def get_summable_metrics(model: object) -> Mapping[str, bool]:
+    """Return for each of a model's metrics that has states whether they can be summed."""
+    return getattr(model, "summable_metrics", {})
+
+
+def pool_metrics(model: Any, scores: Collection[Score]) -> tuple[dict[str, float], dict[str, str]]:
+    """Return the metrics of all samples of the scores as `pooled_NAME`, and by name why others have no such value."""
+    values, problems = dict[str, float](), dict[str, str]()
+    if not scores or not (metrics := get_summable_metrics(model)):
+        return values, problems
+    shared = set.intersection(*map(describe_states, scores))
+    summed = {name: np.asarray(sum(score.states[name] for score in scores)) for name, _, _ in shared}
+    for metric in metrics:
+        states = {name.rpartition("/")[2]: each for name, each in summed.items() if name.rpartition("/")[0] == metric}
+        try:
+            values |= {f"pooled_{name}": value for name, value in model.compute_pooled(metric, states).items()}
+        except CallerError as error:
+            problems[metric] = str(error)
+    return values, problems

@@ -161,7 +161,7 @@ class Score(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of evaluation: accuracy (0 to 1), mean loss, the number of samples, and further metrics.
 
     `accuracy` is NaN for regression. If a sample has several labels, such as the tokens of a text, `labels` is the
-    number over which accuracy and loss were averaged.
+    number over which accuracy and loss were averaged. `states` are summed over clients for pooled metrics.
     """
 
     accuracy: float
@@ -169,6 +169,7 @@ class Score(msgspec.Struct, frozen=True, omit_defaults=True):
     samples: int
     metrics: dict[str, float] = {}
     labels: int | None = None
+    states: Tensors = NO_TENSORS
 
 
 @runtime_checkable

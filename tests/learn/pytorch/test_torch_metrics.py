@@ -143,7 +143,7 @@ class Pair(Same):
     ("metric", "problem"),
     [
         (lambda outputs, labels: outputs[:, 5], r"metric 'm': IndexError: .* given outputs float32 \[9, 3\] and"),
-        (lambda outputs, labels: outputs.mean(0), r"metric 'm': it returned \[3\] values. Return one number"),
+        (lambda outputs, labels: outputs, r"metric 'm': it returned \[9, 3\] values. Return one number"),
         (lambda outputs, labels: {"a": 1}, r"metric 'm': it returned a dict. Return one number"),
         (MetricCollection([MulticlassF1Score(CLASSES)]), r"metric 'm': it returned a dict"),
         (MulticlassF1Score(2), r"metric 'm': ValueError: .* targets int64 \[9\]"),

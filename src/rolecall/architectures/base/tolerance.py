@@ -251,7 +251,7 @@ class Tolerant(rc.Role):
             self.leave_out(invalid, round)
         return [who for who in models if who not in invalid]
 
-    def log_means(self, round: int, prefix: str, measured: Iterable[Measured], **more: int) -> None:
+    def log_means(self, round: int, prefix: str, measured: Iterable[Measured], **more: float) -> None:
         """Log each metric's mean over all samples and its spread, such as `train_loss` and `train_loss_std`."""
         items = list(measured)
         means = {f"{prefix}_{name}": mean for name, mean in mean_metrics(items).items()}

@@ -41,6 +41,26 @@ def count_writes(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def has_summed_states(metric: Any) -> bool:
+    """Return whether `metric` is of torchmetrics, wraps no other, and has only states that are sums from zero."""
+    if not (reductions := getattr(metric, "_reductions", None)):
+        return False
+    return sum(hasattr(part, "_reductions") for part in metric.modules()) == 1 and all(
+        getattr(reduction, "__name__", None) == "dim_zero_sum"
+        and isinstance(default := metric._defaults[name], torch.Tensor)
+        and not default.any()
+        for name, reduction in reductions.items()
+    )
+
+
+def load_metric_states(metric: Any, states: Mapping[str, torch.Tensor]) -> None:
+    """Replace the states of a metric of torchmetrics, as if it had been updated."""
+    metric.reset()
+    metric._update_count = 1
+    for name, value in states.items():
+        setattr(metric, name, value)
+
+
 def list_non_persistent_buffers(layer: nn.Module) -> list[torch.Tensor | None]:
     """Return the layer's own buffers that are not in its `state_dict()`."""
     return [layer._buffers.get(name) for name in sorted(layer._non_persistent_buffers_set)]

@@ -6,13 +6,21 @@ import copy
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 
+import numpy as np
 import torch
 from torch import nn
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
-from rolecall.learn.metrics import as_number, metrics_fault
+from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensors import Tensors
+from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
+from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import tree_map_only
-from rolecall.learn.pytorch.losses import Criterion, described
+from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, described
+from rolecall.learn.pytorch.metric_states import get_task, is_summable, list_states, read_states, with_states
+
+_GUESSES = "#guesses"
+"""A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
 
 
 @runtime_checkable
@@ -62,6 +70,7 @@ class Measurement:
         self._loss, self._batches = loss, list[tuple[Any, torch.Tensor]]()
         self._objects = {name: copy.deepcopy(metric) for name, metric in accumulators(metrics).items()}
         self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
+        self._guesses = {name: np.zeros(2, np.int64) for name in self._objects}
         for metric in self._objects.values():
             getattr(metric, "reset", lambda: None)()  # of what the user has measured with it
             if isinstance(metric, nn.Module):
@@ -77,11 +86,34 @@ class Measurement:
         compared = _on_cpu(loss.compared(outputs, targets))
         for name, metric in self._objects.items():
             is_aligned = loss is not self._loss and type(metric).__module__.startswith("torchmetrics.")
-            _called(
-                name, metric.update, *(_on_cpu(loss.shift_for_metrics(outputs, targets)) if is_aligned else compared)
-            )
+            found, wanted = _on_cpu(loss.shift_for_metrics(outputs, targets)) if is_aligned else compared
+            if (task := get_task(metric)) and isinstance(found, torch.Tensor) and found.is_floating_point():
+                found = self._normalize(name, task, found, loss)
+            _called(name, metric.update, found, wanted)
         if self._functions:
             self._batches.append(compared)
+
+    def _normalize(self, name: str, task: str, scores: torch.Tensor, loss: Criterion) -> torch.Tensor:
+        """Convert the logits that torchmetrics would take for probabilities, as all of this batch are in [0, 1]."""
+        is_within = bool(((scores >= 0) & (scores <= 1)).all())
+        if task == "Multiclass" and isinstance(loss, Classes):
+            are_logits = is_within and scores.ndim > 1 and bool(((scores.sum(1) - 1).abs() > 0.01).any())
+            return scores.softmax(1) if are_logits else scores
+        if type(loss) is Logits:
+            return scores.sigmoid() if is_within else scores
+        if task != "Multiclass" or hasattr(self._objects[name], "thresholds"):  # an argmax is the same either way
+            self._guesses[name][int(is_within)] += 1
+        return scores
+
+    def states(self) -> Tensors:
+        """Return the states of the metrics that can be pooled, named `METRIC/STATE`."""
+        found = {
+            f"{name}/{key}": state
+            for name, metric in self._objects.items()
+            if is_summable(metric)
+            for key, state in {**read_states(metric), _GUESSES: self._guesses[name]}.items()
+        }
+        return Tensors(found) if found else NO_TENSORS
 
     def values(self) -> dict[str, float]:
         """Return each metric of all batches so far, of which there must be one."""
@@ -93,7 +125,21 @@ class Measurement:
         if self._functions:
             outputs, targets = (_joined(part) for part in zip(*self._batches, strict=True))
             found |= {name: _called(name, metric, outputs, targets) for name, metric in self._functions.items()}
-        return {name: _number(name, value) for name, value in found.items()}
+        return _to_numbers(found)
+
+
+def compute_pooled(name: str, metric: Any, states: dict[str, Array]) -> dict[str, float]:
+    """Return the values of a metric from the sums of its `Measurement.states`, or raise `CallerError`."""
+    if not is_summable(metric):
+        raise CallerError(f"the states of {type(metric).__name__} cannot be summed. Measure it on the server's test=.")
+    if states.keys() != {*list_states(metric), _GUESSES}:
+        cause = "Give all clients the same metrics; with LocalDP, add secure="
+        raise CallerError(f"a client's states are missing, not finite, or of another shape. {cause}.")
+    if states[_GUESSES].all():
+        cure = "Use loss='bce' or 'cross_entropy', or let the module return probabilities"
+        raise CallerError(f"torchmetrics took some batches for logits and others for probabilities. {cure}.")
+    own = {key: states[key] for key in list_states(metric)}
+    return _to_numbers({name: _called(name, lambda: with_states(metric, own).compute())})
 
 
 def _on_cpu(pair: tuple[Any, Any]) -> tuple[Any, Any]:
@@ -119,8 +165,22 @@ def _joined(batches: tuple[Any, ...]) -> torch.Tensor:
     return torch.cat(batches)
 
 
+def _to_numbers(results: Mapping[str, Any]) -> dict[str, float]:
+    """Return the results of metrics as numbers; a vector, such as one value per class, as `NAME_0`, `NAME_1`, ..."""
+    found = {}
+    for name, value in results.items():
+        if getattr(value, "ndim", 0) != 1 or not 1 < len(value) <= MOST_METRICS:
+            found[name] = _number(name, value)
+            continue
+        each = {f"{name}_{at}": _number(name, item) for at, item in enumerate(value)}
+        if taken := each.keys() & results.keys():
+            raise CallerError(f"metric {name!r}: one of its values and another metric are {min(taken)!r}. Rename one.")
+        found |= each
+    return found
+
+
 def _number(name: str, value: Any) -> float:
     if (number := as_number(value)) is None:
         found = f"{list(value.shape)} values" if isinstance(value, torch.Tensor) else f"a {type(value).__name__}"
-        raise CallerError(f"metric {name!r}: it returned {found}. Return one number, such as the mean.")
+        raise CallerError(f"metric {name!r}: it returned {found}. Return one number, or up to {MOST_METRICS} in 1-D.")
     return number

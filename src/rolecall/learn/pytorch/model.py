@@ -679,6 +679,21 @@ class TorchModel:
             cure = "Give evaluate= a function of (module, loader, context); it may return None"
             raise CallerError(f"{self!r}: {problem}, which failed: {summary_of(error).rstrip('.')}. {cure}.") from error
 
+    @property
+    def summable_metrics(self) -> dict[str, bool]:
+        """For each metric object that tests use, whether its states can be summed over clients."""
+        from rolecall.learn.pytorch.measuring import accumulators
+        from rolecall.learn.pytorch.metric_states import is_summable
+
+        used = accumulators(self._metrics) if self._test is None else {}
+        return {name: is_summable(metric) for name, metric in used.items()}
+
+    def compute_pooled(self, name: str, states: dict[str, Array]) -> dict[str, float]:
+        """Return the values of a metric from its summed states; raise `CallerError` if they do not determine it."""
+        from rolecall.learn.pytorch.measuring import compute_pooled
+
+        return compute_pooled(name, self._metrics[name], states)
+
     def _score(self, params: Tensors, data: Dataset, loss: Criterion) -> Score:
         """Test by the outputs of `forward`."""
         from rolecall.learn.pytorch import training
@@ -706,7 +721,7 @@ class TorchModel:
             return own
         ours = self._score(params, data, criterion_for(self._module, unmeasured))
         accuracy = ours.accuracy if "accuracy" in self._metrics else own.accuracy
-        return Score(accuracy, own.loss, len(data), own.metrics | ours.metrics)
+        return Score(accuracy, own.loss, len(data), own.metrics | ours.metrics, states=ours.states)
 
     def _tested_by(self, function: Function, params: Tensors, data: Dataset) -> Score:
         """Test by a function of the user's."""

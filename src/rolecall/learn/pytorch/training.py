@@ -345,7 +345,7 @@ def score(
     _test_batches(module.eval(), data, stream, technique, borrow, add)
     metrics = measurement.values()
     labels = int(hits.count) if hits.count == losses.count != len(data) else None
-    return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics, labels)
+    return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics, labels, measurement.states())
 
 
 def _test_batches(

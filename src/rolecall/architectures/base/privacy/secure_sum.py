@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import anyio
 import msgspec
@@ -20,19 +20,22 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import Sent, Tolerant
-from rolecall.architectures.base.training.trainers import Learner
+from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.core.disclosure import disclose
 from rolecall.core.endpoints import ItemStream
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.groups import Within
+from rolecall.core.records import Loggable
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Update
+from rolecall.learn import Score, Update
 from rolecall.learn.merging import InvalidUpdate, validate_updates
-from rolecall.learn.metrics import MOST_METRICS, metrics_fault
+from rolecall.learn.metrics import MOST_METRICS, get_summable_metrics, metrics_fault
+from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import MaskingClient, Neighbourhood, PublicKeys, SecureSum, SecureSumFailed, UnmaskingServer
 from rolecall.learn.privacy.fixed_point import FixedPointOverflow
+from rolecall.learn.privacy.score_sums import ScoreFormat
 from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
 
 _TOKEN_BYTES: Final = 16
@@ -47,6 +50,7 @@ class SecureOrder(msgspec.Struct, frozen=True, omit_defaults=True):
     metrics: list[str] = []
     uploaded: list[str] = []
     weight_scale: float = 1.0
+    score_format: ScoreFormat | None = None
 
 
 class SecureReply(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -61,12 +65,19 @@ class SecureReply(msgspec.Struct, frozen=True, omit_defaults=True):
     min_clients: int = 0
 
 
+class ScoreReply(SecureReply, frozen=True, omit_defaults=True):
+    """A reply in a sum of scores. The first has only the `format`, which is None if the client holds nothing out."""
+
+    format: ScoreFormat | None = None
+
+
 class SecureTraining(rc.Extension, Learner):
     """Extends a trainer: contributes its update to a secure sum, and logs no loss or sample count of its own."""
 
     secure: SecureSum | None = rc.element(optional=True)
     secure_orders = rc.Inbox(SecureOrder, key=lambda order: order.token)
     _unreported = 0
+    _hides_scores = False
 
     @rc.stream
     async def train_securely(
@@ -96,8 +107,31 @@ class SecureTraining(rc.Extension, Learner):
         async for reply in replies:
             yield reply
 
+    @rc.stream
+    async def evaluate_securely(self, params: Tensors, round: int, token: bytes) -> AsyncIterator[ScoreReply]:
+        """Test on the held-out data, and contribute the score and the states of its metrics to a secure sum."""
+        self._hides_scores = True
+        score = await cast(LocalTester, self).evaluate(params, round)
+        yield ScoreReply(format=ScoreFormat.describe(score) if score.samples else None)
+        if score.samples and (format := (await self.secure_orders.take(token)).score_format):
+            async for reply in self._take_part(token, 0.0, [], lambda _: format.encode(score)):
+                yield ScoreReply(**msgspec.structs.asdict(reply))
+
+    def log(self, **values: Loggable) -> None:
+        """Log metrics, except this client's own scores if they are masked: they would give its states away."""
+        if self._hides_scores and any(name.startswith("client_") for name in values):
+            values = {name: value for name, value in values.items() if not name.startswith("client_")}
+            if values.keys() <= {"round"}:
+                return
+        super().log(**values)
+
     def _name_protection(self) -> str | None:
         return "secure" if self.secure else super()._name_protection()
+
+    def _require_no_tensors(self, channel: str, value: object) -> object:
+        if isinstance(value, Score) and value.states and self._name_protection():
+            value = msgspec.structs.replace(value, states=NO_TENSORS)  # they leave only with masks
+        return super()._require_no_tensors(channel, value)
 
     async def _release(self, result: Sent, params: Tensors, round: int, *, is_masked: bool = False) -> Sent:
         if self.secure is not None and not is_masked:
@@ -142,6 +176,7 @@ class SecureTraining(rc.Extension, Learner):
 class SecureSummation(Tolerant):
     """Base of coordinators that learn only the sum of their trainers' updates."""
 
+    secure: SecureSum | None = rc.element(optional=True)
     secure_trainers: rc.Group[SecureTraining] = rc.many("trainers")
     _revealed_round: int | None = None
     """The last round in which clients were asked for their shares, whether or not any has arrived."""
@@ -175,6 +210,40 @@ class SecureSummation(Tolerant):
         for who, error in stages.failures.items():
             self.logger.info("%s dropped out of round %d after its upload, which counts: %s", who, round, error)
         return await self.compute(lambda: format.decode(server.unmask(), metrics), cost=0)
+
+    @property
+    def masks_scores(self) -> bool:
+        """Whether tests on the clients' held-out data are secure sums, as they are with pooled metrics."""
+        return self.secure is not None and any(get_summable_metrics(getattr(self, "model", None)).values())
+
+    async def sum_scores_securely(
+        self, testers: Iterable[rc.RoleId], round: int, params: Tensors, limits: Within
+    ) -> tuple[list[Score], int]:
+        """Return one score for all clients, or none if their sum fails, and the number of clients that failed.
+
+        Raises `QuorumMissed` if fewer clients than the quorum have tested.
+        """
+        token, clients, scores = os.urandom(_TOKEN_BYTES), self.secure_trainers, list[Score]()
+        stages = _Stages(self, params, round, {who: clients[who] for who in testers if who in clients}, limits)
+        asked, settings = len(stages.clients), cast(SecureSum, self.secure)
+        async with AsyncExitStack() as stack:
+            for who, client in stages.clients.items():
+                stages.streams[who] = await stack.enter_async_context(client.evaluate_securely(params, round, token))
+            format, failures = await _agree_on_format(stages), stages.failures
+            orders: dict[str, SecureOrder] = dict.fromkeys(stages.clients, SecureOrder(token, score_format=format))
+            try:
+                server, _ = await self._collect_masked(
+                    stages, round, token, settings, lambda _: format.encode(), orders
+                )
+                stages.failures = {}  # a client that drops out after its upload counts
+                await self._reveal(stages, round, token, server)
+                scores.append(await self.compute(lambda: format.decode(server.unmask()), cost=0))
+            except (SecureSumFailed, ConfigError) as error:  # the settings may not suit the number of testers
+                self.logger.warning("round %d has no scores on held-out data: %s", round, summary_of(error))
+        self.leave_out(failures, round)
+        if (tested := asked - len(failures)) < (needed := limits.least(asked)):
+            raise rc.errors.QuorumMissed(f"{self.id}: test of round {round}", needed, tested, failures)
+        return scores, len(failures)
 
     async def _reveal(self, stages: _Stages, round: int, token: bytes, server: UnmaskingServer) -> None:
         """Run the last stage of a sum, after which the server can remove the masks."""
@@ -222,12 +291,14 @@ class SecureSummation(Tolerant):
                 required[who] = reply.min_clients
 
         await stages.run(orders, add_keys)
-        await self._check_noise(noises, round)
+        if stages.test_limits is None:
+            await self._check_noise(noises, round)
         if overflows:  # excluding them would bias the model against the clients with the most data
             who = min(overflows)
             cause = "Each change is multiplied by its client's weight, by default the number of samples."
             raise FixedPointOverflow(f"{who} in round {round}: {overflows[who][:500]} {cause}")
-        if len(keys) < max(1, Within(quorum=self.quorum).least(len(keys) + len(stages.failures))):
+        needed = max(1, Within(quorum=self.quorum).least(len(keys) + len(stages.failures)))
+        if stages.test_limits is None and len(keys) < needed:
             self._close_round(dict.fromkeys(stages.clients, Update(stages.params, 1)), stages.failures, round)
         metrics = sorted(names)[:MOST_METRICS]
         if required:
@@ -241,6 +312,26 @@ class SecureSummation(Tolerant):
         orders = {name: SecureOrder(token, shares=shares, metrics=metrics) for name, shares in routed.items()}
         await stages.run(orders, lambda who, reply: server.add_masked(str(who), reply.vectors))
         return server, metrics
+
+
+async def _agree_on_format(stages: _Stages) -> ScoreFormat:
+    """Run the first stage of a sum of scores. Clients without a score leave it, as their zeros would hide nobody."""
+    formats = dict[rc.RoleId, ScoreFormat]()
+
+    def add_format(who: rc.RoleId, reply: SecureReply) -> None:
+        if isinstance(reply, ScoreReply) and reply.format is not None:
+            if (problem := metrics_fault(dict.fromkeys(reply.format.metrics, 0.0))) is not None:
+                raise CallerError(problem)
+            formats[who] = reply.format
+
+    await stages.run({}, add_format)
+    if any(each.has_loss for each in formats.values()):  # some models measure none
+        diverged = (who for who in stages.clients if who in formats and not formats[who].has_loss)
+        stages.failures |= {who: CallerError("its loss is not finite") for who in diverged}
+    stages.clients = {
+        who: each for who, each in stages.clients.items() if who in formats and who not in stages.failures
+    }
+    return ScoreFormat.combine([formats[who] for who in stages.clients])
 
 
 def _raise_threshold(settings: SecureSum, required: Mapping[rc.RoleId, int], clients: int) -> SecureSum:
@@ -261,12 +352,21 @@ def _explain_requirement(required: Mapping[rc.RoleId, int], clients: int) -> str
 class _Stages:
     """The clients that remain in a sum, with their streams, and the errors of those that have dropped out."""
 
-    def __init__(self, role: Tolerant, params: Tensors, round: int, clients: dict[rc.RoleId, SecureTraining]) -> None:
+    def __init__(
+        self,
+        role: Tolerant,
+        params: Tensors,
+        round: int,
+        clients: dict[rc.RoleId, SecureTraining],
+        test_limits: Within | None = None,
+    ) -> None:
+        self.test_limits: Within | None = test_limits
+        """The quorum and deadline of a sum of scores; None in a sum of updates."""
         self._role = role
         self._round = round
         self.params = params
         self.clients = clients
-        self.streams: dict[rc.RoleId, ItemStream[SecureReply]] = {}
+        self.streams: dict[rc.RoleId, ItemStream[Any]] = {}
         self.failures: dict[rc.RoleId, Exception] = {}
 
     async def run(self, orders: Mapping[str, SecureOrder], accept: Callable[[rc.RoleId, SecureReply], None]) -> None:
@@ -292,10 +392,12 @@ class _Stages:
         self.clients = {who: client for who, client in self.clients.items() if who not in errors}
 
     async def _receive(self, who: rc.RoleId, order: SecureOrder | None) -> SecureReply:
-        with anyio.move_on_after(self._role.deadline_s):
+        deadline_s = (self.test_limits or self._role).deadline_s
+        with anyio.move_on_after(deadline_s):
             if order is not None:
                 await self.clients[who].secure_orders.put(order)
             if (reply := await anext(self.streams[who], None)) is None:
                 raise SecureSumFailed(f"{who} ended its part of a secure sum early.")
-            return reply
-        raise rc.errors.DeadlineExceeded(f"{who}.train_securely", self._role.deadline_s or 0)
+            return cast(SecureReply, reply)
+        channel = "evaluate_securely" if self.test_limits else "train_securely"
+        raise rc.errors.DeadlineExceeded(f"{who}.{channel}", deadline_s or 0)

@@ -48,7 +48,7 @@ class BackgroundClientTester(rc.Extension, ClientTester, ParameterServer):
             del self._under_test[round]
             done.set()
 
-    def log_means(self, round: int, prefix: str, measured: Iterable[Measured], **more: int) -> None:
+    def log_means(self, round: int, prefix: str, measured: Iterable[Measured], **more: float) -> None:
         if prefix != "client" or round not in self._under_test:
             super().log_means(round, prefix, measured, **more)
             return

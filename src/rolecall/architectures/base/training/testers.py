@@ -25,7 +25,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Gradient, Parametric, Scorable, Score, label_histogram, test_set
 from rolecall.learn.data.dataset import class_labels
 from rolecall.learn.data.items import AnyDataset
-from rolecall.learn.metrics import metrics_fault, numbers
+from rolecall.learn.metrics import get_summable_metrics, metrics_fault, numbers, pool_metrics
 from rolecall.learn.model import computation
 
 
@@ -106,7 +106,10 @@ class Tester(PeriodicTests):
         test_sets: Mapping[str, Dataset] = getattr(self.test_data, "test_sets", {})
         for number, (prefix, data) in enumerate(test_sets.items()):
             score = await self.compute(self.model.evaluate, params, data) if number else score
-            values |= {f"{prefix}_{name}": value for name, value in numbers(score).items()}
+            named = {f"{prefix}_{name}": value for name, value in numbers(score).items()}
+            if taken := named.keys() & values.keys():
+                raise ConfigError("test", f"two metrics are named {min(taken)!r}", hint=f"Rename the set {prefix!r}")
+            values |= named
         return values
 
 
@@ -125,12 +128,12 @@ class ClientTester(PeriodicTests):
         """Return the clients that are asked to test."""
         return self.testers
 
-    def _limit(self, testers: rc.Group[LocalTester]) -> rc.Group[LocalTester]:
+    def _get_limits(self, testers: rc.Group[LocalTester]) -> Within:
         limits = self.test_limits or Within(quorum=self.quorum, deadline_s=self.deadline_s)
         quorum = limits.quorum
         if isinstance(quorum, int) and len(testers) < len(self.testers):
             quorum = min(quorum, len(testers))  # the number was chosen with all clients in mind
-        return testers.within(quorum=quorum, deadline_s=limits.deadline_s)
+        return Within(quorum=quorum, deadline_s=limits.deadline_s)
 
     async def after_round(self, round: int, params: Tensors) -> None:
         """Test the model of a round on the clients, if a test is due."""
@@ -139,11 +142,38 @@ class ClientTester(PeriodicTests):
         await super().after_round(round, params)
 
     async def test_on_clients(self, round: int, params: Tensors) -> None:
-        """Log the round's mean metrics, such as `client_accuracy`, and their spread, if any data is held out."""
+        """Log the round's mean metrics, such as `client_accuracy`, their spread, and the pooled metrics."""
         testers = await self.select_testers()
         if self.testers and not testers:
             return
-        replies = await self.answers(self._limit(testers).call(LocalTester.evaluate, params, round), round)
+        if getattr(self, "masks_scores", False):  # see `SecureSummation`
+            scores, failures = await cast(Any, self).sum_scores_securely(
+                testers.ids, round, params, self._get_limits(testers)
+            )
+        else:
+            scores, failures = await self._collect_scores(testers, round, params)
+        if scores:
+            self.log_means(round, "client", scores, **await self._pool(scores, round), test_failures=failures)
+        elif failures:
+            self.log(round=round, test_failures=failures)
+
+    async def _pool(self, scores: list[Score], round: int) -> dict[str, float]:
+        if not get_summable_metrics(model := getattr(self, "model", None)):
+            return {}
+        pooled, problems = await self.compute(pool_metrics, model, scores, cost=0)
+        for name, problem in problems.items():
+            if (key := (self.id, f"pooled_{name}")) not in self._warned:
+                self.logger.warning("round %d has no pooled_%s: %s", round, name, problem)
+                self._warned |= {key}
+        return pooled
+
+    async def _collect_scores(
+        self, testers: rc.Group[LocalTester], round: int, params: Tensors
+    ) -> tuple[list[Score], int]:
+        """Return the valid scores, and the number of clients that failed."""
+        limits = self._get_limits(testers)
+        testers = testers.within(quorum=limits.quorum, deadline_s=limits.deadline_s)
+        replies = await self.answers(testers.call(LocalTester.evaluate, params, round), round)
         tested = {who: score for who, score in replies.items() if score.samples}
         has_loss = any(math.isfinite(score.loss) for score in tested.values())  # some models measure none
         scores, odd = dict[rc.RoleId, Score](), dict[rc.RoleId, CallerError]()
@@ -155,12 +185,9 @@ class ClientTester(PeriodicTests):
             else:
                 scores[who] = score
         self.leave_out({**replies.failures, **odd}, round)
-        failures = len(replies.failures) + len(odd)
         if scores:
             self.name_odd_metrics(scores, round)
-            self.log_means(round, "client", scores.values(), test_failures=failures)
-        elif failures:
-            self.log(round=round, test_failures=failures)
+        return list(scores.values()), len(replies.failures) + len(odd)
 
 
 class LeafTester(ClientTester):
