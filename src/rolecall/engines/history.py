@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
@@ -54,6 +55,7 @@ class History(msgspec.Struct, kw_only=True):
         lost_nodes: each node that was lost during the run, and why; also if it came back.
         failures: the failures of roles that the run survived, with what was done about each.
         preprocessing: for a run on a `SiteTable`, what turns new rows into the inputs of the model.
+        run_dir: the directory in which `run(run_dir=...)` has recorded the run.
     """
 
     app: App
@@ -71,6 +73,7 @@ class History(msgspec.Struct, kw_only=True):
     lost_nodes: dict[str, str] = {}
     failures: list[RoleFailure] = []
     preprocessing: Preprocessing | None = None
+    run_dir: Path | None = None
 
     @property
     def models(self) -> dict[str, Tensors]:

@@ -38,6 +38,7 @@ class TraceHeader(msgspec.Struct, kw_only=True):
     engine: str = ""
     begin_s: Annotated[float, msgspec.Meta(ge=0, lt=1e12)] = 0.0
     labels_withheld: bool = False
+    main_metric: str | None = None
     nodes: dict[str, list[str]] = {}
     edges: list[tuple[str, str, str]] = []
 

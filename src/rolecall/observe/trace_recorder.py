@@ -15,6 +15,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from rolecall.app.main_metric import find_metric_name
 from rolecall.app.name_patterns import list_templates
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
@@ -77,6 +78,7 @@ class TraceRecorder:
         self._header = TraceHeader(
             name=app.name, engine=engine, begin_s=earlier_s, labels_withheld=withheld, nodes=nodes, edges=edges
         )
+        self._header.main_metric = find_metric_name(app)
         self._app, self._patterns = app, list_templates(app)
         self._admitted: dict[str, str] = {}
         self._path = directory / TRACE_FILE
