@@ -77,7 +77,7 @@ def pool(metric, outputs, targets, loss, clients=5):
         (fedavg, {"fraction": 0.5}),
         (fedavg, {"secure": "secagg(bits=32)", "test": make_clients()[0]}),
         (fedavg, {"secure": "secagg", "privacy": LocalDP(0.1, noise_seed=1)}),
-        (hfl, {"edges": 2}),
+        (hfl, {"cells": 2}),
         (fedasync, {}),
     ],
 )
@@ -98,7 +98,7 @@ def test_pooling_on_processes(secure):
 def test_personal_models_are_pooled(secure):
     parts = make_clients()
     history = rc.run_sync(ditto.app(make_model(), parts, rounds=2, seed=1, secure=secure))
-    check(history, parts, [history.client_model(f"client{number}") for number in (1, 2, 3, 4)])
+    check(history, parts, [history.models[f"client{number}/trainer"] for number in (1, 2, 3, 4)])
 
 
 @pytest.mark.parametrize(("secure", "scale"), [(None, 1), ("secagg", 1e-9), ("secagg", 1e12)])
@@ -146,7 +146,7 @@ def test_a_client_without_a_finite_loss_is_excluded(secure):
     check(history, parts[1:])
 
 
-@pytest.mark.parametrize("stage", range(5))
+@pytest.mark.parametrize("stage", [3, 4, *(pytest.param(stage, marks=pytest.mark.soak) for stage in range(3))])
 def test_a_client_may_drop_out_of_a_secure_test(stage):
     class Dropping(SecureTraining):
         async def evaluate_securely(self, params: rc.Tensors, round: int, token: bytes) -> AsyncIterator[ScoreReply]:

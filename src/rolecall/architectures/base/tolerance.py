@@ -58,6 +58,8 @@ class Tolerant(rc.Role):
     quorum: int | float = 0.5
     deadline_s: float | None = None
     _warned: frozenset[tuple[rc.RoleId, str]] = frozenset()
+    _first_with: Mapping[str, rc.RoleId] = {}
+    """The member whose warning has explained each mistake."""
     _most_called = 0
     """The largest number of members that a round has called."""
     _empty_rounds = 0
@@ -97,6 +99,9 @@ class Tolerant(rc.Role):
         try:
             replies: Mapping[rc.RoleId, Answer] = await call
         except rc.errors.QuorumMissed as missed:
+            # The error that is raised explains these mistakes, so they need no warning as well.
+            mistakes = {who: each for who, each in missed.failures.items() if isinstance(each, rc.errors.CallerError)}
+            self._warned |= {(who, type(each).__name__) for who, each in mistakes.items()}
             self.leave_out(missed.failures, round)
             raise
         # An override of `ask` may return any mapping.
@@ -280,7 +285,11 @@ class Tolerant(rc.Role):
             if isinstance(error, rc.errors.DeadlineExceeded):
                 trace = f" ({explain_silence(self, who)})"
             level = logging.WARNING if new and len(self._warned) < WARNINGS else logging.INFO
-            self.logger.log(level, "%s failed in round %d: %s%s", who, round, summary_of(error), trace)
+            text = summary_of(error)
+            if level == logging.WARNING and isinstance(error, rc.errors.CallerError):
+                self._first_with = {text: who, **self._first_with}
+                text = text if self._first_with[text] == who else f"the same {kind} as {self._first_with[text]}"
+            self.logger.log(level, "%s failed in round %d: %s%s", who, round, text, trace)
             self._warned |= {(who, kind)}
         if failures:
             load_adapter("services:fail_if_set")(self, failures)
