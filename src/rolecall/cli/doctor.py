@@ -24,7 +24,10 @@ _PYTHON_AT_LEAST: Final = (3, 11)
 _PURPOSES: Final = {
     "": "",
     "torch": "torch models",
+    "keras": "Keras models",
+    "jax": "JAX models",
     "data": "CSV and Parquet files, images, and the digits dataset",
+    "sklearn": "scikit-learn models",
     "plots": "figures, such as curve.png in run directories",
     "dashboard": "rolecall dashboard",
     "containers": "the engines containers and swarm",
@@ -106,8 +109,10 @@ def _packages() -> Iterator[Finding]:
     for extra, purpose in _PURPOSES.items():
         for package in required:
             name, marker = package.name, package.marker
-            if name in seen or (marker is not None and not marker.evaluate({"extra": extra})):
+            if marker is not None and not marker.evaluate({"extra": extra}):
                 continue
+            if name in seen and (marker is None or marker.evaluate({"extra": ""}) or installed_version(name)):
+                continue  # a missing package is listed for each extra that needs it
             seen.add(name)
             install = f"pip install 'rolecall[{extra}]'" if extra else f"pip install '{name}{package.specifier}'"
             version = installed_version(name)
@@ -125,6 +130,8 @@ def _packages() -> Iterator[Finding]:
 
 def _try_import(package: str) -> str:
     """Import a package; return the error if that fails, else ""."""
+    if package == "keras":  # it loads only with a back end, which the user's script chooses
+        return ""
     try:
         with warnings.catch_warnings(action="ignore"):
             importlib.import_module(_MODULES.get(package.lower(), package.replace("-", "_")))
