@@ -7,8 +7,9 @@ imported by, which a node's import policy checks beforehand.
 from __future__ import annotations
 
 import sys
+import types
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Union, get_origin
 
 import msgspec
 
@@ -96,12 +97,22 @@ def imported(value: Any, where: str, search: tuple[str, ...] = ()) -> Any:
 class _Packer(ObjectPacker):
     """Names classes and functions as other processes import them."""
 
+    def entry_of(self, value: Any) -> list[Any]:
+        if value is ... or value is types.NoneType:
+            return ["name", "builtins:Ellipsis" if value is ... else "types:NoneType"]
+        if get_origin(value) is not None and hasattr(value, "__args__"):  # as layers of PyTorch Geometric keep them
+            parts = (Union, value.__args__) if isinstance(value, types.UnionType) else value.__reduce__()[1]
+            return ["annotation", *self._all(parts)]
+        return super().entry_of(value)
+
     def name_of(self, value: Any) -> str:
         name = importing.reference(value) or name_in_torch(value)
         if name is None:
             hint = "Define it at the top of a module, or of the script, where other processes can import it"
             if getattr(value, "__module__", None) == "__main__" and importing.script() is None:
                 hint = "Save what the notebook defines as a module and import that, or run it with the engine `local`"
+            elif "site-packages" in str(sys.modules.get(getattr(value, "__module__", ""))):
+                hint = "A library made it. Give the builder a top-level function that creates the model or the data"
             raise NotPortable(f"{describe_object(value)} cannot be imported by name", hint)
         return name
 

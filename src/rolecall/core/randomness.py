@@ -617,6 +617,17 @@ def seed_for(application_seed: int, *key: object) -> int:
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
 
+class ShortSeed(int):
+    """The low 32 bits of a seed, which every library accepts. `learn.batches` still shuffles by the `full` seed."""
+
+    full: int
+
+    def __new__(cls, seed: int) -> Self:
+        short = super().__new__(cls, seed % 2**32)
+        short.full = getattr(seed, "full", seed)
+        return short
+
+
 def generator(application_seed: int, *key: object) -> np.random.Generator:
     """Return a generator of its own for a key."""
     import numpy as np  # not needed to write a role, and half of what importing rolecall would cost

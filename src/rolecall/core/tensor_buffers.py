@@ -172,7 +172,8 @@ def check_compatible(expected: Spec, found: Spec, where: str) -> None:
 def _first_difference(expected: Spec, found: Spec) -> tuple[str, str]:
     for mine, theirs in zip(expected, found, strict=False):
         if mine.signature != theirs.signature:
-            return f"{mine.name!r} {mine}", f"{theirs.name!r} {theirs}"
+            is_reordered = {each.signature for each in expected} == {each.signature for each in found}
+            return f"{mine.name!r} {mine}", f"{theirs.name!r} {theirs}" + " (only the order differs)" * is_reordered
     longer = expected if len(expected) > len(found) else found
     extra = longer[min(len(expected), len(found))].name
     note = f" ({'without' if longer is expected else 'with'} {extra!r})"

@@ -484,6 +484,14 @@ class Tensors(Mapping[str, Array]):
 # ------------------------------------------------------------------------------------------------------------- sources
 
 
+def order_like(found: Tensors, model: Tensors) -> Tensors:
+    """Return `found` in the order of `model` if only their order differs, as after JAX has sorted a dict."""
+    if not all(isinstance(each, Tensors) for each in (found, model)) or found._layout is model._layout:
+        return found
+    mine, theirs = found._layout.signature, model._layout.signature
+    return model.replace(found) if mine != theirs and set(mine) == set(theirs) else found
+
+
 def _find_device(operands: Iterable[Tensors]) -> DeviceValues | None:
     for each in operands:
         if each._resident is not None:

@@ -22,7 +22,7 @@ import types
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 import numpy as np
@@ -237,6 +237,11 @@ class ObjectUnpacker:
                 made[index] = types.MethodType(self.value(function), self.value(owner))
             case "name", (name,):
                 made[index] = self._import(name)
+            case "annotation", (origin, arguments):
+                generic = self.value(origin)
+                if not isinstance(generic, type) and type(generic).__module__ != "typing":
+                    raise TypeError(f"{describe_object(generic)} is not a generic type")
+                made[index] = cast(Any, generic)[self.value(arguments)]
             case "partial", (function, arguments, keywords):
                 made[index] = functools.partial(self.value(function), *self._all(arguments), **self._pairs(keywords))
             case (("object" | "called"), (name, arguments, keywords, state, items, pairs)):

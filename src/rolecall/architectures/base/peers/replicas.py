@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import anyio
 import msgspec
@@ -15,13 +15,18 @@ from rolecall.architectures.base.tolerance import RoundHooks
 from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.architectures.base.transforming import require_transformed, transform_change
-from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.errors import CallerError, ConfigError, ElementError
 from rolecall.core.options import check_values, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
-from rolecall.learn.model import NO_TENSORS, resolve_batch_size
+from rolecall.learn.model import NO_TENSORS, Trainable, resolve_batch_size
 from rolecall.learn.sharing import SharingState
 from rolecall.learn.stopping import StoppingState
+
+if TYPE_CHECKING:
+    _PeerModel = Differentiable
+else:
+    _PeerModel = Differentiable | Trainable  # whole epochs need no gradients; see `Replica.setup`
 
 
 class NotFinite(CallerError):
@@ -76,7 +81,7 @@ class Replica(RoundHooks, Worker):
     `test_every` rounds and after the last one, it reports and calls `after_round`, which testers extend.
     """
 
-    model: Differentiable = rc.element()
+    model: _PeerModel = rc.element()
     data: Dataset = rc.element()
     local_training: LocalTraining = rc.element(default=LocalTraining)
     # Builders fill these three for the subclasses that use them. They are here so that any worker can replace those.
@@ -110,6 +115,10 @@ class Replica(RoundHooks, Worker):
         await super().setup()
         name = type(self).__name__
         check_local_training(name, self.local_training, self.local_steps)
+        if self.local_training.epochs is None and not hasattr(self.model, "gradient"):
+            problem = f"{type(self.model).__name__} is not a Differentiable: it has no gradient"
+            hint = "Give epochs= if the architecture takes it, or see rolecall.learn.Differentiable"
+            raise ElementError(self.id, "model", problem, hint=hint)
         if self.sharing_method is not None and not self.uses_sharing:
             raise ConfigError(name, "it does not take sharing", hint="Derive it from the architecture's own worker")
         if self.changing_graph is not None and not self.uses_changing_graph:
