@@ -99,8 +99,8 @@ def name_test_sets(test: Any) -> dict[str, Any]:
     if not named:
         raise ConfigError("test", f"the {type(test).__name__} is empty", hint="Give at least one dataset, or None")
     for name, each in named.items():
-        if not isinstance(name, str) or not name.isidentifier() or name in ("train", "client"):
-            hint = "Use letters, digits and underscores, and neither 'train' nor 'client', which other metrics have"
+        if not isinstance(name, str) or not name.isidentifier() or name in ("train", "client", "pooled", "personal"):
+            hint = "Use letters, digits and underscores, but not the prefixes train, client, pooled or personal"
             raise ConfigError("test", f"a dataset has the name {name!r}", hint=hint)
         if type(each) in (list, tuple):
             raise ConfigError("test", f"{name} is a {type(each).__name__}", hint="Give one dataset for each entry")
