@@ -344,20 +344,6 @@ class FedRep(FedAvg, total=False):
     head_epochs: int
 
 
-class Hermes(Servers, total=False):
-    loss_weights: bool
-    allocation: Allocator | bool
-    fraction: float
-    epochs: int
-    keep_optimizer: bool
-    shard_size: int | None
-    gate: PushGate | bool
-    prefetch: bool
-    validation: float | AnyDataset
-    optimizer: ServerOptimizer | None
-    data_server: bool | None
-
-
 class DiLoCo(FedAvg, total=False):
     outer_lr: float
     outer_momentum: float
@@ -381,6 +367,21 @@ class ETree(Servers, total=False):
     clusters: Sequence[int]
     relocate: bool
     nodes: int | Sequence[str] | None
+
+
+class Hermes(Servers, total=False):
+    loss_weights: bool
+    allocation: Allocator | bool
+    fraction: float
+    epochs: int
+    keep_optimizer: bool
+    shard_size: int | None
+    gate: PushGate | bool
+    prefetch: bool
+    validation: float | AnyDataset
+    shard_memory: float | None
+    optimizer: ServerOptimizer | None
+    data_server: bool | None
 
 
 class FedAsync(Servers, total=False):

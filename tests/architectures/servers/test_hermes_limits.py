@@ -7,8 +7,10 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import hermes
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad, predict_step_s
-from rolecall.errors import ConfigError
-from tests.architectures.servers.test_hermes import PARTS, build, logged
+from rolecall.architectures.hermes.shards import measure_sample_bytes
+from rolecall.errors import ApplicationFailed, ConfigError
+from rolecall.learn import dataset_of
+from tests.architectures.servers.test_hermes import DATA, PARTS, build, logged
 
 
 @pytest.mark.parametrize("data_server", [False, True])
@@ -59,3 +61,34 @@ def test_options_of_the_wrong_kind_are_refused():
 def test_option_without_effect_is_reported(options, text, caplog):
     build(**options)
     assert f"{text} has no effect" in caplog.text
+
+
+@pytest.mark.parametrize(("data_server", "copies"), [(False, 2), (True, 3)])
+@pytest.mark.parametrize("allocation", [False, True])
+def test_shards_fit_in_the_memory_of_each_worker(data_server, copies, allocation):
+    devices = ["edge", "edge", "edge", "sensor"]  # 4 GiB and 512 MiB
+    fraction = 12.3 * copies * (DATA.x[0].nbytes + DATA.y[0].nbytes) / 2**29
+    options = {"data_server": data_server, "allocation": allocation, "shard_size": 30, "rounds": 5}
+    history = rc.run_sync(build(devices=devices, shard_memory=fraction, **options), engine="sim")
+    assert sorted(logged(history, "max_shard_size")) == [12, 98, 98, 98]
+    assert max(logged(history, "shard_size", "client4/trainer")) == 12
+    assert set(logged(history, "shard_size", "client1/trainer")) == {30}
+
+
+def test_allocator_gives_a_fast_worker_smaller_batches_if_its_memory_is_full():
+    fraction = 40.5 * 2 * (DATA.x[0].nbytes + DATA.y[0].nbytes) / 2**32
+    options = {"allocation": True, "batch_size": 16, "devices": [1, 1, 1, 3], "network": "lan", "gate": False}
+    history = rc.run_sync(build(shard_size=40, shard_memory=fraction, **options), engine="sim")
+    assert [history.last(name, "client4/trainer") for name in ("shard_size", "batch_size")] == [40, 4]
+
+
+def test_real_memory_that_holds_no_shard_is_an_error():
+    with pytest.raises(ApplicationFailed, match=r"free bytes hold no shard .* Raise shard_memory"):
+        rc.run_sync(build(shard_memory=1e-15, devices=None, network=None))
+
+
+def test_size_of_torch_items_is_measured():
+    import torch
+
+    items = torch.utils.data.TensorDataset(torch.zeros(16, 1000), torch.zeros(16))
+    assert measure_sample_bytes(dataset_of(items)) == pytest.approx(4004, rel=0.01)

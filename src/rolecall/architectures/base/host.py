@@ -47,6 +47,17 @@ def derive_data_seed(role: rc.Role) -> int:
     return seed_for(_get_host(role).seed, "element", "data")
 
 
+async def measure_free_memory(role: rc.Role) -> int | None:
+    """Return the free bytes of a role's machine, container or simulated device; None if they are unlimited."""
+    backend = _get_host(role).node._computing
+    if hasattr(backend, "device"):  # a simulation must not depend on the real machine
+        total = backend.device and backend.device.profile.memory_bytes
+        return None if total is None else int(total - backend.device.claimed_bytes)
+    from rolecall.engines.placement.process_meter import read_process_usage  # most runs never need psutil
+
+    return (await role.compute(read_process_usage, cost=0)).free_bytes
+
+
 def record_wait(
     role: rc.Role, missing: Callable[[], Iterable[rc.RoleId]], round: int | None, what: str
 ) -> AbstractContextManager[None]:

@@ -75,8 +75,7 @@ class Allocator:
     Args:
         tolerance: how far a round time may be from the target, as a fraction of it.
         batch_sizes: the candidates in addition to the builder's `batch_size`. With `()`, only shard sizes change.
-        max_shard_size: the number of samples that fit in a worker's memory, which no shard exceeds; by default
-            unlimited.
+        max_shard_size: a limit for all workers' shards. The builder's `shard_memory` sets one for each worker.
         freeze_target: compute the median once, when all workers have reported, as the authors' code does. With False
             it follows the latest times.
     """

@@ -105,7 +105,7 @@ HERMES = SERVERS.variant(
     defaults={"upload": "half", "download": "half"},
     fixed={"client": UNSET},
     refuses={"local_steps": "local_steps is decided by the size of a worker's shard. Give shard_size= and epochs="},
-    on_request=["fraction"],
+    on_request=["fraction", "shard_memory"],
 )
 
 

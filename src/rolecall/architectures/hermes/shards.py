@@ -10,9 +10,11 @@ import msgspec
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, ItemDataset
+from rolecall.wire import size_bytes
 
 
 class Column(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -58,6 +60,14 @@ def unpack(shard: ArrayShard | ItemShard, like: Dataset | None = None) -> Datase
     if isinstance(like, ItemDataset):
         return ItemDataset(items, collate=like.collate, loading=like.loading)
     return ItemDataset(items)
+
+
+def measure_sample_bytes(data: Dataset) -> float:
+    """Return the mean size of a sample with its label."""
+    if not isinstance(data, ItemDataset):
+        return (data.x.nbytes + data.y.nbytes) / len(data)
+    with PrivateRandom(0).drawing(once=True):  # transforms use random numbers
+        return size_bytes(data.batch(data.fetcher()(np.arange(len(data))))) / len(data)
 
 
 def _pack_column(values: list[Any]) -> Column:

@@ -10,13 +10,13 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import measure_free_memory, merging
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
 from rolecall.architectures.hermes.data import VALIDATION, DataServer, SamplePool, ShardReply, split_validation
 from rolecall.architectures.hermes.gate import GateState, PushGate
-from rolecall.architectures.hermes.shards import unpack
+from rolecall.architectures.hermes.shards import measure_sample_bytes, unpack
 from rolecall.core.endpoints import TaskHandle
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -24,6 +24,8 @@ from rolecall.learn.model import NO_TENSORS, computation
 
 GATE_FRACTION: Final = 0.15
 """The part of each shard that is held out for the gate's loss."""
+PROBE_SIZE: Final = 16
+"""The number of samples on which the size of one is measured."""
 
 
 class HermesJob(Job, frozen=True, kw_only=True):
@@ -37,7 +39,7 @@ class HermesPush(Push, frozen=True, kw_only=True):
     """The report of a local round; `values` has the model only if the gate has opened.
 
     `timing` is None for a worker's first round, which includes warming up. `batch_size` is the worker's own setting,
-    and `available` the number of samples that it can draw.
+    and `available` the number of samples that it can draw and has memory for.
     """
 
     timing: RoundTiming | None
@@ -63,7 +65,8 @@ class HermesWorkerState(msgspec.Struct):
 
 
 class HermesWorker(
-    PushWorker, takes="epochs batch_size lr keep_optimizer shard_size gate prefetch validation client loss_weights"
+    PushWorker,
+    takes="epochs batch_size lr keep_optimizer shard_size gate prefetch validation client loss_weights shard_memory",
 ):
     """Trains its own model on a new shard in each job.
 
@@ -80,6 +83,7 @@ class HermesWorker(
     hermes = rc.State(HermesWorkerState)
     _pool: SamplePool | None = None
     _fetching: TaskHandle[ShardReply, None] | None = None
+    _capacity: int | None = None
     _is_warm = False
     _has_warned = False
 
@@ -92,6 +96,12 @@ class HermesWorker(
     validation: float = VALIDATION
     client: int = rc.option(0, "the worker's index, from 0")
     loss_weights: bool = rc.option(True, "the server's option; without it, no samples are reserved for validation")
+    shard_memory: float | None = rc.option(
+        None,
+        "the fraction of a worker's free memory that its shards may take; by default unlimited",
+        above=0,
+        maximum=1,
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -101,6 +111,8 @@ class HermesWorker(
         """Run one local round."""
         if job.pull:
             self.hermes.pulled = params if self.upload_codec is not None or has_transforms(self, "on_client") else None
+        if self.shard_memory and not self._is_warm:
+            self._capacity = await self._measure_capacity(self.shard_memory, job)
         asked_s = anyio.current_time()
         shard, batch_size, available = await self._next_shard(job)
         began_s = anyio.current_time()
@@ -125,7 +137,7 @@ class HermesWorker(
             metrics=update.metrics,
             timing=timing if self._is_warm else None,
             batch_size=self._batch_size(Job()),
-            available=available,
+            available=min(available, self._capacity or available),
         )
         self._is_warm = True
         return push
@@ -148,16 +160,35 @@ class HermesWorker(
 
     # ------------------------------------------------------------------------------------------ shards
 
+    async def _measure_capacity(self, fraction: float, job: Job) -> int | None:
+        """Return the size of the largest shard that fits in a fraction of the free memory; None if all do."""
+        if (free_bytes := await measure_free_memory(self)) is None:
+            return None
+        request = ShardRequest(0, PROBE_SIZE, PROBE_SIZE)
+        if self.data_servers:
+            probe = await self.compute(unpack, (await self.fetch(request)).samples, self.data, cost=0)
+        else:
+            probe, _, _ = await self._draw_own_shard(request)
+        sample_bytes = max(await self.compute(measure_sample_bytes, probe, cost=0), 1)
+        copies = 1 + self.gate + bool(self.prefetch and self.data_servers)  # the gate's split copies the shard
+        capacity = int(fraction * free_bytes / (copies * sample_bytes))
+        if capacity < 2:
+            problem = f"{fraction:g} of its {free_bytes:,} free bytes hold no shard of {sample_bytes:,.0f}-byte samples"
+            raise ConfigError(self.id, problem, hint="Raise shard_memory, or give the worker more memory")
+        self.log(round=job.round, free_bytes=free_bytes, max_shard_size=capacity)
+        return capacity
+
     async def _next_shard(self, job: Job) -> tuple[learn.Dataset, int, int]:
         """Return the shard of a job, its batch size, and the number of samples that it was drawn from."""
         allocated = job if isinstance(job, HermesJob) else HermesJob()
         shard_size = allocated.shard_size or self.shard_size
-        wanted = ShardRequest(job.clock, shard_size, self._batch_size(job), allocated.max_shard_size)
+        limit = min(filter(None, (allocated.max_shard_size, self._capacity)), default=None)
+        wanted = ShardRequest(job.clock, shard_size, self._batch_size(job), limit)
         if not self.data_servers:
             return await self._draw_own_shard(wanted)
         request, fetching = self.hermes.prefetched, self._fetching
         self._fetching = None
-        if request is None or request.clock != job.clock:
+        if request is None or request.clock != job.clock or (self._capacity and request.max_shard_size != limit):
             request, fetching = wanted, None
         reply = await (self.fetch(request) if fetching is None else fetching.result())
         if self.prefetch:
