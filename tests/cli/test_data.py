@@ -38,7 +38,7 @@ def test_the_list(rolecall: Rolecall) -> None:
         "get",
         "it",
     ]
-    assert [row.split()[0] for row in rows] == ["cifar-10", "digits", "fashion-mnist"]
+    assert [row.split()[0] for row in rows] == ["cifar-10", "digits", "fashion-mnist", "mnist"]
 
 
 def test_the_list_for_programs(rolecall: Rolecall, tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ def registered(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_lists_what_there_is(tmp_path: Path) -> None:
     rows = data.datasets()
-    assert [row.name for row in rows] == ["cifar-10", "digits", "fashion-mnist"]
+    assert [row.name for row in rows] == ["cifar-10", "digits", "fashion-mnist", "mnist"]
     assert rows[0].found(tmp_path) is None
     assert rows[1].found() is not None
     assert all(row.get and row.what for row in rows)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from rolecall.core.errors import DataError
+from rolecall.learn import load
 from rolecall.learn.data.sources import SYSTEM, fashion_mnist, read_idx, where_fashion_mnist
 
 CODES = {"u1": 0x08, "i1": 0x09, ">i2": 0x0B, ">i4": 0x0C, ">f4": 0x0D, ">f8": 0x0E}
@@ -152,3 +153,20 @@ def test_reads_what_torchvision_downloads(tmp_path: Path, data_dir: str) -> None
     write_fashion(tmp_path / "MNIST" / "raw", train=2)  # other data under the same file names
     assert len(fashion_mnist("train", tmp_path / data_dir)) == 6
     assert where_fashion_mnist(tmp_path / data_dir) == tmp_path / "FashionMNIST" / "raw"
+
+
+@pytest.mark.parametrize(("folder", "zipped"), [("", False), ("mnist", True), ("MNIST/raw", False)])
+def test_mnist_is_found_beside_fashion_mnist(tmp_path: Path, folder: str, zipped: bool) -> None:
+    write_fashion(tmp_path / "FashionMNIST/raw")
+    with pytest.raises(DataError, match=r"torchvision\.datasets\.MNIST"):
+        load("mnist", data_dir=tmp_path)
+    write_fashion(tmp_path / folder, train=3, test=2, zipped=zipped)
+    train, test = load("mnist", "train", tmp_path), load("mnist", "test", tmp_path)
+    assert (train.name, train.x.shape, train.y.tolist(), len(test)) == ("mnist", (3, 1, 28, 28), [0, 1, 2], 2)
+
+
+@pytest.mark.skipif(not (SYSTEM / "fashion-mnist").is_dir(), reason="needs dataset-fashion-mnist")
+@pytest.mark.parametrize("part", ["train", "test"])
+def test_fashion_mnist_is_not_taken_for_mnist(part: Any) -> None:
+    with pytest.raises(DataError, match="belongs to Fashion-MNIST"):
+        load("mnist", part, SYSTEM / "fashion-mnist")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, cast
@@ -177,12 +177,25 @@ class ItemDataset:
         return cast(Array, _Column(self, "partition"))
 
     def named(self, name: str) -> Array | None:
-        """Return a column of Hugging Face, or an attribute of another dataset, with a value for each sample."""
-        if is_hugging(self._items, "Dataset"):
-            found = _table_column(self._items, name) if name in self._items.column_names else None
+        """Return a value for each sample: a column of Hugging Face, an attribute, or a key of dict items."""
+        items = self._items
+        if is_hugging(items, "Dataset"):
+            found = _table_column(items, name) if name in items.column_names else None
         else:
-            found = getattr(self._items, name, None)
-        return None if found is None or len(found) != len(self._items) else to_numpy(found)[self._indices]
+            found = getattr(items, name, None)
+        if isinstance(found, Sized) and not isinstance(found, str) and len(found) == len(items):
+            return to_numpy(found)[self._indices]
+        if is_of_torch(items, "Subset"):
+            return ItemDataset(items.dataset, indices=to_numpy(items.indices)[self._indices]).named(name)
+        values = []
+        with PrivateRandom(0).drawing(once=True):  # transforms use random numbers
+            fetch = self.fetcher()
+            for at in np.split(np.arange(len(self)), range(_AT_ONCE, len(self), _AT_ONCE)):
+                rows = fetch(at)
+                if not all(isinstance(row, Mapping) and name in row for row in rows):
+                    return None
+                values += [row[name] for row in rows]
+        return to_numpy(values)
 
     def fingerprint(self) -> str:
         """Return a hash of the indices, and of the labels if they are available without reading items."""
@@ -241,7 +254,8 @@ class ItemDataset:
             found = [read(at)[0 if part == "samples" else 1] for at in parts]
         if not all(hasattr(values, "numpy") for values in found):
             problem = f"dataset {self.name!r}: its {part} are not one array"
-            raise CallerError(f"{problem}, which this needs. Give rolecall.learn.ArrayDataset(x, y).")
+            other = ", or name a partition's column: 'dirichlet(0.5, label=topic)'" if part == "labels" else ""
+            raise CallerError(f"{problem}, which this needs. Give rolecall.learn.ArrayDataset(x, y){other}.")
         return np.concatenate([to_numpy(values) for values in found])
 
 

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, overload
 from weakref import ref
@@ -24,9 +24,11 @@ from rolecall.learn.data.sources import (
     cifar10,
     digits,
     fashion_mnist,
+    mnist,
     where_cifar10,
     where_digits,
     where_fashion_mnist,
+    where_mnist,
 )
 from rolecall.learn.data.views import part_of
 
@@ -178,8 +180,16 @@ def _partitioned(data: ref[Any], given: Any, parts: int, seed: int) -> Sequence[
     if callable(scheme):
         return own_partition(scheme, whole, parts, seed)
     if isinstance(whole, ArrayDataset):
-        return unsorted_parts(scheme, whole.y, parts, seed, whole.users)
+        return unsorted_parts(scheme, whole.y, parts, seed, partial(_find_column, whole))
     return unsorted_parts(scheme, whole.partition_labels, parts, seed, whole.named)
+
+
+def _find_column(data: ArrayDataset, name: str) -> Any:
+    """Return the users, or a feature of a table; None if there is none, or if `mapped` may have moved it."""
+    if name == "users":
+        return data.users
+    at = data.legend.get("feature", {}).get(name)
+    return None if at is None or "feature" in data.legend.get("mapped", {}) else data.x[:, at]
 
 
 def _plain(dataset: object) -> ArrayDataset | ItemDataset:
@@ -212,6 +222,17 @@ for _info in (
         get="apt install dataset-fashion-mnist, or --data-dir",
         read=fashion_mnist,
         where=where_fashion_mnist,
+    ),
+    DatasetInfo(
+        name="mnist",
+        what="handwritten digits",
+        shape=(1, 28, 28),
+        classes=10,
+        train=60_000,
+        test=10_000,
+        get="download its IDX files, and --data-dir",
+        read=mnist,
+        where=where_mnist,
     ),
     DatasetInfo(
         name="cifar-10",

@@ -39,6 +39,9 @@ def partition(scheme: str, labels: npt.ArrayLike, parts: int, seed: int = 0, *, 
     - `noise(sigma)`: as `iid`, and `shard` adds Gaussian noise with a standard deviation of `sigma * i / n` for client
       `i` of `n` (Li et al. 2022).
 
+    The three schemes that use labels take another column as their last argument: `dirichlet(0.5, label=topic)`.
+    `labels` is then a data frame or a Hugging Face dataset.
+
     Raises `ConfigError` for an unknown scheme, invalid arguments, or fewer samples than parts.
     """
     return [np.sort(part) for part in unsorted_parts(scheme, labels, parts, seed, users)]
@@ -50,6 +53,9 @@ def unsorted_parts(scheme: str, labels: npt.ArrayLike, parts: int, seed: int, us
     name, arguments = _parsed(where, scheme)
     _require_enough(where, len(labels), parts)  # type: ignore[arg-type]  # an array, or a column that is read if need be
     rng = np.random.default_rng([seed % 2**64, parts])
+    key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
+    if equals and key == "label":
+        labels, arguments = _read_label_column(where, name, column, labels, users), arguments[:-1]
     if name == "users":
         return _by_user(where, arguments, len(labels), parts, rng, users)  # type: ignore[arg-type]
     return _SCHEMES[name](where, arguments, labels, parts, rng)
@@ -87,6 +93,19 @@ def feature_noise(data: Dataset, scheme: Partition, index: int, of: int, seed: i
     noisy = ArrayDataset(x + drawn.astype(x.dtype), data.y, data.classes, users=data.users, name=data.name)
     noisy.legend = data.legend
     return noisy
+
+
+def _read_label_column(where: str, scheme: str, column: str, table: Any, users: Users) -> Any:
+    if scheme not in ("dirichlet", "dirichlet-equal", "shards"):
+        raise ConfigError(where, "it does not use labels", hint="Give label= to dirichlet, dirichlet-equal or shards")
+    if callable(users):
+        found = users(column)
+    else:
+        found = table[column] if column in getattr(table, "column_names", getattr(table, "columns", ())) else None
+    if found is None:
+        hint = "Name a column, a key of its items or a feature of a table; omit label= to use the dataset's own labels"
+        raise ConfigError(where, f"the dataset has no column {column!r}", hint=hint)
+    return found
 
 
 def _require_enough(where: str, samples: int, parts: int) -> None:
@@ -298,6 +317,6 @@ def _classes(where: str, labels: Any) -> npt.NDArray[Any]:
         raise ConfigError(
             where,
             f"it needs one class label for each sample, found {given.dtype} {list(given.shape)}",
-            hint="Use 'iid' or 'quantity(0.5)' for other targets",
+            hint="Use 'iid' or 'quantity(0.5)' for other targets, or name a column: 'shards(2, label=topic)'",
         )
     return found

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import importlib.util
 import io
+import logging
 import math
 import os
 import pickletools
@@ -22,6 +24,8 @@ from rolecall.core.file_formats import read_at_most
 from rolecall.core.site_policy import get_site_policy
 from rolecall.learn.data.access import data_path, require_allowed, reveal
 from rolecall.learn.data.dataset import ArrayDataset
+
+logger = logging.getLogger(__name__)
 
 ENVIRONMENT = "ROLECALL_DATA"
 SYSTEM = Path("/usr/share/datasets")  # where Debian's packages dataset-* put theirs
@@ -233,11 +237,21 @@ def _rows_by_sklearn() -> npt.NDArray[Any]:
 _DTYPES = {0x08: "u1", 0x09: "i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 _IDX_LIMIT_BYTES = 4 << 30
 _PREFIX = {"train": "train", "test": "t10k"}
-_IDX_FOLDERS = ["fashion-mnist", "FashionMNIST/raw", "raw"]  # the last two are torchvision's
-_IDX_ADVICE = (
-    "Install Debian's package dataset-fashion-mnist (apt install dataset-fashion-mnist), or name the directory that "
-    "holds its IDX files with data_dir= in Python, --data-dir in a command, or $ROLECALL_DATA"
-)
+_IDX_FOLDERS = {  # the last two of each are torchvision's
+    "fashion-mnist": ["fashion-mnist", "FashionMNIST/raw", "raw"],
+    "mnist": ["mnist", "MNIST/raw", "raw"],
+}
+_IDX_ADVICE = {
+    "fashion-mnist": "Install Debian's package dataset-fashion-mnist (apt install dataset-fashion-mnist), or",
+    "mnist": "Download it, for example with torchvision.datasets.MNIST(root, download=True), and",
+}
+_LABEL_CHECKSUMS = {
+    "65a50cbbf4e906d70832878ad85ccda5333a97f0f4c3dd2ef09a8a9eef7101c5": "mnist",
+    "ff7bcfd416de33731a308c3f266cc351222c34898ecbeaf847f06e48f7ec33f2": "mnist",
+    "bad3541b69d912435c50bb6ba87bec294ff4f6a2e1246121d8633921760443d9": "fashion-mnist",
+    "0402a96d92fd2663957122ceb108a494c5af83dab82d92729df917d7dec38c34": "fashion-mnist",
+}
+"""SHA-256 of the unzipped training and test labels. The files of both datasets have the same names and sizes."""
 
 
 def fashion_mnist(part: str, data_dir: str | os.PathLike[str] | None = None) -> ArrayDataset:
@@ -245,7 +259,16 @@ def fashion_mnist(part: str, data_dir: str | os.PathLike[str] | None = None) -> 
 
     Raises `DataError` when the files are missing, damaged or do not belong together.
     """
-    images_path, labels_path = _paths(part, data_dir)
+    return _read_idx_dataset("fashion-mnist", part, data_dir)
+
+
+def mnist(part: str, data_dir: str | os.PathLike[str] | None = None) -> ArrayDataset:
+    """Return the handwritten digits of LeCun et al. (1998), in the form of `fashion_mnist`."""
+    return _read_idx_dataset("mnist", part, data_dir)
+
+
+def _read_idx_dataset(name: str, part: str, data_dir: str | os.PathLike[str] | None) -> ArrayDataset:
+    images_path, labels_path = _paths(name, part, data_dir)
     images, labels = read_idx(images_path), read_idx(labels_path)
     if images.dtype != np.uint8 or images.shape[1:] != (28, 28):
         raise DataError(images_path, f"holds {images.dtype} {list(images.shape)}, expected uint8 [n, 28, 28]")
@@ -253,19 +276,38 @@ def fashion_mnist(part: str, data_dir: str | os.PathLike[str] | None = None) -> 
         raise DataError(labels_path, f"holds {labels.dtype} {list(labels.shape)}, expected uint8 [{len(images)}]")
     if labels.size and labels.max() > 9:
         raise DataError(labels_path, _describe_wrong_label(labels))
-    return ArrayDataset(images[:, np.newaxis], labels.astype(np.int64), 10, name="fashion-mnist")
+    if name != "mnist" and _identify_labels(labels_path) == "mnist":  # released programs had no other name for it
+        logger.warning("%s belongs to MNIST, not to Fashion-MNIST. Use the dataset 'mnist'.", labels_path)
+    return ArrayDataset(images[:, np.newaxis], labels.astype(np.int64), 10, name=name)
 
 
 def where_fashion_mnist(data_dir: str | os.PathLike[str] | None = None) -> Path:
     """Return the directory that holds the files; raises `DataError` where none does."""
-    _paths("test", data_dir)
-    return _paths("train", data_dir)[0].parent
+    _paths("fashion-mnist", "test", data_dir)
+    return _paths("fashion-mnist", "train", data_dir)[0].parent
 
 
-def _paths(part: str, data_dir: str | os.PathLike[str] | None) -> tuple[Path, Path]:
+def where_mnist(data_dir: str | os.PathLike[str] | None = None) -> Path:
+    """Return the directory that holds the files; raise `DataError` if none does."""
+    _paths("mnist", "test", data_dir)
+    return _paths("mnist", "train", data_dir)[0].parent
+
+
+def _paths(name: str, part: str, data_dir: str | os.PathLike[str] | None) -> tuple[Path, Path]:
     names = [f"{_PREFIX[part]}-images-idx3-ubyte", f"{_PREFIX[part]}-labels-idx1-ubyte"]
-    found = find_files("fashion-mnist", names, data_dir=data_dir, folders=_IDX_FOLDERS, advice=_IDX_ADVICE)
-    return found[names[0]], found[names[1]]
+    advice = (
+        f"{_IDX_ADVICE[name]} name the directory that holds its IDX files with data_dir= in Python, --data-dir in a "
+        "command, or $ROLECALL_DATA"
+    )
+    images, labels = find_files(name, names, data_dir=data_dir, folders=_IDX_FOLDERS[name], advice=advice).values()
+    if name == "mnist" and _identify_labels(labels) == "fashion-mnist":
+        raise DataError(labels, "belongs to Fashion-MNIST, not to MNIST", advice)
+    return images, labels
+
+
+def _identify_labels(path: Path) -> str | None:
+    with opened(path) as file:
+        return _LABEL_CHECKSUMS.get(hashlib.sha256(read_at_most(file, 1 << 16)).hexdigest())
 
 
 def read_idx(path: str | os.PathLike[str]) -> npt.NDArray[Any]:
