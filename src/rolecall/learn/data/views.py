@@ -112,7 +112,7 @@ def batches(
         raise ConfigError("batches", f"there is no order {order!r}", hint=hint)
     if size < 1 or not len(data) or (drop_last and len(data) < size):
         raise CallerError(f"batches: {len(data)} samples give no batch of {size}.")
-    return _batches(data, size, order, epochs, drop_last, seed)
+    return _batches(data, size, order, epochs, drop_last, getattr(seed, "full", seed))  # see `ShortSeed`
 
 
 def label_histogram(data: AnyDataset, classes: int | None = None) -> npt.NDArray[np.int64]:
