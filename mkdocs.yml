@@ -57,6 +57,7 @@ nav:
       - tutorial/deploy.md
   - Experiments:
       - experiments/pytorch.md
+      - experiments/lightning.md
       - experiments/models.md
       - experiments/data.md
       - experiments/tables.md
@@ -70,6 +71,7 @@ nav:
       - experiments/traces.md
       - experiments/tracking.md
       - experiments/large-runs.md
+      - experiments/cpus.md
       - experiments/gpus.md
   - Algorithms:
       - algorithms/README.md
@@ -89,6 +91,7 @@ nav:
       - algorithms/failures.md
       - algorithms/rounds.md
       - algorithms/building-blocks.md
+      - algorithms/reproductions.md
   - Deployment:
       - deployment/nodes.md
       - deployment/sites.md
@@ -111,9 +114,13 @@ nav:
       - reference/roles.md
       - reference/application-file.md
       - reference/metrics.md
+      - reference/torch-model.md
+      - reference/snapshots.md
+      - reference/recovery.md
       - reference/defaults.md
       - reference/errors.md
       - reference/stability.md
+      - reference/upgrading.md
   - Internals:
       - internals/architecture.md
       - internals/contract.md

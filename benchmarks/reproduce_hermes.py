@@ -5,7 +5,7 @@
 
 All contenders send float16. Each one's threshold or bound is tuned, and then its learning rate on the same grid, with a
 seed that is not among those reported. Every run ends when it reaches the target accuracy.
-The results are in docs/algorithms/hermes.md.
+The results are in docs/algorithms/reproductions.md.
 """
 
 # ruff: noqa: T201
