@@ -40,6 +40,7 @@ class Common(TypedDict, total=False):
     server_network: str | None
     seed: int | None
     trainer: AnyRole | None
+    main_metric: str | None
 
 
 class Peers(Common, total=False):

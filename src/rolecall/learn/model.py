@@ -23,8 +23,9 @@ import msgspec
 
 from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelled
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.randomness import ShortSeed
 from rolecall.core.tensor_buffers import Array
-from rolecall.core.tensors import Tensors
+from rolecall.core.tensors import Tensors, order_like
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
 from rolecall.learn.objectives import AnyObjective, ObjectiveCall, list_objectives, require_support
@@ -382,20 +383,30 @@ def train(
             params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed, round=round,
             keep_optimizer=keep_optimizer, memory=memory, control=control,
         )  # fmt: skip
+        if not hasattr(model, "check_objectives") and hasattr(trained, "update"):  # torch keeps the order
+            trained = msgspec.structs.replace(trained, update=_reorder(trained.update, "params", params))
         return _require_frozen(params, trained)
     if control is not None:
         hint = "Give it `train` and `apply_gradient` (see `rolecall.learn.Resumable`), or a torch module"
         raise ConfigError(type(model).__name__, "it cannot add control variates to its gradients", hint=hint)
-    settings: Any = {"batch_size": batch_size, "seed": seed}
+    settings: Any = {"batch_size": batch_size, "seed": ShortSeed(seed)}
     if steps is not None:
         if not hasattr(model, "gradient"):
             problem = f"{type(model).__name__} has no method `gradient`, so it cannot train on single batches"
             raise ConfigError("local_steps", problem, hint="Give epochs= instead, or see rolecall.learn.Differentiable")
         return _descended(cast(Differentiable, model), params, data, steps, lr, mu, settings)
     settings |= {"epochs": epochs, "lr": lr}
-    if mu:
-        return _require_frozen(params, Trained(cast(Proximal, model).fit_proximal(params, data, mu=mu, **settings)))
-    return _require_frozen(params, Trained(cast(Trainable, model).fit(params, data, **settings)))
+    if mu and not hasattr(model, "fit_proximal"):
+        raise ConfigError("mu", f"{type(model).__name__} has no method `fit_proximal`", hint="Give mu=0")
+    fit = partial(cast(Proximal, model).fit_proximal, mu=mu) if mu else cast(Trainable, model).fit
+    return _require_frozen(params, Trained(_reorder(fit(params, data, **settings), "params", params)))
+
+
+def _reorder(result: T, field: str, params: Tensors) -> T:
+    """Return an update or a gradient with the tensors of its `field` in the order of `params`."""
+    found: Any = getattr(result, field, None)  # its receiver reports a wrong type
+    ordered = order_like(found, params)
+    return result if ordered is found else cast(T, msgspec.structs.replace(cast(Any, result), **{field: ordered}))
 
 
 def _require_frozen(params: Tensors, trained: Trained) -> Trained:
@@ -445,7 +456,7 @@ def _descended(
     """Make steps of plain SGD, with a proximal term of weight `mu`."""
     start, samples, loss = params, 0, 0.0
     for step in steps:
-        gradient = model.gradient(params, data, step=step, **settings)
+        gradient = _reorder(model.gradient(params, data, step=step, **settings), "values", params)
         if mu:
             held = gradient.values.only("trained") + (params.only("trained") - start.only("trained")) * mu
             gradient = msgspec.structs.replace(gradient, values=gradient.values.replace(held))
@@ -473,10 +484,11 @@ def gradient_at(
     gradient. Roles pass their objectives as `objective`, whose `memory` is replaced by the new one.
     """
     data = dataset_of(data)
+    seed = seed if _is_resumable(model) else ShortSeed(seed)
     settings: Any = {"batch_size": resolve_batch_size(data, batch_size), "seed": seed}
     if not getattr(model, "has_own_training", False):
         call = partial(objective.pass_to, model, "gradient") if objective else model.gradient
-        return call(params, data, step=step, **settings)
+        return _reorder(call(params, data, step=step, **settings), "values", params)
     settings |= {"objective": objective, "memory": objective.memory} if objective else {}
     trained = train(model, params, data, steps=range(step, step + 1), lr=lr, round=round, **settings)
     update, state = trained.update, select_state(trained.memory)

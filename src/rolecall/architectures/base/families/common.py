@@ -59,6 +59,9 @@ class CommonSettings(Seams):
     trainer: AnyRole | None = option(None, _REPLACES.format("trainer"))
     aggregator: AnyRole | None = option(None, _REPLACES.format("aggregator"))
     selector: AnyRole | None = option(None, _REPLACES.format("selector"))
+    main_metric: str | None = option(
+        None, 'the metric that chooses the best model and is shown first, such as `"max f1"`; else accuracy or loss'
+    )
 
 
 def finish(build: Build, app: rc.App, **places: str) -> rc.App:
