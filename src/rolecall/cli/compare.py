@@ -13,6 +13,7 @@ from rolecall.architectures import CATALOGUE
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import DataDir, Debug, FormatOption, command
 from rolecall.core.errors import ConfigError
+from rolecall.core.scores import MEASURES, MainMetric
 from rolecall.observe.events import Format
 from rolecall.observe.failures import ExitCode
 
@@ -24,7 +25,6 @@ _EACH = 1_000
 _SEEDS_MAX = 1_000
 _COSTS = {"samples": "samples", "time": "time_s", "bytes": "bytes", "messages": "messages"}
 _AXES = {"rounds": "round", **_COSTS}
-_CRITERIA = {"accuracy": "accuracy", "loss": "loss", **_COSTS}
 
 
 def compare(
@@ -96,8 +96,8 @@ def compare(
         typer.Option(
             "--best",
             metavar="BY",
-            help="Show each contender's best setting: by accuracy, loss, or cost to --target in time, bytes, messages, "
-            "samples. Implies --keep-going.",
+            help="Show each contender's best setting: by accuracy, loss, the name of --main-metric, or cost to "
+            "--target in time, bytes, messages, samples. Implies --keep-going.",
         ),
     ] = None,
     keep_going: Annotated[
@@ -105,7 +105,7 @@ def compare(
     ] = False,
     target: Annotated[
         float | None,
-        typer.Option("--target", metavar="X", help="Report the time, bytes and messages to this accuracy."),
+        typer.Option("--target", metavar="X", help="Report the cost of reaching this value of the main metric."),
     ] = None,
     stop_at_target: Annotated[
         bool, typer.Option("--stop-at-target", show_default=False, help="End each run once it reaches --target.")
@@ -155,15 +155,21 @@ def compare(
     format: FormatOption = Format.TEXT,
     data_dir: DataDir = None,
     debug: Debug = False,
+    main_metric: Annotated[
+        str | None,
+        typer.Option(
+            "--main-metric", metavar="METRIC", help="What to compare by, such as 'max f1'. Default: accuracy."
+        ),
+    ] = None,
 ) -> None:
     """Compare architectures on the same data, seeds, devices and budget.
 
-    They run in virtual time. The results are a table, and a figure in --out of the accuracy over samples, time and
+    They run in virtual time. The results are a table, and a figure in --out of the main metric over samples, time and
     bytes. Results are kept there: the same command resumes where it was stopped.
 
     Example:  rolecall compare fedavg etree gossip --dataset digits --model mlp --partition iid --rounds 20
     """
-    from rolecall.comparing.api import check_measuring, choose_budget
+    from rolecall.comparing.api import check_measuring, check_target, choose_budget
     from rolecall.comparing.comparison import Amount
     from rolecall.comparing.plots import require_format
     from rolecall.comparing.runner import ComparisonRunner, ReportSettings
@@ -174,10 +180,12 @@ def compare(
         use_data_dir(data_dir)
         check_measuring(points, test_samples, target, stop_at_target)
         axes = [_choose("--over", name, _AXES) for name in over.split(",")]
-        shown = {name: axis for name, axis in {**_AXES, "accuracy": "accuracy"}.items() if axis in (*axes, "accuracy")}
+        main = "accuracy" if main_metric is None else MainMetric.parse(main_metric, "--main-metric").name
+        shown = {name: axis for name, axis in _AXES.items() if axis in axes} | {main: main}
+        criteria = {name: name for name in (*MEASURES, main)} | _COSTS
         report = ReportSettings(
             target=target,
-            best=None if best is None else _choose("--best", best, _CRITERIA),
+            best=None if best is None else _choose("--best", best, criteria),
             keep_going=keep_going or best is not None,
             over=axes,
             log=[_choose("--log", name, shown) for name in log.split(",") if name],
@@ -185,8 +193,8 @@ def compare(
             plots=plots or (),
             summary_plots=summary_plots or (),
         )
-        if report.best not in (None, "accuracy", "loss") and target is None:
-            raise ConfigError(f"--best {best}", "this is the cost to a target accuracy", hint="Give --target")
+        if report.best in _COSTS.values() and target is None:
+            raise ConfigError(f"--best {best}", f"this is the cost to a target {main}", hint="Give --target")
         for path in (*report.plots, *report.summary_plots):
             require_format(path)
         if partition is None:
@@ -217,7 +225,8 @@ def compare(
             unit=unit,
             stop_at=target if stop_at_target else None,
         )
-        specs = run_specs(names, overrides or [], vary or [], seeds_of(seeds), work, amount)
+        specs = run_specs(names, overrides or [], vary or [], seeds_of(seeds), work, amount, main_metric)
+        check_target(target, specs[0].main_metric)
         stopped = ComparisonRunner(specs, out, jobs, printer, report).run()
         raise typer.Exit(int(ExitCode.STOPPED if stopped else ExitCode.OK))
 
@@ -235,6 +244,7 @@ def run_specs(
     seeds: Sequence[int],
     work: Workload,
     amount: Amount,
+    main_metric: str | None = None,
 ) -> list[RunSpec]:
     """Return all runs, those of the first seed first; raise `ConfigError` for an application that is not valid."""
     from msgspec import structs
@@ -266,9 +276,10 @@ def run_specs(
             contender=variant.contender.name,
             varied=tuple(variant.varied),
             unprotected=variant.unprotected,
+            main_metric=main_metric,
         )
 
-    on_clients = check_plan(variants, seeds, lambda variant: specify(variant, seeds[0]).app())
+    on_clients, main_metric = check_plan(variants, seeds, lambda variant: specify(variant, seeds[0]).app())
     return [specify(variant, seed, on_clients) for seed in seeds for variant in variants]
 
 

@@ -6,13 +6,15 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from numbers import Integral, Real
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from rolecall.app.resolution import deployment
 from rolecall.app.seeding import seed_models
-from rolecall.app.spec import App
+from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.architectures.base.families.elements import has_personal_layers, made_model, model_element
 from rolecall.comparing.contenders import find_contender
@@ -27,9 +29,12 @@ from rolecall.comparing.planning import (
     plan_variants,
     remove_testers,
 )
+from rolecall.comparing.recording import ComparedRecording
 from rolecall.comparing.results import Comparison
 from rolecall.comparing.runs import ComparedRun
 from rolecall.core.errors import ApplicationFailed, ConfigError
+from rolecall.core.scores import MainMetric
+from rolecall.core.tensors import Tensors
 from rolecall.learn import Scorable, load, test_set
 from rolecall.learn.data.items import dataset_of
 
@@ -67,6 +72,9 @@ def compare(
     test_samples: int = 2_000,
     keep_going: bool = False,
     on_run: Callable[[ComparedRun], None] | None = None,
+    main_metric: str | None = None,
+    keep_models: bool = False,
+    run_dir: str | Path | None = None,
     **common: Any,
 ) -> Comparison:
     """Run several architectures on the same work, in virtual time, and return their results.
@@ -85,12 +93,16 @@ def compare(
         options: options for single contenders, by their names.
         samples, seconds, bytes, rounds: the budget of each run, at most one of them: samples read in training, virtual
             seconds, bytes sent, or rounds, whose size differs between architectures. By default 20 passes over `data`.
-        target: an accuracy; the summary reports the time, bytes and messages to reach it.
+        target: a value of the main metric; the summary reports the time, bytes and messages to reach it.
         stop_at_target: end each run once it has reached the target.
         points: how often a run is tested, which is also how precisely the cost to the target is known.
         test_samples: the size of these tests. The last one uses all test data.
         keep_going: record a run that fails, such as one that diverges in a sweep, instead of raising its error.
         on_run: called with each finished run.
+        main_metric: what the table, the target, `best` and the plots follow, such as `"max f1"` or `"min rmse"`. By
+            default the one that the contenders name, or else the accuracy, or else the loss.
+        keep_models: keep the last models of each run in `ComparedRun.models`.
+        run_dir: a directory that gets a run directory for each run, which `rolecall dashboard` opens.
         common: options for all contenders whose builder has them, such as `lr=0.1`. The results mark a contender
             that runs without a common `secure` or `privacy`; for `scaffold`, `fednova` and `qfedavg` it is an error.
 
@@ -113,9 +125,14 @@ def compare(
     found = [find_contender(name, given) for name, given in _name_contenders(contenders).items()]
     variants = plan_variants(found, work, {**common, **own}, {key: _listed(of) for key, of in (vary or {}).items()})
     seeds = _list_seeds(seeds)
-    on_clients = check_plan(
-        variants, seeds, lambda each: remove_testers(build_application(each, work, seeds[0])), has_test=has_test
+    on_clients, main_metric = check_plan(
+        variants,
+        seeds,
+        lambda each: remove_testers(build_application(each, work, seeds[0])),
+        has_test=has_test,
+        main_metric=main_metric,
     )
+    check_target(target, main_metric)
     runs = []
     for seed in seeds:
         for variant, name in zip(variants, _unique_labels(variants), strict=True):
@@ -127,21 +144,29 @@ def compare(
                 seed=seed,
                 options=varied,
                 unprotected=variant.unprotected,
+                main_metric=main_metric,
             )
             own_rounds = variant.options.get("rounds", variant.contender.bound.get("rounds", budget))
             amount = own_rounds if unit == "round" else budget
+            app = with_fields(build_application(variant, work, seed), main_metric=main_metric)
+            models: dict[str, Tensors] = {}
             try:
-                measured = measure_application(
-                    build_application(variant, work, seed),
-                    work,
-                    unit=unit,
-                    budget=amount,
-                    every=amount / points,
-                    test_samples=test_samples,
-                    stop_at=target if stop_at_target else None,
-                    on_clients=on_clients,
-                )
-                runs.append(run(points=measured.points, wall_s=measured.wall_s))
+                with nullcontext() if run_dir is None else ComparedRecording(Path(run_dir), name, app) as recording:
+                    measured = measure_application(
+                        app,
+                        work,
+                        unit=unit,
+                        budget=amount,
+                        every=amount / points,
+                        test_samples=test_samples,
+                        stop_at=target if stop_at_target else None,
+                        on_clients=on_clients,
+                        on_models=models.update if keep_models or recording else None,
+                        recording=recording,
+                    )
+                    if recording is not None:
+                        recording.finish(measured.points, models, measured.wall_s)
+                runs.append(run(points=measured.points, wall_s=measured.wall_s, models=models if keep_models else {}))
             except ApplicationFailed as failure:
                 if not keep_going:
                     failure.add_note(f"In the run {name!r} with seed {seed}. keep_going=True lets the others run.")
@@ -154,27 +179,37 @@ def compare(
 
 
 def check_plan(
-    variants: Sequence[Variant], seeds: Sequence[int], build: Callable[[Variant], App], *, has_test: bool = False
-) -> bool:
-    """Validate a comparison before its first run; return whether it tests on the clients' held-out data."""
+    variants: Sequence[Variant],
+    seeds: Sequence[int],
+    build: Callable[[Variant], App],
+    *,
+    has_test: bool = False,
+    main_metric: str | None = None,
+) -> tuple[bool, str | None]:
+    """Validate a comparison before its first run; return whether it tests on held-out data, and its named metric."""
     if len(variants) * len(seeds) > RUNS_MAX:
         problem = f"this comparison needs at least {len(variants) * len(seeds):,} runs"
         raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,} are allowed; use fewer seeds or values")
-    personal = []
+    personal, named = [], set[str]()
     for variant in variants:
         try:
             validate(app := build(variant))
+            if (text := app.main_metric if main_metric is None else main_metric) is not None:
+                named.add(text)
             personal += [variant.contender.name] if has_personal_clients(app) else []
         except ConfigError as error:
             error.add_note(f"In the run {variant.label!r}. Use options= or --set NAME:KEY=VALUE for one contender.")
             raise
+    if len(named := {str(MainMetric.parse(text)) for text in named}) > 1:
+        problem = f"the contenders name different ones: {', '.join(sorted(named))}"
+        raise ConfigError("main_metric", problem, hint="Give the comparison one with main_metric= or --main-metric")
     if personal and has_test:
         problem = f"{personal[0]} has personal models, which are compared on each client's held-out data"
         raise ConfigError("test", problem, hint="Remove test=; clients without held-out data hold out a fifth")
     if personal:
         text = "compare: %s has personal models, so accuracy and loss are of each client's model on its held-out data"
         logger.warning(text, personal[0])
-    return bool(personal)
+    return bool(personal), next(iter(named), None)
 
 
 def measure_application(
@@ -227,10 +262,19 @@ def check_measuring(points: int, test_samples: int, target: float | None, stop_a
     for name, value in (("points", points), ("test_samples", test_samples)):
         if not _is_number(value, Integral, above=0):
             raise ConfigError("compare", f"{name} is {value!r}", hint="Give an integer of at least 1")
-    if target is not None and not 0 < target <= 1:
-        raise ConfigError("compare", f"the target is {target}", hint="Give an accuracy above 0 and at most 1")
     if stop_at_target and target is None:
-        raise ConfigError("compare", "there is no target to stop at", hint="Give a target accuracy, such as 0.9")
+        raise ConfigError("compare", "there is no target to stop at", hint="Give a target, such as 0.9")
+
+
+def check_target(target: float | None, main_metric: str | None) -> None:
+    """Raise `ConfigError` for a target that the main metric cannot have."""
+    if target is None:
+        return
+    if not _is_number(target, Real, above=-math.inf):
+        raise ConfigError("compare", f"the target is {target!r}", hint="Give a finite number")
+    if main_metric in (None, "max accuracy") and not 0 < target <= 1:
+        hint = "Give an accuracy above 0 and at most 1, or name the target's metric, as in main_metric='loss'"
+        raise ConfigError("compare", f"the target is {target}", hint=hint)
 
 
 def _is_number(value: Any, kind: type, *, above: float) -> bool:

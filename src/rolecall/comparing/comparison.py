@@ -13,7 +13,7 @@ from msgspec import json
 
 from rolecall.app.files import written
 from rolecall.app.importing import modules, sources
-from rolecall.app.spec import App
+from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.comparing.api import measure_application
 from rolecall.comparing.contenders import OptionText, builder_file, find_contender, read_option
@@ -43,7 +43,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     """One run of a comparison; runs that differ only in their seed have the same `label`.
 
     `architecture` names the builder, `contender` is its name in the comparison, and `varied` are the keys of the
-    overrides that a sweep has set. `unprotected` is that of `ComparedRun`.
+    overrides that a sweep has set. `unprotected` and `main_metric` are those of `ComparedRun`.
     """
 
     label: str
@@ -55,10 +55,12 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     contender: str | None = None
     varied: tuple[str, ...] = ()
     unprotected: tuple[str, ...] = ()
+    main_metric: str | None = None
 
     def app(self) -> App:
         """Return the expanded application."""
-        return application(self.architecture, self.work, self.overrides, self.seed)
+        app = application(self.architecture, self.work, self.overrides, self.seed)
+        return with_fields(app, main_metric=self.main_metric or app.main_metric)
 
     @property
     def key(self) -> str:
@@ -100,7 +102,13 @@ def run_of(spec: RunSpec, **outcome: Any) -> ComparedRun:
     options = {key: str(texts[key]) if isinstance(value, list | dict) else value for key, value in values.items()}
     contender = spec.contender or spec.architecture
     return ComparedRun(
-        name=spec.label, contender=contender, seed=spec.seed, options=options, unprotected=spec.unprotected, **outcome
+        name=spec.label,
+        contender=contender,
+        seed=spec.seed,
+        options=options,
+        unprotected=spec.unprotected,
+        main_metric=spec.main_metric,
+        **outcome,
     )
 
 

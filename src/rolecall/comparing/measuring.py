@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from itertools import combinations
 from statistics import fmean
@@ -59,6 +60,8 @@ def outcome(history: History) -> ModelQuality:
         return ModelQuality(consensus=consensus)
     named = list(models_in(history.states.get(history.app.model or "")))
     accuracy = fmean(model.evaluate(params, test).accuracy for params in named or found) if found else None
+    if accuracy is not None and math.isnan(accuracy):  # a regression
+        return ModelQuality(consensus=consensus)
     alone = [model.evaluate(params, test).accuracy for params in _alone(history, hostings, seed)]
     return ModelQuality(accuracy=accuracy, consensus=consensus, local_only=fmean(alone) if alone else None)
 

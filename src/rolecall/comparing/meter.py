@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
-from statistics import fmean
 from typing import Final, Literal, TypeAlias
 
 import anyio
 import msgspec
-import numpy as np
 
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
@@ -21,13 +18,15 @@ from rolecall.architectures.base import Worker
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.ifca import ClusterCoordinator
+from rolecall.comparing.points import Point as Point
+from rolecall.comparing.points import PointTester, finite_or_none
+from rolecall.comparing.recording import ComparedRecording
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record
-from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, params_of, round_of
+from rolecall.core.tensors import Tensors
+from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, params_of, round_of, whole_model
 from rolecall.learn import Dataset, Scorable, personal
-from rolecall.learn.data.views import part_of
-from rolecall.learn.metrics import mean_metrics
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.sim.loop.loop import simulate
 from rolecall.testing.harness import Simulation
@@ -37,35 +36,7 @@ BudgetUnit: TypeAlias = Literal["samples", "time_s", "bytes", "round"]
 UNIT_NAMES: Final = {"samples": "samples", "time_s": "virtual seconds", "bytes": "bytes", "round": "rounds"}
 _IDLE_STEPS: Final = 1_000
 """Reports and new models for each node, after which a run that has spent none of its budget is given up."""
-
-
 logger = logging.getLogger(__name__)
-
-
-class Point(msgspec.Struct, frozen=True):
-    """An evaluation of a run's model, and what the run had spent when that model was produced.
-
-    Attributes:
-        samples: the training samples that all nodes have read so far.
-        time_s: virtual seconds since the start.
-        bytes: the size of the arguments, results and events that roles have sent to other nodes.
-        messages: calls, results and events that roles have sent to other nodes.
-        accuracy: on the test data; without a server, the mean over the nodes' models. In a comparison of personal
-            models, that of each client's model on its held-out data, weighted by samples.
-        loss: on the test data, averaged in the same way.
-        round: the round counter of the roles that hold the models, if they have one; of several, the mean. A parameter
-            server's model within a round has a fraction.
-        epsilon: the privacy spent, where the run reports a finite one.
-    """
-
-    samples: int
-    time_s: float
-    bytes: int
-    messages: int
-    accuracy: float | None
-    loss: float | None = None
-    round: float | None = None
-    epsilon: float | None = None
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +68,8 @@ def measure(
     unit: BudgetUnit = "samples",
     stop_at: float | None = None,
     on_point: Callable[[Point], None] = lambda point: None,
+    on_models: Callable[[dict[str, Tensors]], None] | None = None,
+    recording: ComparedRecording | None = None,
 ) -> Measured:
     """Run an expanded application until it has spent `budget`.
 
@@ -106,76 +79,26 @@ def measure(
     Args:
         test: the test data; or the held-out data of each client, on which the model of that client is tested.
         every: the part of the budget between two points, which are tested on `test_samples` of the test data.
-        stop_at: an accuracy at which the run ends early.
+        stop_at: a value of the main metric at which the run ends early.
         on_point: called with each point.
+        on_models: called with the complete models of the last point, by role.
+        recording: where the run is written for the dashboard.
 
     Raises:
         ApplicationFailed: a role failed; its error is the cause.
-        ConfigError: the application ended earlier, has no model, or never spends its budget.
+        ConfigError: the application ended earlier, has no model or not its main metric, or never spends its budget.
     """
     began = time.perf_counter()
-    if len(names := list(getattr(test, "test_sets", ()))) > 1:
-        logger.warning("%s: a comparison uses only the first test set, %s. Compare once for each.", app.name, names[0])
-    tests = _Tests(model, test, test_samples, stop_at, on_point)
-    meter = _Meter(app, tests, unit, budget, every)
+    tests = PointTester(model, test, test_samples, stop_at, on_point, app.main_metric)
+    meter = _Meter(app, tests, unit, budget, every, recording)
     simulate(meter.run, seed=app.seed or 0, threads="inline")
+    if on_models is not None:
+        held = meter.tested_models.items()
+        on_models({str(role): whole_model(one, [model]) or personal(one.params, one.memory) for role, one in held})
     if tests.points and not tests.points[-1].samples:
         text = "%s: no model was trained within the budget of %g %s, so the result is that of the initial model."
         logger.warning(text, app.name, budget, UNIT_NAMES[unit])
     return Measured(points=tests.points, models=len(meter.models), wall_s=time.perf_counter() - began)
-
-
-class _Tests:
-    """Turns models and their cost into points."""
-
-    def __init__(
-        self,
-        model: Scorable,
-        test: Dataset | Mapping[RoleId, Dataset],
-        samples: int,
-        stop_at: float | None,
-        on_point: Callable[[Point], None],
-    ) -> None:
-        self.model = model
-        self.points: list[Point] = []
-        self._all = self._some = test
-        self.clients = list(test) if isinstance(test, Mapping) else []
-        if not isinstance(test, Mapping) and samples < len(test):  # at random, since test data may be sorted by class
-            self._some = part_of(test, np.sort(np.random.default_rng(0).permutation(len(test))[:samples]))
-        self._stop_at = stop_at
-        self._on_point = on_point
-        self._last_cost: Point | None = None
-
-    def add(self, models: list[HeldModel], cost: Point, *, is_last: bool) -> bool:
-        """Add a point, unless these models have one already; return whether the run is over."""
-        if cost is self._last_cost:
-            if not is_last or self._some is self._all:
-                return is_last
-            self.points.pop()
-        self._last_cost = cost
-        point = self._test(models, cost, self._all if is_last else self._some)
-        if self._has_reached(point) and not is_last and self._some is not self._all:
-            point = self._test(models, cost, self._all)
-        self.points.append(point)
-        self._on_point(point)
-        return is_last or self._has_reached(point)
-
-    def _has_reached(self, point: Point) -> bool:
-        return self._stop_at is not None and point.accuracy is not None and point.accuracy >= self._stop_at
-
-    def _test(self, models: list[HeldModel], cost: Point, data: Dataset | Mapping[RoleId, Dataset]) -> Point:
-        if isinstance(data, Mapping):
-            pairs = zip(models, data.values(), strict=True)
-            means = mean_metrics([self.model.evaluate(personal(held.params, held.memory), own) for held, own in pairs])
-            accuracy, loss = (_finite(means.get(name, math.nan)) for name in ("accuracy", "loss"))
-            return msgspec.structs.replace(cost, accuracy=accuracy, loss=loss)
-        scores = [self.model.evaluate(personal(held.params, held.memory), data) for held in models]
-        accuracy = _finite(fmean(score.accuracy for score in scores))
-        return msgspec.structs.replace(cost, accuracy=accuracy, loss=_finite(fmean(score.loss for score in scores)))
-
-
-def _finite(value: float) -> float | None:
-    return value if math.isfinite(value) else None
 
 
 class _Over(Exception):
@@ -189,7 +112,16 @@ class _Meter:
     model before each message of its node and before time advances, so that the next round is not charged to it.
     """
 
-    def __init__(self, app: App, tests: _Tests, unit: BudgetUnit, budget: float, every: float) -> None:
+    def __init__(
+        self,
+        app: App,
+        tests: PointTester,
+        unit: BudgetUnit,
+        budget: float,
+        every: float,
+        recording: ComparedRecording | None,
+    ) -> None:
+        self._recording = recording
         self.models: dict[RoleId, HeldModel] = {}
         self._client_models: dict[RoleId, HeldModel] = {}  # as they were when `models` were read
         self._app = app
@@ -210,10 +142,17 @@ class _Meter:
         self._polled: dict[str, list[RoleInstance]] = {}
         self._failure: Exception | None = None
 
+    @property
+    def tested_models(self) -> dict[RoleId, HeldModel]:
+        """The models that a point is of."""
+        return self._client_models or self.models
+
     async def run(self) -> None:
         """Run the application until the budget is spent."""
         self._over = anyio.Event()
         self._sim = Simulation(self._app, observers=[partial(self._guard, self._on_record)], states=())
+        if self._recording is not None:
+            self._sim._timeline = self._recording.timeline
         try:
             async with self._sim, anyio.create_task_group() as tasks:
                 self._guard(self._attach)
@@ -259,13 +198,15 @@ class _Meter:
                 self._polled.setdefault(node.name, []).append(holder)
 
     def _on_record(self, record: Record) -> None:
+        if self._recording is not None:
+            self._recording.record(record)
         if not isinstance(record, Metric):
             return
         trained, node = record.values.get("trained"), record.role.home
         if not isinstance(trained, int):
             self._poll(node)
             if isinstance(epsilon := record.values.get("epsilon"), float):
-                self._epsilon = _finite(epsilon)
+                self._epsilon = finite_or_none(epsilon)
             return
         if not self._holders:  # several kinds of roles declare a model: it is with the first that has one
             self._follow(next((kind for kind in self._kinds if any(map(_held_model, kind))), []))
@@ -373,7 +314,7 @@ class _Meter:
 
     def _test(self, spent: float, *, is_last: bool) -> None:
         self._due = min((spent // self._every + 1) * self._every, self._budget)
-        if self._tests.add(list((self._client_models or self.models).values()), self._cost, is_last=is_last):
+        if self._tests.add(list(self.tested_models.values()), self._cost, is_last=is_last):
             self._over.set()
 
     async def _await_end(self) -> None:

@@ -70,14 +70,14 @@ def plot_curves(
         for names, axes in zip(rows, grid[:, column], strict=True):
             _draw_panel(axes, curves, names, spread)
             axes.set(xscale="log" if axis in log else "linear", yscale="log" if metric in log else "linear")
-            if metric == "accuracy" and target is not None:
+            if target is not None:
                 axes.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (6, 3)))
             if axis == "round" and axis not in log:
                 use_whole_ticks(axes)
             _style(axes)
         grid[-1, column].set_xlabel(label)
     for names, panels in zip(rows, grid, strict=True):
-        panels[0].set_ylabel(f"test {metric}")
+        panels[0].set_ylabel(printable(f"test {metric}"), parse_math=False)
         lines = [line for line in panels[-1].lines if line.get_gid()]
         labels = [printable(name) for name in names]
         legend = panels[-1].legend(lines, labels, frameon=False, loc="center left", bbox_to_anchor=(1.02, 0.5))
@@ -86,7 +86,7 @@ def plot_curves(
     seeds = _count_seeds(by_name)
     notes = [f"line: mean of {seeds} seeds", *([_BANDS[spread]] if spread else [])] if seeds != "1" else ["one seed"]
     notes += ["grey: the curves of the other rows"] if len(rows) > 1 else []
-    notes += [f"dashed level: target {target:g}"] if metric == "accuracy" and target else []
+    notes += [f"dashed level: target {target:g}"] if target is not None else []
     return _finish(figure, path, title, notes)
 
 
@@ -116,17 +116,19 @@ def _draw_panel(axes: Axes, curves: Mapping[str, tuple[Any, Any]], names: Sequen
             axes.fill_between(xs, low, high, color=_COLOURS[index], alpha=0.13, linewidth=0, zorder=2)
 
 
-def plot_summary(all_runs: RunsByName, path: str | Path | None, *, target: float | None, title: str | None) -> Figure:
+def plot_summary(
+    all_runs: RunsByName, path: str | Path | None, *, metric: str, target: float | None, title: str | None
+) -> Figure:
     """Draw a row for each name, with a dot for the mean of each measure and a bar over the range of the seeds."""
     by_name = _finished_runs(all_runs)
     figure = _new_figure(path, 9.0 + 0.075 * max(map(len, by_name)), 1.5 + 0.23 * len(by_name))
     panels = figure.subplots(1, 4, sharey=True)
-    for axes, key in zip(panels, ("accuracy", "time_s", "bytes", "messages"), strict=True):
-        label, unit = _AXES.get(key, ("final test accuracy", 1.0))
-        is_to_target = target is not None and key != "accuracy"
+    for axes, key in zip(panels, (metric, "time_s", "bytes", "messages"), strict=True):
+        label, unit = _AXES.get(key, (f"final test {metric}", 1.0))
+        is_to_target = target is not None and key != metric
         for row, runs in enumerate(by_name.values()):
             points = [run.reach(target or 0) if is_to_target else run.points[-1] for run in runs]
-            values = [getattr(point, key) / unit for point in points if point and getattr(point, key) is not None]
+            values = [value / unit for point in points if point and (value := point.as_dict().get(key)) is not None]
             if row % 2:
                 axes.axhspan(row - 0.5, row + 0.5, color="0.95", linewidth=0, zorder=0)
             if values:
@@ -136,11 +138,11 @@ def plot_summary(all_runs: RunsByName, path: str | Path | None, *, target: float
             elif is_to_target:
                 place = axes.get_yaxis_transform()
                 axes.text(0.98, row, "not reached", transform=place, ha="right", va="center", size=8, color="0.35")
-        if key != "accuracy" and axes.dataLim.x1 > 10 * axes.dataLim.minposx:
+        if key != metric and axes.dataLim.x1 > 10 * axes.dataLim.minposx:
             axes.set_xscale("log")
         else:
             axes.locator_params(axis="x", nbins=4)  # the panels are narrow, and small values have long labels
-        axes.set_xlabel(f"{label}\nto accuracy {target:g}" if is_to_target else label)
+        axes.set_xlabel(printable(f"{label}\nto {metric} {target:g}" if is_to_target else label), parse_math=False)
         _style(axes)
         axes.grid(False, axis="y")
         axes.tick_params(axis="y", length=0)

@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec import json, structs
 
-from rolecall.comparing.meter import Point
 from rolecall.comparing.plots import Spread, plot_curves, plot_summary
-from rolecall.comparing.runs import ComparedRun, align_seeds, mark_unprotected, read_json, read_runs
+from rolecall.comparing.points import Point, choose_metric
+from rolecall.comparing.runs import ComparedRun, align_seeds, read_json, read_runs
+from rolecall.comparing.tables import format_row, format_table
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.file_formats import names_other_format
 from rolecall.core.files import write_whole
-from rolecall.observe.events import aligned
+from rolecall.core.scores import MEASURES, MainMetric
 from rolecall.observe.notebook import render_block, render_figure, render_table, render_text
 
 if TYPE_CHECKING:
@@ -36,14 +37,39 @@ class Comparison:
 
     Attributes:
         runs: one for each contender, combination of varied options, and seed.
-        target: the accuracy to which `summary` reports the cost, if any.
+        target: the value of the main metric to which `summary` reports the cost, if any.
     """
 
     def __init__(self, runs: Iterable[ComparedRun], target: float | None = None) -> None:
         self.runs = list(runs)
         self.target = target
 
+    @property
+    def main_metric(self) -> str:
+        """The name of the metric that the table, the target, `best` and the plots follow."""
+        return self._main.name
+
+    @property
+    def metrics(self) -> list[str]:
+        """The names of all metrics that have a value, the main one first."""
+        scores = (item for run in self.runs for point in run.points for item in point.scores.items())
+        return list(dict.fromkeys((self.main_metric, *(name for name, value in scores if value is not None))))
+
+    @property
+    def _main(self) -> MainMetric:
+        named = next((run.main_metric for run in self.runs if run.main_metric), None)
+        return choose_metric((point for run in self.runs for point in run.points), named)
+
+    def with_main_metric(self, main_metric: str, target: float | None = None) -> Comparison:
+        """Return the same results with another main metric, such as `"max f1"`, and a target for it."""
+        metric = MainMetric.parse(main_metric)
+        _require("with_main_metric", metric.name, self.metrics)
+        return Comparison((structs.replace(run, main_metric=str(metric)) for run in self.runs), target)
+
     def __add__(self, other: Comparison) -> Comparison:
+        if self._main != other._main and all(any(run.points for run in each.runs) for each in (self, other)):
+            problem = f"their main metrics differ: {self._main} and {other._main}"
+            raise ConfigError("Comparison + Comparison", problem, hint="Change one with with_main_metric()")
         runs: dict[tuple[str, int], ComparedRun] = {}
         for run in (*self.runs, *other.runs):
             if runs.setdefault((run.name, run.seed), run).points != run.points:
@@ -61,12 +87,12 @@ class Comparison:
     def records(self) -> list[dict[str, Any]]:
         """Return a dict for each point of each run, for `pandas.DataFrame`.
 
-        The keys are `name`, `seed`, the fields of `Point`, `contender`, and each varied option; see `summary` for
-        `unprotected`.
+        The keys are `name`, `seed`, the costs and metrics of `Point`, `contender`, and each varied option; see
+        `summary` for `unprotected`.
         """
         is_marked = any(run.unprotected for run in self.runs)
         return [
-            _with_options({"name": run.name, "seed": run.seed, **structs.asdict(point)}, run, is_marked)
+            _with_options({"name": run.name, "seed": run.seed, **point.as_dict()}, run, is_marked)
             for run in self.runs
             for point in run.points
         ]
@@ -74,8 +100,8 @@ class Comparison:
     def summary(self, target: float | None = None) -> list[dict[str, Any]]:
         """Return a dict for each name, with means over the seeds whose runs did not fail.
 
-        `accuracy`, `loss`, `samples`, `time_s`, `bytes` and `messages` are those of the last point. `spread` is the
-        sample standard deviation of that accuracy, and `best` the mean of each run's highest accuracy. With a target,
+        Each metric, `samples`, `time_s`, `bytes` and `messages` are those of the last point. `spread` is the
+        sample standard deviation of the main metric, and `best` the mean of each run's best value. With a target,
         `reached` counts the runs that have reached it, and `time_s_to_target`, `bytes_to_target`, `messages_to_target`
         and `samples_to_target` are the means at their first such point; they are None unless all seeds reached it.
         If any run has differential privacy, all rows have `epsilon`, which is None for those without.
@@ -84,42 +110,50 @@ class Comparison:
         target = self.target if target is None else target
         is_private = any(point.epsilon is not None for run in self.runs for point in run.points)
         is_marked = any(run.unprotected for run in self.runs)
-        groups = self.by_name().values()
-        return [_with_options(_summarize(runs, target, is_private), runs[0], is_marked) for runs in groups]
+        main, metrics, groups = self._main, self.metrics, self.by_name().values()
+        return [
+            _with_options(_summarize(runs, main, metrics, target, is_private), runs[0], is_marked) for runs in groups
+        ]
 
-    def best(self, by: str = "accuracy", target: float | None = None) -> Comparison:
+    def best(self, by: str | None = None, target: float | None = None) -> Comparison:
         """Return the best combination of varied options of each contender.
 
         Args:
-            by: `accuracy` or `loss` of the last point, or the lowest cost to the target: `time_s`, `bytes`, `messages`
-                or `samples`. Among combinations that miss the target with some seed, the accuracy decides.
+            by: a metric of the last point, such as `loss` or `max f1`, by default the main one; or the lowest cost to
+                the target: `time_s`, `bytes`, `messages` or `samples`. Among combinations that miss the target with
+                some seed, the main metric decides.
 
         A combination with a failed run is chosen only if all have one.
         """
-        _require("best", by, ("accuracy", "loss", *COSTS))
+        order = [self._main, MainMetric.parse("loss")]
+        if by in COSTS:
+            order.insert(0, MainMetric(f"{by}_to_target", should_fall=True))
+        elif by is not None and by != self.main_metric:
+            known = dict.fromkeys((*MEASURES, *self.metrics, *COSTS))
+            _require("best", by.removeprefix("max ").removeprefix("min "), list(known))
+            order.insert(0, MainMetric.parse(by, "Comparison.best"))
         target = self.target if target is None else target
         if by in COSTS and target is None:
-            raise CallerError(f"Comparison.best: by={by!r} is the cost to a target accuracy. Give target=ACCURACY.")
+            raise CallerError(f"Comparison.best: by={by!r} is the cost to a target {self.main_metric}. Give target=.")
 
         def rank(row: dict[str, Any]) -> tuple[float, ...]:
-            cost = row[f"{by}_to_target"] if by in COSTS else row["loss"] if by == "loss" else 0.0
-            loss = math.inf if row["loss"] is None else row["loss"]
-            return row["failed"], math.inf if cost is None else cost, -(row["accuracy"] or 0.0), loss
+            return row["failed"], *(math.inf if row[one.name] is None else -one.score(row[one.name]) for one in order)
 
         winners: dict[str, str] = {}
         for row in sorted(self.summary(target), key=rank):
             winners.setdefault(row["contender"], row["name"])
         return Comparison((run for run in self.runs if winners[run.contender] == run.name), target)
 
-    def curve(self, name: str, over: str = "samples", metric: str = "accuracy") -> list[tuple[float, float]]:
-        """Return the mean over the seeds of `accuracy` or `loss`, over `round`, `samples`, `time_s` or `bytes`.
+    def curve(self, name: str, over: str = "samples", metric: str | None = None) -> list[tuple[float, float]]:
+        """Return the mean over the seeds of a metric or the main one, over `round`, `samples`, `time_s` or `bytes`.
 
         Seeds are tested at different moments, so their curves are interpolated, over the range that all of them cover.
         """
         runs = self.by_name()
         _require("curve", name, list(runs))
         _require("curve", over, AXES)
-        _require("curve", metric, ("accuracy", "loss"))
+        metric = metric or self.main_metric
+        _require("curve", metric, list(dict.fromkeys((*MEASURES, *self.metrics))))
         xs, ys = align_seeds(runs[name], over, metric)
         return [(float(x), float(y)) for x, y in zip(xs, ys.mean(axis=0), strict=True)] if len(xs) else []
 
@@ -128,7 +162,7 @@ class Comparison:
         path: str | Path | None = None,
         *,
         over: str | Sequence[str] = ("samples", "time_s", "bytes"),
-        metric: str = "accuracy",
+        metric: str | None = None,
         log: str | Sequence[str] = (),
         spread: Spread = "range",
         title: str | None = None,
@@ -138,29 +172,32 @@ class Comparison:
         Args:
             path: a file to save it to: `.png`, `.pdf` or `.svg`.
             over: the x axis of each panel: `round`, `samples`, `time_s`, `bytes` or `messages`.
-            metric: `accuracy` or `loss`.
+            metric: one of `metrics`; by default the main one.
             log: the axes with a logarithmic scale, such as `("bytes", "loss")`.
             spread: the band around the mean: the `range` of the seeds, one standard deviation (`std`), or None.
         """
         over, log = ([names] if isinstance(names, str) else list(names) for names in (over, log))
         for name in over or [""]:
             _require("plot", name, AXES)
-        _require("plot", metric, ("accuracy", "loss"))
+        metric = metric or self.main_metric
+        _require("plot", metric, self.metrics)
         for name in log:
             _require("plot", name, (*over, metric))
         _require("plot", spread, ("range", "std", None))
+        target = self.target if metric == self.main_metric else None
         return plot_curves(
-            self.by_name(), path, target=self.target, over=over, metric=metric, log=log, spread=spread, title=title
+            self.by_name(), path, target=target, over=over, metric=metric, log=log, spread=spread, title=title
         )
 
     def plot_summary(
         self, path: str | Path | None = None, *, target: float | None = None, title: str | None = None
     ) -> Figure:
-        """Plot a row for each name: its final accuracy, and its time, bytes and messages; return the figure.
+        """Plot a row for each name: its final main metric, and its time, bytes and messages; return the figure.
 
         With a target, these are the costs to reach it; without, those of the whole run.
         """
-        return plot_summary(self.by_name(), path, target=self.target if target is None else target, title=title)
+        target = self.target if target is None else target
+        return plot_summary(self.by_name(), path, metric=self.main_metric, target=target, title=title)
 
     def save(self, path: str | Path) -> None:
         """Write the points to a `.csv` or `.tsv` file, or everything to a JSON file for `Comparison.load`.
@@ -175,10 +212,12 @@ class Comparison:
             hint = "Use .csv or .tsv for a spreadsheet, .json for Comparison.load, or Comparison.plot for a figure"
             raise ConfigError(str(path), f"a comparison cannot be saved as {path.suffix}", hint=hint)
         if (separator := _SEPARATORS.get(path.suffix.lower())) is None:
-            write_whole(path, [json.encode(_Stored(self.runs, self.target)), b"\n"])
+            runs = [structs.replace(run, models={}) for run in self.runs]
+            write_whole(path, [json.encode(_Stored(runs, self.target)), b"\n"])
             return
         records = self.records()
-        columns = dict.fromkeys(("name", "seed", *Point.__struct_fields__, *(key for row in records for key in row)))
+        fields = (field for field in Point.__struct_fields__ if field != "metrics")
+        columns = dict.fromkeys(("name", "seed", *fields, *(key for row in records for key in row)))
         rows: list[list[Any]] = [list(columns), *([row.get(key) for key in columns] for row in records)]
         text = io.StringIO()
         csv.writer(text, delimiter=separator).writerows(map(_escape_formula, row) for row in rows)
@@ -200,19 +239,19 @@ class Comparison:
         return cls(stored.runs, stored.target)
 
     def __repr__(self) -> str:
-        rows = [format_row(row) for row in self.summary()]
-        return aligned([list(rows[0]), *(list(row.values()) for row in rows)]).rstrip() if rows else "no runs"
+        return format_table(self.summary(), self.metrics) if self.runs else "no runs"
 
     def _repr_html_(self) -> str:
         """Return the summary table and the curves, for notebooks."""
-        rows = [format_row(row) for row in self.summary()]
+        metrics = self.metrics
+        rows = [
+            {key: cell for part in format_row(row, metrics) for key, cell in part.items()} for row in self.summary()
+        ]
         if not rows:
             return render_block(render_text("The comparison has no runs."))
         table = render_table(list(rows[0]), [list(row.values()) for row in rows])
-        has_accuracy = any(point.accuracy is not None for run in self.runs for point in run.points)
-        metric = "accuracy" if has_accuracy else "loss"
         try:
-            plot = render_figure(self.plot(metric=metric), f"test {metric} by samples, time and bytes")
+            plot = render_figure(self.plot(), f"test {metrics[0]} by samples, time and bytes")
         except CallerError as error:  # no run has finished, or matplotlib is missing
             plot = render_text(str(error))
         return render_block(table, plot)
@@ -248,20 +287,24 @@ def _mean(values: Sequence[float | None]) -> float | None:
     return fmean(known) if known and len(known) == len(values) else None
 
 
-def _summarize(all_runs: Sequence[ComparedRun], target: float | None, is_private: bool = False) -> dict[str, Any]:
+def _summarize(
+    all_runs: Sequence[ComparedRun], main: MainMetric, metrics: Sequence[str], target: float | None, is_private: bool
+) -> dict[str, Any]:
     runs = [run for run in all_runs if run.points]
     finals = [run.points[-1] for run in runs]
-    accuracies = [final.accuracy for final in finals if final.accuracy is not None]
-    peaks = [max((point.accuracy for point in run.points if point.accuracy is not None), default=None) for run in runs]
+    lasts = [value for final in finals if (value := final.scores.get(main.name)) is not None]
+    curves = ([point.scores.get(main.name) for point in run.points] for run in runs)
+    peaks = [max((value for value in curve if value is not None), key=main.score, default=None) for curve in curves]
     row: dict[str, Any] = {
         "name": all_runs[0].name,
         "runs": len(runs),
         "failed": len(all_runs) - len(runs),
         "accuracy": _mean([final.accuracy for final in finals]),
-        "spread": stdev(accuracies) if len(accuracies) > 1 else None,
+        "spread": stdev(lasts) if len(lasts) > 1 else None,
         "best": _mean(peaks),
         **{key: _mean([getattr(final, key) for final in finals]) for key in ("loss", *COSTS)},
         "wall_s": _mean([run.wall_s for run in runs]),
+        **{name: _mean([final.scores.get(name) for final in finals]) for name in metrics},
     }
     if is_private:
         row["epsilon"] = _mean([final.epsilon for final in finals])
@@ -270,31 +313,3 @@ def _summarize(all_runs: Sequence[ComparedRun], target: float | None, is_private
         row["reached"] = sum(point is not None for point in reached)
         row |= {f"{key}_to_target": _mean([getattr(point, key, None) for point in reached]) for key in COSTS}
     return row
-
-
-def format_row(row: dict[str, Any]) -> dict[str, str]:
-    """Return a row of `Comparison.summary` as the cells of a table."""
-
-    def cell(key: str, form: str, unit: float = 1) -> str:
-        return "-" if row[key] is None else format(row[key] / unit, form)
-
-    cells = {
-        "name": mark_unprotected(row["name"], row.get("unprotected", "")),
-        "runs": f"{row['runs']} ({row['failed']} failed)" if row["failed"] else str(row["runs"]),
-        "accuracy": cell("accuracy", ".4f"),
-        "spread": cell("spread", ".4f"),
-        "best": cell("best", ".4f"),
-        "samples": cell("samples", ",.0f"),
-        "virtual s": cell("time_s", ",.1f"),
-        "MB sent": cell("bytes", ",.2f", 1e6),
-        "messages": cell("messages", ",.0f"),
-        "wall s": cell("wall_s", ",.0f"),
-    }
-    if "epsilon" in row:
-        cells["epsilon"] = cell("epsilon", ".3g")
-    if "reached" in row:
-        cells["reached"] = f"{row['reached']} of {row['runs'] + row['failed']}"
-        cells["s to target"] = cell("time_s_to_target", ",.1f")
-        cells["MB to target"] = cell("bytes_to_target", ",.2f", 1e6)
-        cells["messages to target"] = cell("messages_to_target", ",.0f")
-    return cells

@@ -26,7 +26,8 @@ from rolecall.comparing.comparison import RunSpec, Store, execute, run_of
 from rolecall.comparing.contenders import search_current_directory
 from rolecall.comparing.meter import UNIT_NAMES, Point
 from rolecall.comparing.plots import Spread
-from rolecall.comparing.results import Comparison, format_row
+from rolecall.comparing.points import choose_metric
+from rolecall.comparing.results import Comparison
 from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency, RolecallError
 from rolecall.observe.events import Failure, Printer, printable
 from rolecall.observe.failures import failure_of
@@ -146,9 +147,10 @@ class ComparisonRunner:
 
     def _on_point(self, spec: RunSpec, point: Point) -> None:
         spent = getattr(point, spec.amount.unit)
-        score = "" if point.accuracy is None else f", accuracy {point.accuracy:.3f}"
+        name = choose_metric([point], spec.main_metric).name
+        score = "" if (value := point.scores.get(name)) is None else f", {name} {value:.3f}"
         text = f"{spec.label}, seed {spec.seed}: {spent:,.{1 if isinstance(spent, float) else 0}f} of {_budget(spec)}"
-        facts = {"name": spec.label, "seed": spec.seed, **structs.asdict(point)}
+        facts = {"name": spec.label, "seed": spec.seed, **point.as_dict()}
         self._printer.event("point", facts, text + score)
 
     def _print_results(self) -> None:
@@ -164,10 +166,11 @@ class ComparisonRunner:
         shown = comparison if self._report.best is None else comparison.best(self._report.best)
         for row in shown.summary():
             facts = {**row, "spread": row["spread"] or 0.0, "virtual_s": row["time_s"]}
-            self._printer.row("compared", facts, format_row(row))
+            self._printer.event("compared", facts, "")
         figures = self._save_figures(shown) if any(run.points for run in runs) else []
         status = "stopped" if self._interrupted else "ok"
-        text = "".join(f"figure: {figure}\n" for figure in figures)
+        text = f"{shown}\n" if runs else ""
+        text += "".join(f"figure: {figure}\n" for figure in figures)
         self._printer.finish(text, status=status, runs=len(runs), figure=next(iter(figures), None))
 
     def _save_figures(self, comparison: Comparison) -> list[str]:

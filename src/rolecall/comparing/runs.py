@@ -11,8 +11,10 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.comparing.meter import Measured, Point
+from rolecall.comparing.points import choose_metric
 from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import DataError
+from rolecall.core.tensors import Tensors
 from rolecall.learn.data.sources import read_content
 
 T = TypeVar("T")
@@ -30,6 +32,9 @@ class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
         error: why it failed, if it did; then it has no points.
         wall_s: its wall-clock time in seconds.
         unprotected: `secure` and `privacy`, if they were given for all contenders and this one ran without them.
+        main_metric: the main metric with its direction, such as `max f1`, if one was named.
+        models: with `keep_models=True`, the models of the last point by role: the server's, or each peer's, or each
+            client's personal one. `Comparison.save` omits them.
     """
 
     name: str
@@ -40,10 +45,13 @@ class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
     wall_s: float = 0.0
     unprotected: tuple[str, ...] = ()
+    main_metric: str | None = None
+    models: dict[str, Tensors] = {}
 
     def reach(self, target: float) -> Point | None:
-        """Return the first point with at least this accuracy, or None."""
-        return next((point for point in self.points if point.accuracy is not None and point.accuracy >= target), None)
+        """Return the first point whose main metric is at least as good as `target`, or None."""
+        metric = choose_metric(self.points, self.main_metric)
+        return next((point for point in self.points if point.has_reached(target, metric)), None)
 
 
 def mark_unprotected(name: str, missing: str) -> str:
@@ -58,7 +66,7 @@ def align_seeds(
 
     Curves that have no range in common, such as single points, are reduced to their last points at the mean x.
     """
-    pairs = ([(getattr(point, over), getattr(point, metric)) for point in run.points] for run in runs)
+    pairs = ([(getattr(point, over), point.scores.get(metric)) for point in run.points] for run in runs)
     curves = [np.array(known, float) for each in pairs if (known := [pair for pair in each if None not in pair])]
     if not curves:
         return np.empty(0), np.empty((0, 0))
@@ -77,6 +85,7 @@ class _StoredSpec(msgspec.Struct):
     architecture: str
     seed: int
     unprotected: tuple[str, ...] = ()
+    main_metric: str | None = None
 
 
 class _StoredRun(msgspec.Struct):
@@ -102,6 +111,7 @@ def read_runs(directory: Path) -> list[ComparedRun]:
         stored = read_json(path, _StoredRun, "a result file", "Remove it")
         spec, measured = stored.spec, stored.measured
         names: dict[str, Any] = {"name": spec.label, "contender": spec.architecture, "seed": spec.seed}
+        names["main_metric"] = spec.main_metric
         runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s, unprotected=spec.unprotected))
     if not runs:
         raise DataError(directory, "there are no results of rolecall compare in it")

@@ -28,6 +28,7 @@ from rolecall.engines.placement.planner import add_placement
 from rolecall.engines.run import History, history_of, prepare
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.endpoints import RoleProxy
+from rolecall.runtime.messaging.tracing import TraceBuffer
 from rolecall.sim.faults.faults import Fault, Slow
 from rolecall.sim.faults.schedule import At, RandomFaults, Schedule, Timed, draw
 from rolecall.sim.log import EventLog, LoggedEvent, Packet
@@ -87,6 +88,7 @@ class Simulation:
         self._log = EventLog(trace=trace)
         self.metrics: list[Metric] = []
         """All metrics in order; `time_s` is virtual."""
+        self._timeline: TraceBuffer | None = None  # a comparison records its runs for the dashboard
         self._stop, self._hold = anyio.Event(), anyio.Event()
         self._violation: Exception | None = None
         self._failure_told = False
@@ -112,6 +114,7 @@ class Simulation:
             self._deployed, [self._record, *self._observers], verify_messages=self._verify_messages, stop=self._stop,
             states=self._states,
         )  # fmt: skip
+        run.cache.trace = self._timeline
         record, nodes = RECORD.get(), first_nodes(self._deployed.app)
         if self._engine_class is ConductedWorld:
             nodes.append(run.conductor.home)

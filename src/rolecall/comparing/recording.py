@@ -1,0 +1,77 @@
+"""Writes a run of a comparison as a run directory, for the dashboard."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from rolecall.app.spec import App, with_fields
+from rolecall.comparing.points import Point
+from rolecall.core.ids import RoleId
+from rolecall.core.records import Metric, Record
+from rolecall.core.scores import RUN_MODEL
+from rolecall.core.tensors import Tensors
+from rolecall.engines.history import History
+from rolecall.engines.recording import Recording, describe_run
+from rolecall.observe.failures import failure_of
+from rolecall.observe.run_directory import RunDirectory
+from rolecall.observe.trace_recorder import TraceRecorder, default_trace_directory
+from rolecall.runtime.messaging.tracing import TraceBuffer
+
+logger = logging.getLogger(__name__)
+
+
+class ComparedRecording:
+    """A context manager that records one run in `parent/NAME-seedN`.
+
+    It writes no `app.yaml`: without the comparison's budget and tests, the application would not repeat the run.
+    """
+
+    def __init__(self, parent: Path, name: str, app: App) -> None:
+        self._app = with_fields(app, name=name)
+        stem = re.sub(r"[^\w.=-]+", "-", name, flags=re.ASCII).strip("-.")[:100] or "run"
+        self._path = parent / f"{stem}-seed{app.seed}"
+        self._trace = ExitStack()
+        self.timeline: TraceBuffer | None = None
+
+    def __enter__(self) -> ComparedRecording:
+        directory = RunDirectory.claim(self._path)
+        info = describe_run(self._app, self._app.name, "sim", directory.path)
+        self._recording = Recording(directory, info, logger.warning)
+        if default_trace_directory(directory.path) is not None:
+            recorder = TraceRecorder(directory.path, self._app, "sim")
+            recorder.start()
+            self._trace.callback(recorder.close)
+            self.timeline = recorder.buffer
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._trace.close()
+        if isinstance(error, Exception | KeyboardInterrupt):
+            self._recording.fail(failure_of(error))
+        self._recording.directory.close()
+
+    def record(self, record: Record) -> None:
+        """Write one record of the application."""
+        self._recording.record(record)
+
+    def finish(self, points: Sequence[Point], models: Mapping[str, Tensors], wall_s: float) -> None:
+        """Write the points as metrics of the first role that has a model, that model, and the summary."""
+        self._trace.close()
+        role, final = next(iter(models.items()))
+        names = dict.fromkeys(name for point in points for name, value in point.scores.items() if value is not None)
+        # Readers average the values of one round, so points that share a round are placed by their time instead.
+        has_rounds = len({point.round for point in points} - {None}) == len(points)
+        for point in points:
+            values = {name: math.nan if (value := point.scores.get(name)) is None else value for name in names}
+            clock = {"round": point.round or 0} if has_rounds else {}
+            self.record(Metric(point.time_s, RoleId(role), {**values, **clock, RUN_MODEL: True}))
+        self._recording.directory.save_model(final)
+        history = History(
+            app=self._app, status="ok", metrics=[], returned={}, states={}, final=None, digest="", wall_s=wall_s
+        )
+        self._recording.finish(history, is_submitted=False)

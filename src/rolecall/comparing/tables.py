@@ -1,0 +1,63 @@
+"""The summary of a comparison as text."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from rolecall.comparing.runs import mark_unprotected
+from rolecall.observe.events import aligned, printable
+
+_WIDTH: Final = 80
+_METRICS_SHOWN: Final = 8
+
+
+def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str, str]]:
+    """Return the cells of a row of `Comparison.summary`, in parts: quality, costs, and costs to the target."""
+
+    def cell(key: str, form: str, unit: float = 1) -> str:
+        return "-" if row[key] is None else format(row[key] / unit, form)
+
+    def score(key: str) -> str:
+        return cell(key, ".4f" if not row[key] or 1e-3 <= abs(row[key]) < 1e4 else ".3e")
+
+    quality = {
+        "name": mark_unprotected(row["name"], row.get("unprotected", "")),
+        "runs": f"{row['runs']} ({row['failed']} failed)" if row["failed"] else str(row["runs"]),
+        **{key: score(key) for key in (metrics[0], "spread", "best", *metrics[1:_METRICS_SHOWN])},
+    }
+    if "epsilon" in row:
+        quality["epsilon"] = cell("epsilon", ".3g")
+    costs = {
+        "samples": cell("samples", ",.0f"),
+        "virtual s": cell("time_s", ",.1f"),
+        "MB sent": cell("bytes", ",.2f", 1e6),
+        "messages": cell("messages", ",.0f"),
+        "wall s": cell("wall_s", ",.0f"),
+    }
+    if "reached" not in row:
+        return [quality, costs]
+    to_target = {
+        "reached": f"{row['reached']} of {row['runs'] + row['failed']}",
+        "s to target": cell("time_s_to_target", ",.1f"),
+        "MB to target": cell("bytes_to_target", ",.2f", 1e6),
+        "messages to target": cell("messages_to_target", ",.0f"),
+    }
+    return [quality, costs, to_target]
+
+
+def format_table(summary: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -> str:
+    """Return a block of text for each part of the rows; columns that exceed the width continue in another block."""
+    rows = [format_row(row, metrics) for row in summary]
+    names = ["name", *(printable(row[0].pop("name")) for row in rows)]
+    blocks: list[list[list[str]]] = []
+    for part in zip(*rows, strict=True):
+        for index, key in enumerate(part[0]):
+            column = [printable(key), *(cells[key] for cells in part)]
+            if not index or sum(max(map(len, each)) + 2 for each in (*blocks[-1], column)) - 2 > _WIDTH:
+                blocks.append([names])
+            blocks[-1].append(column)
+    texts = [aligned(list(zip(*block, strict=True))) for block in blocks]
+    if len(metrics) > _METRICS_SHOWN:
+        texts.append(f"summary() and saved files have all {len(metrics):,} metrics.")
+    return "\n".join(texts).rstrip()
