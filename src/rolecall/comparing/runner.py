@@ -166,7 +166,7 @@ class ComparisonRunner:
         shown = comparison if self._report.best is None else comparison.best(self._report.best)
         for row in shown.summary():
             facts = {**row, "spread": row["spread"] or 0.0, "virtual_s": row["time_s"]}
-            self._printer.event("compared", facts, "")
+            self._printer.row("compared", facts, {})
         figures = self._save_figures(shown) if any(run.points for run in runs) else []
         status = "stopped" if self._interrupted else "ok"
         text = f"{shown}\n" if runs else ""

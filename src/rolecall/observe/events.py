@@ -140,10 +140,10 @@ class Printer:
         self._write(line_of({"event": event, **facts}) if self._is_json else f"{text}\n")
 
     def row(self, event: str, facts: Mapping[str, Any], columns: Mapping[str, Any] | None = None) -> None:
-        """Print a row of a table: `facts` to programs, `columns` under their names to people."""
+        """Print a row of a table: `facts` to programs, `columns` under their names to people, unless it is empty."""
         if self._is_json:
             self.event(event, facts, "")
-        else:
+        elif columns != {}:
             self._rows.append(facts if columns is None else columns)
 
     def finish(self, text: str = "", **ending: Any) -> None:

@@ -1,0 +1,135 @@
+"""The best model, the terminal, the dashboard and comparisons follow one main metric."""
+
+import json
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedavg
+from rolecall.comparing import Comparison
+from rolecall.dashboard.watching import WatchedRun
+from rolecall.engines.recovery.checkpoint_file import read_checkpoint
+from rolecall.errors import CallerError, ConfigError
+from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel
+
+X = np.random.default_rng(0).standard_normal((90, 2), dtype=np.float32)
+Y = 20 * X[:, 0] + 1
+DATA = ArrayDataset(X, Y)
+
+
+def mae(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    return (outputs.flatten() - targets.flatten()).abs().mean()
+
+
+def make_model() -> TorchModel:
+    return TorchModel(lambda: nn.Linear(2, 1), loss="mse", metrics={"mae": mae, "samples": mae}, seed=0)
+
+
+def compute_mae(params: Any, y: Any = Y) -> float:
+    return float(np.abs(X @ params["weight"][0] + params["bias"] - y).mean())
+
+
+def build(rounds: int = 3, **options: Any) -> rc.App:
+    return fedavg.app(make_model, DATA, test=DATA, clients=3, rounds=rounds, seed=0, **options)
+
+
+def compare(contenders: Any = (fedavg.app,), **options: Any) -> Comparison:
+    return rc.compare(contenders, make_model, DATA, **{"test": DATA, "clients": 3, "rounds": 4, "seeds": 1, **options})
+
+
+def watch(path: Path) -> WatchedRun:
+    run = WatchedRun(path)
+    run.refresh({})
+    return run
+
+
+# The error falls in every round, so "max mae" disagrees with the default.
+@pytest.mark.parametrize(("named", "name", "round"), [(None, "loss", 3), ("max mae", "mae", 1)])
+def test_run_follows_the_main_metric(tmp_path: Path, named: str | None, name: str, round: int) -> None:
+    history = rc.run_sync(build(main_metric=named), run_dir=tmp_path, checkpoint_every=1)
+    assert (history.main_metric, history.best_round) == (name, round)
+    assert compute_mae(history.best) == pytest.approx(dict(history.curve("mae"))[round], rel=1e-5)
+    assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == round
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert (summary["main_metric"], summary["main_value"], summary["accuracy"]) == (name, history.last(name), None)
+    assert watch(tmp_path).describe()["metrics"][0] == name
+    assert rc.load(tmp_path / "app.yaml").main_metric == named
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "round"),
+    [("max mae", "max mae", 1), ("max mae", None, 4), ("max mae", "min mae", 4), (None, "max mae", 2)],
+)
+def test_resume_ranks_the_kept_models_again(tmp_path: Path, before: str | None, after: str | None, round: int) -> None:
+    rc.run_sync(build(2, main_metric=before), checkpoints=tmp_path)
+    history = rc.run_sync(build(4, main_metric=after), checkpoints=tmp_path, resume="last")
+    assert history.best_round == round
+    assert compute_mae(history.best) == pytest.approx(dict(history.curve("mae"))[round], rel=1e-5)
+
+
+def test_early_stopping_monitors_the_main_metric_unless_it_has_its_own() -> None:
+    history = rc.run_sync(build(4, early_stopping=1), overrides=["main_metric=max mae"])
+    assert (len(history.curve("mae")), history.best_round) == (2, 1)
+    history = rc.run_sync(build(4, early_stopping=EarlyStopping(1, "loss"), main_metric="max mae"))
+    assert (len(history.curve("mae")), history.best_round) == (4, 1)
+    assert rc.run_sync(build(2, early_stopping=EarlyStopping(1, "mae", mode="min"))).main_metric == "mae"
+
+
+def test_wrong_names_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ConfigError, match="'max mae' or 'min mae'"):
+        build(main_metric="mae")
+    assert rc.run_sync(build(1, main_metric="min maee")).best is None
+    assert "'maee' was never logged" in caplog.text
+    with pytest.raises(ConfigError, match=r"do not measure 'maee'.*'mae'"):
+        compare(main_metric="min maee")
+    with pytest.raises(ConfigError, match="different ones"):
+        compare({name: partial(fedavg.app, main_metric=name) for name in ("loss", "min mae")})
+
+
+def test_comparison_keeps_metrics_models_and_run_directories(tmp_path: Path) -> None:
+    tests = {"clean": DATA, "shifted": ArrayDataset(X, Y + 9)}
+    options = {"test": tests, "test_samples": 40, "main_metric": "min mae", "target": 12}
+    comparison = compare([fedavg.app, dpsgd.app], keep_models=True, run_dir=tmp_path, **options)
+    assert comparison.records() == compare([fedavg.app, dpsgd.app], **options).records()
+    for run, row, count in zip(comparison.runs, comparison.summary(), (1, 3), strict=True):
+        assert len(run.models) == count
+        for name, y in (("mae", Y), ("logged_samples", Y), ("shifted_mae", Y + 9)):
+            assert row[name] == pytest.approx(np.mean([compute_mae(one, y) for one in run.models.values()]), rel=1e-5)
+        curve = [point.metrics["mae"] for point in run.points]
+        assert row["best"] == min(curve)
+        watched = watch(tmp_path / f"{run.name}-seed0")
+        assert (watched.describe()["metrics"][0], watched.describe()["problems"]) == ("mae", [])
+        for axis in ("round", "time", "bytes"):
+            assert watched.curve("mae", axis).y == curve
+    assert max(map(len, str(comparison).splitlines())) <= 80
+    comparison.save(tmp_path / "all.json")
+    loaded = Comparison.load(tmp_path / "all.json")
+    assert (loaded.main_metric, loaded.summary()) == ("mae", comparison.summary())
+
+
+def test_target_and_best_follow_the_direction() -> None:
+    contenders = [partial(fedavg.app, main_metric="min mae")]
+    comparison = compare(contenders, vary={"lr": [0.001, 0.1]}, target=11, stop_at_target=True)
+    slow, fast = comparison.runs
+    assert (slow.reach(11), fast.reach(11)) == (None, fast.points[-1])
+    assert [point.metrics["mae"] <= 11 for point in fast.points] == [False, True]
+    assert comparison.best().runs == comparison.best("bytes").runs == [fast]
+    assert comparison.best("max mae").runs == [slow]
+    with pytest.raises(ConfigError, match="main metrics differ"):
+        comparison + comparison.with_main_metric("loss")
+
+
+def test_regression_is_compared_by_its_loss() -> None:
+    comparison = compare()
+    assert str(comparison).split()[:3] == ["name", "runs", "loss"]
+    [line] = comparison.plot(over="round").axes[0].lines
+    assert list(line.get_ydata()) == [point.loss for point in comparison.runs[0].points]
+    assert comparison.plot_summary().axes[0].get_xlabel() == "final test loss"
+    with pytest.raises(CallerError, match="expected one of 'loss', 'mae'"):
+        comparison.plot(metric="accuracy")
