@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from rolecall.core.randomness import seed_for
 from rolecall.core.running_mean import RunningMean
+from rolecall.learn.adapters.jax_model import JaxModel
+from rolecall.learn.adapters.keras_model import KerasModel
+from rolecall.learn.adapters.sklearn_model import SklearnModel
 from rolecall.learn.benchmark_models import CelebaCNN, FemnistCNN, MatrixFactorization, RedditLSTM, ShakespeareLSTM
 from rolecall.learn.data.access import data_path
 from rolecall.learn.data.classes import renumber_classes
@@ -100,6 +103,8 @@ __all__ = (
     "Gradient",
     "InvalidUpdate",
     "ItemDataset",
+    "JaxModel",
+    "KerasModel",
     "Krum",
     "LeNet5",
     "LearningRate",
@@ -131,6 +136,7 @@ __all__ = (
     "ShakespeareLSTM",
     "SignFlip",
     "SiteTable",
+    "SklearnModel",
     "StepResult",
     "Tables",
     "TorchModel",

@@ -14,6 +14,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.families.model_checks import adapt_to_model
 from rolecall.architectures.base.families.table_elements import table_element, table_test_element
 from rolecall.architectures.base.training.testers import make_test_sets
 from rolecall.core.annotations import signature_of
@@ -34,6 +35,7 @@ from rolecall.learn import (
     shard,
     test_set,
 )
+from rolecall.learn.adapters.keras_model import KerasModel, is_keras_model
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.data.site_tables import parse_fitted
@@ -70,6 +72,7 @@ def model_element(model: AnyModel, data: object = None) -> rc.ElementSpec:
         return _with_fitted_size(model_element(model))
     if isinstance(model, rc.ElementSpec):
         return model
+    model = _adapt(model)
     if _is_model(model) and isinstance(model, type):
         return rc.ElementSpec(class_=model)
     if not _is_model(model) and not callable(model):
@@ -79,13 +82,20 @@ def model_element(model: AnyModel, data: object = None) -> rc.ElementSpec:
 
 def made_model(make: Any, seed: int = 0) -> Model:
     """Return a `Model` built from a module, its class, a factory of modules or `Model`s, or another `Model`."""
-    if _is_model(make):
+    if _is_model(make := _adapt(make)):
         return cast(Model, copy.deepcopy(make))
-    if isinstance(make, type) or hasattr(make, "state_dict"):
+    if (isinstance(make, type) or hasattr(make, "state_dict")) and not hasattr(make, "compile_from_config"):
         return TorchModel(make, seed=seed)
     with PrivateRandom.of_purpose(seed, 0).drawing(once=True):  # the weights that a class would have from `TorchModel`
-        made = make()
+        made = _adapt(make(), copy=False)
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
+
+
+def _adapt(model: Any, *, copy: bool = True) -> Any:
+    if hasattr(model, "get_params") and hasattr(model, "fit") and not hasattr(model, "parameters"):
+        hint = "Wrap it: rolecall.learn.SklearnModel(estimator, inputs=..., classes=...)"
+        raise ConfigError("model", "a scikit-learn estimator does not know the size of its weights", hint=hint)
+    return KerasModel(model, copy=copy) if is_keras_model(model) else model
 
 
 def _with_fitted_size(element: rc.ElementSpec) -> rc.ElementSpec:
@@ -210,6 +220,7 @@ def prepare_workload(build: Build, *, has_server: bool = True) -> WorkloadElemen
     If a server has no test data, or lacks the model's personal layers, every client holds out a part of its own. So
     do trainers with `has_personal_model`, for which there is no default test data.
     """
+    adapt_to_model(build)
     trainer = build.architecture.roles["trainer"]
     has_own, tests_own = (getattr(trainer, name, False) for name in ("has_personal_model", "tests_on_client"))
     clients, nodes, is_personal = build["clients"], build.get("nodes"), has_personal_layers(build.model)

@@ -1,0 +1,197 @@
+"""What the adapters share: parameters, the learning rate, batches, and training from gradients."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Self
+
+import numpy as np
+from msgspec import structs
+
+from rolecall.core.context import stop_if_cancelled
+from rolecall.core.errors import CallerError
+from rolecall.core.randomness import seed_for
+from rolecall.core.running_mean import RunningMean
+from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensors import Tensors
+from rolecall.learn.data.dataset import BatchOrder, Dataset, as_float
+from rolecall.learn.data.items import ItemDataset, dataset_of
+from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
+from rolecall.learn.pytorch.notices import warn_once
+
+FIXED_LR: Final = 1.0
+"""The `default_lr` of a model whose rate cannot be set, such as one with a schedule."""
+TEST_BATCH_SIZE: Final = 256
+_ORDER: Final = BatchOrder()
+
+
+class SeededBatch(NamedTuple):
+    """Samples, their labels, and the seed for the dropout of their step."""
+
+    x: Array
+    y: Array
+    seed: int
+
+
+class ModelAdapter:
+    """Base class of the adapters. `default_lr` is the model's own learning rate, which builders use by default."""
+
+    default_lr: float | None = None
+    _can_set_lr = True
+    _params: Tensors
+
+    def parameters(self) -> Tensors:
+        """Return the current parameters."""
+        return self._params
+
+    def load(self, params: Tensors) -> None:
+        """Make `params` the current parameters."""
+        self._params = self._params.replace(params)
+
+    def __deepcopy__(self, memo: object) -> Self:
+        """Share the library's objects, so that all roles of a process build and compile them once."""
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._params.size:,} parameters)"
+
+    def _choose_lr(self, lr: float | None) -> float:
+        own, name = self.default_lr, type(self).__name__
+        if lr is None:
+            return 0.1 if own is None else own
+        if own is not None and lr != own:
+            if self._can_set_lr:
+                warn_once(f"{name}: lr= replaces the model's own learning rate. Give lr={own} to keep it.")
+            else:
+                warn_once(f"{name}: lr= has no effect, since the model's optimizer sets the rate. Change it there.")
+        return lr
+
+
+class GradientAdapter(ModelAdapter, ABC):
+    """Implements the training protocols from a library's gradient and optimizer step."""
+
+    @abstractmethod
+    def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient: ...
+
+    @abstractmethod
+    def _step(self, params: Tensors, values: Tensors, lr: float, memory: Tensors | None) -> tuple[Tensors, Tensors]:
+        """Return the parameters and the optimizer's state after a step along the gradient `values`."""
+
+    def fit(self, params: Tensors, data: Dataset, **settings: Any) -> Update:
+        """Train with a new optimizer; `settings` are those of `train`."""
+        return self.train(params, data, **settings).update
+
+    def fit_proximal(self, params: Tensors, data: Dataset, *, mu: float, **settings: Any) -> Update:
+        """Train with a proximal term; see `Proximal`."""
+        return self.fit(params, data, mu=mu, **settings)
+
+    def gradient(
+        self, params: Tensors, data: Dataset, *, batch_size: int = 32, step: int = 0, seed: int = 0
+    ) -> Gradient:
+        """Return the mean gradient of one batch; see `Differentiable`."""
+        return self._differentiate(params, next(_read_steps(dataset_of(data), [step], batch_size, seed)))
+
+    def apply_gradient(
+        self, params: Tensors, gradient: Gradient, *, lr: float | None = None, memory: Tensors | None = None
+    ) -> Trained:
+        """Make one step of the optimizer; see `Resumable`."""
+        params, memory = self._step(params, gradient.values, self._choose_lr(lr), memory)
+        return Trained(Update(params.replace(gradient.buffers), gradient.samples, gradient.loss), memory)
+
+    def train(
+        self,
+        params: Tensors,
+        data: Dataset,
+        *,
+        epochs: int = 1,
+        steps: range | None = None,
+        batch_size: int = 32,
+        lr: float | None = None,
+        mu: float = 0.0,
+        seed: int = 0,
+        round: int = 1,
+        keep_optimizer: bool = False,
+        memory: Tensors | None = None,
+        control: Tensors | None = None,
+    ) -> Trained:
+        """Train from `params`; see `rolecall.learn.train`."""
+        data = dataset_of(data)
+        taken = range(epochs * math.ceil(len(data) / batch_size)) if steps is None else steps
+        batches = _read_steps(data, taken, batch_size, seed)
+        found = self._run(params, batches, self._choose_lr(lr), memory if keep_optimizer else None, mu, control)
+        update = structs.replace(found.update, samples=len(data)) if steps is None else found.update
+        return Trained(update, found.memory if keep_optimizer else NO_TENSORS, len(taken))
+
+    def _run(
+        self,
+        params: Tensors,
+        batches: Iterable[SeededBatch],
+        lr: float,
+        memory: Tensors | None,
+        mu: float,
+        control: Tensors | None,
+    ) -> Trained:
+        start, samples, loss, uncorrected = params.only("trained"), 0, 0.0, RunningMean()
+        for batch in batches:
+            gradient = self._differentiate(params, batch)
+            values = gradient.values.only("trained")
+            if control is not None:
+                uncorrected.add(values, 1)
+                values += control.only("trained")
+            if mu:
+                values += (params.only("trained") - start) * mu
+            params, memory = self._step(params.replace(gradient.buffers), values, lr, memory)
+            samples += gradient.samples
+            loss += (gradient.loss or 0.0) * gradient.samples
+        extra = NO_TENSORS if control is None else (control * 0).replace(uncorrected.result())
+        return Trained(Update(params, samples, loss / max(1, samples), extra=extra), memory or NO_TENSORS)
+
+
+def _read_steps(data: Dataset, steps: Iterable[int], batch_size: int, seed: int) -> Iterator[SeededBatch]:
+    require_samples(data)
+    window = getattr(data, "window", None)
+    for step in steps:
+        indices = _ORDER.nth(len(data), step=step, batch_size=batch_size, seed=seed, window=window)
+        yield SeededBatch(*read_arrays(data, indices), seed_for(seed, "step", step) % 2**31)
+
+
+def require_samples(data: Dataset) -> None:
+    """Raise `CallerError` for an empty dataset."""
+    if not len(data):
+        raise CallerError("The dataset has no samples. Give each client and each test set at least one.")
+
+
+def read_arrays(data: Dataset, indices: Array | None = None) -> tuple[Array, Array]:
+    """Return copies of the samples and labels at `indices`, or of all; uint8 images are scaled to 0..1."""
+    stop_if_cancelled()
+    require_samples(data := dataset_of(data))
+    at = np.arange(len(data)) if indices is None else indices
+    x, y = data.reader()(at) if isinstance(data, ItemDataset) else (data.x[at], data.y[at])
+    if isinstance(x, Mapping | tuple):
+        raise CallerError("A sample has several inputs, but this model takes one array. Concatenate them.")
+    return as_float(np.asarray(x)), np.asarray(y)
+
+
+def pack_optimizer(arrays: Iterable[Any]) -> Tensors:
+    """Return the arrays of an optimizer's state as a memory."""
+    return Tensors({f"optimizer.{index}": np.asarray(array) for index, array in enumerate(arrays)})
+
+
+def choose_state(kept: Sequence[Any], initial: Sequence[Any]) -> Sequence[Any]:
+    """Return the kept arrays of an optimizer, or else its initial ones; raise `CallerError` if their shapes differ."""
+    if kept and [np.shape(array) for array in kept] != [np.shape(array) for array in initial]:
+        raise CallerError("The memory holds the state of another optimizer. Use the optimizer that made it.")
+    return kept or initial
+
+
+def make_score(measured: Mapping[str, Any], samples: int) -> Score:
+    """Return metrics as a score; one with a value for each class becomes `NAME_0`, `NAME_1` and so on."""
+    found: dict[str, float] = {}
+    for name, value in measured.items():
+        values = np.ravel(value)
+        found |= {name if len(values) == 1 else f"{name}_{at}": float(each) for at, each in enumerate(values)}
+    return Score(found.pop("accuracy", math.nan), found.pop("loss"), samples, found)

@@ -1,0 +1,175 @@
+"""A JAX pytree, a loss function and an optax optimizer as a `Model`."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Any, Self
+
+import numpy as np
+
+from rolecall.core.annotations import signature_of
+from rolecall.core.errors import ConfigError
+from rolecall.core.imports import require_package
+from rolecall.core.randomness import ELEMENT_SEED
+from rolecall.core.tensor_buffers import Array, Part
+from rolecall.core.tensors import Tensors
+from rolecall.learn.adapters.base import (
+    FIXED_LR,
+    TEST_BATCH_SIZE,
+    GradientAdapter,
+    SeededBatch,
+    choose_state,
+    make_score,
+    pack_optimizer,
+    read_arrays,
+    require_samples,
+)
+from rolecall.learn.data.dataset import Dataset
+from rolecall.learn.data.items import dataset_of
+from rolecall.learn.model import Gradient, Score
+
+
+class JaxModel(GradientAdapter):
+    """Trains a pytree of JAX arrays with optax.
+
+    Args:
+        params: the pytree, or a function that makes it from a random key, which then follows the run's seed.
+        loss: `loss(params, x, y)` returns the mean loss of a batch, `(loss, metrics)` or `(loss, metrics, state)`.
+            It also gets the keywords `key` and `train` if it declares them. It is compiled with `jax.jit`.
+        optimizer: an optax optimizer, or a function of the builder's `lr` such as `optax.adam`; SGD by default.
+        state: the top-level keys of `params` that hold running statistics, such as `("batch_stats",)`. In training,
+            `loss` returns their new values as the dict `state`.
+    """
+
+    def __init__(
+        self, params: Any, loss: Callable[..., Any], optimizer: Any = None, *, state: tuple[str, ...] = ()
+    ) -> None:
+        _, optax = _import_jax()
+        self._loss, self._optimizer = loss, optax.sgd if optimizer is None else optimizer
+        self._state = (state,) if isinstance(state, str) else tuple(state)  # type: ignore[redundant-expr]
+        if hasattr(self._optimizer, "update"):
+            self.default_lr, self._can_set_lr = FIXED_LR, False
+        elif not callable(self._optimizer):
+            raise ConfigError("JaxModel", f"optimizer is {optimizer!r}", hint="Give optax.adam or optax.adam(1e-3)")
+        self._make = params if callable(params) else None
+        self._initialize(params, ELEMENT_SEED.get() or 0)
+
+    def _initialize(self, params: Any, seed: int) -> None:
+        jax, _ = _import_jax()
+        tree = params(jax.random.key(seed % 2**31)) if callable(params) else params
+        tree = jax.tree.map(jax.numpy.asarray, tree)
+        if missing := [key for key in self._state if not isinstance(tree, Mapping) or key not in tree]:
+            raise ConfigError("JaxModel", f"params has no key {missing[0]!r}", hint="Give top-level keys as state=")
+        self._names = jax.tree_util.tree_map_with_path(lambda path, _: _name_leaf(path), tree)
+        kept = _flatten(_split(tree, self._state)[1])
+        parts: dict[str, Part] = {name: "statistics" if a.dtype.kind == "f" else "counter" for name, a in kept.items()}
+        self._params = Tensors(_flatten(tree), parts)
+        if len(self._params) != len(jax.tree.leaves(tree)):
+            raise ConfigError("JaxModel", "two leaves of params have the same path", hint="Remove dots from its keys")
+
+    def load(self, params: Tensors) -> None:
+        """Make `params` the current parameters, also for later runs."""
+        super().load(params)
+        self._make = None
+
+    def for_run(self, seed: int) -> Self:
+        """Return the model with the initial weights of a run."""
+        seeded = copy.deepcopy(self)
+        if self._make is not None:
+            seeded._make = None
+            seeded._initialize(self._make, seed)
+        return seeded
+
+    def export(self, params: Tensors) -> Any:
+        """Return `params`, such as the result of a run, as a pytree of JAX arrays."""
+        jax, _ = _import_jax()
+        return jax.tree.map(jax.numpy.array, _unflatten(self._names, params))
+
+    def evaluate(self, params: Tensors, data: Dataset) -> Score:
+        """Return the loss and its metrics, averaged over the samples."""
+        require_samples(data := dataset_of(data))
+        tree, sums = self.export(params), dict[str, Any]()
+        for start in range(0, len(data), TEST_BATCH_SIZE):
+            x, y = read_arrays(data, np.arange(start, min(len(data), start + TEST_BATCH_SIZE)))
+            loss, metrics, _ = _jit(_call_loss, 2)(self._loss, False, tree, SeededBatch(x, y, start))
+            for name, value in {**metrics, "loss": loss}.items():
+                sums[name] = sums.get(name, 0) + np.asarray(value, np.float64) * len(y)
+        return make_score({name: total / len(data) for name, total in sums.items()}, len(data))
+
+    def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:
+        tree = _unflatten(self._names, params)
+        (loss, state), found = _jit(_value_and_grad, 2)(self._loss, self._state, tree, batch)
+        buffers = params.only("statistics", "counter").replace(Tensors(_flatten(state)))
+        return Gradient((params * 0).replace(Tensors(_flatten(found))), len(batch.y), float(loss), buffers)
+
+    def _step(self, params: Tensors, values: Tensors, lr: float, memory: Tensors | None) -> tuple[Tensors, Tensors]:
+        names, _ = _split(self._names, self._state)
+        tree, gradient = _unflatten(names, params), _unflatten(names, values)
+        tree, state = _jit(_update, 1)(self._optimizer, lr, tree, gradient, list(memory.values()) if memory else [])
+        return params.replace(Tensors(_flatten(tree))), pack_optimizer(state)
+
+
+@cache
+def _import_jax() -> tuple[Any, Any]:
+    with require_package("jax", needed_for="JaxModel", extra="jax"):
+        import jax
+    with require_package("optax", needed_for="JaxModel", extra="jax"):
+        import optax
+    return jax, optax
+
+
+@cache
+def _jit(function: Callable[..., Any], static: int) -> Any:
+    """Compile a function once for all models whose first `static` arguments are equal."""
+    return _import_jax()[0].jit(function, static_argnums=range(static))
+
+
+def _name_leaf(path: tuple[Any, ...]) -> str:
+    return ".".join(str(key).strip("[].'") for key in path) or "params"
+
+
+def _flatten(tree: Any) -> dict[str, Array]:
+    leaves = _import_jax()[0].tree_util.tree_leaves_with_path(tree)
+    return {_name_leaf(path): np.asarray(leaf) for path, leaf in leaves}
+
+
+def _unflatten(names: Any, tensors: Tensors) -> Any:
+    return _import_jax()[0].tree.map(tensors.__getitem__, names)
+
+
+def _split(tree: Any, state: tuple[str, ...]) -> tuple[Any, dict[str, Any]]:
+    """Return the trained part of a pytree, and its running statistics."""
+    trained = {key: tree[key] for key in tree if key not in state} if state else tree
+    return trained, {key: tree[key] for key in state}
+
+
+def _call_loss(loss: Any, train: bool, tree: Any, batch: SeededBatch) -> tuple[Any, ...]:
+    offered = {"key": _import_jax()[0].random.key(batch.seed), "train": train}
+    taken = {name: value for name, value in offered.items() if name in signature_of(loss).parameters}
+    found = loss(tree, batch.x, batch.y, **taken)
+    value, metrics, state = (*(found if isinstance(found, tuple) else (found,)), {}, {})[:3]
+    if np.ndim(value) or not isinstance(metrics, Mapping) or any(isinstance(m, Mapping) for m in metrics.values()):
+        hint = "Return the mean loss, `(loss, metrics)` or `(loss, metrics, state)`, with a dict of numbers as metrics"
+        raise ConfigError("JaxModel", "the loss function returned something else than a loss and metrics", hint=hint)
+    return value, metrics, state
+
+
+def _value_and_grad(loss: Any, keys: tuple[str, ...], tree: Any, batch: SeededBatch) -> Any:
+    def compute(trained: Any) -> tuple[Any, Any]:
+        value, _, state = _call_loss(loss, True, {**tree, **trained} if keys else trained, batch)
+        if set(state) != set(keys):  # or the statistics would never change
+            problem = f"the loss function returned the state {sorted(state)}, but state= names {sorted(keys)}"
+            raise ConfigError("JaxModel", problem, hint="Return `(loss, metrics, state)` with the same keys")
+        return value, state
+
+    return _import_jax()[0].value_and_grad(compute, has_aux=True)(_split(tree, keys)[0])
+
+
+def _update(optimizer: Any, lr: Any, tree: Any, gradient: Any, kept: list[Any]) -> tuple[Any, Any]:
+    jax, optax = _import_jax()
+    optimizer = optimizer if hasattr(optimizer, "update") else optimizer(lr)
+    initial, structure = jax.tree.flatten(optimizer.init(tree))
+    updates, state = optimizer.update(gradient, structure.unflatten(choose_state(kept, initial)), tree)
+    return optax.apply_updates(tree, updates), jax.tree.leaves(state)

@@ -1,0 +1,267 @@
+"""A compiled Keras 3 model as a `Model`."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+
+from rolecall.core.errors import ConfigError, summary_of
+from rolecall.core.imports import require_package
+from rolecall.core.randomness import PrivateRandom, lent, seed_for
+from rolecall.core.tensor_buffers import Array, Part
+from rolecall.core.tensors import Tensors
+from rolecall.learn.adapters.base import (
+    FIXED_LR,
+    TEST_BATCH_SIZE,
+    GradientAdapter,
+    SeededBatch,
+    choose_state,
+    make_score,
+    pack_optimizer,
+    read_arrays,
+)
+from rolecall.learn.data.dataset import Dataset, to_numpy
+from rolecall.learn.model import Gradient, Score, Trained, Update
+
+_ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
+_GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"
+
+
+def is_keras_model(model: object) -> bool:
+    """Return whether an object is a Keras model, without importing Keras."""
+    return isinstance(model, getattr(sys.modules.get("keras"), "Model", ()))
+
+
+class KerasModel(GradientAdapter):
+    """Trains a compiled Keras model with its own optimizer, loss and metrics. Builders apply it by themselves.
+
+    The parameters are in the order of `model.weights`. With `copy=False`, it trains in `model` itself, which then
+    need not be serializable.
+    """
+
+    def __init__(self, model: Any, *, copy: bool = True) -> None:
+        keras = _import_keras()
+        if not is_keras_model(model) or getattr(model, "optimizer", None) is None or not model.built:
+            hint = "Begin it with keras.Input(shape), and call model.compile(optimizer, loss)"
+            raise ConfigError("model", f"{type(model).__name__} is not a built and compiled Keras model", hint=hint)
+        names = [f"{index}.{weight.name}" for index, weight in enumerate(model.weights)]
+        values, parts = (dict(zip(names, each, strict=True)) for each in (_read(model.weights), _list_parts(model)))
+        self._params = Tensors(values, parts)
+        rate = model.optimizer.learning_rate
+        self._can_set_lr = isinstance(rate, keras.Variable)
+        self.default_lr = float(str(_read([rate])[0])) if self._can_set_lr else FIXED_LR  # 0.1, not 0.10000000149
+        self.clip_norm: float | None = model.optimizer.global_clipnorm
+        self._recipe = _describe(model) if copy else None
+        self._adopt(self._rebuild(*self._recipe) if self._recipe else model)
+
+    def __getstate__(self) -> dict[str, Any]:
+        state = {name: getattr(self, name) for name in ("_params", "_can_set_lr", "default_lr", "clip_norm")}
+        return state | {"_recipe": self._recipe or _describe(self._model)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._adopt(self._rebuild(*state["_recipe"]))
+
+    def _rebuild(self, deserialize: Any, config: dict[str, Any], custom: dict[str, Any]) -> Any:
+        try:
+            with PrivateRandom(0).drawing(once=True):
+                model = deserialize({**config, "compile_config": None}, custom_objects=custom, safe_mode=True)
+                for weight, entry in zip(model.weights, self._params.spec, strict=True):
+                    weight.trainable = entry.part == "trained"
+                with _import_keras().saving.custom_object_scope(custom):
+                    model.compile_from_config(config["compile_config"])
+            if not model.compiled:
+                raise ValueError("it overrides `compile`")
+            _assign(model.weights, self._params.values())
+        except Exception as error:
+            raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=_GIVE_FUNCTION) from error
+        return model
+
+    def _adopt(self, model: Any) -> None:
+        keras = _import_keras()
+        if not model.optimizer.built:
+            model.optimizer.build(model.trainable_weights)
+        for layer in _walk_layers(model):
+            if isinstance(layer, keras.layers.Normalization):
+                layer.finalize_state()  # it computes with copies of its weights
+        self._model, self._lock = model, threading.Lock()
+        self._initial_state = _read(model.optimizer.variables)
+        self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
+        if keras.backend.backend() == "jax":
+            jax = sys.modules["jax"]
+            self._jax_gradient = jax.jit(jax.value_and_grad(partial(_compute_stateless_loss, model), has_aux=True))
+
+    def require_gradients(self) -> None:
+        """Raise `ConfigError` if the model can only be trained by Keras's own steps."""
+        keras = _import_keras()
+        if type(self._model).train_step is not keras.Model.train_step:
+            problem = "gradients would bypass its own `train_step`"
+        elif isinstance(self._model.optimizer, keras.optimizers.LossScaleOptimizer):
+            problem = "gradients would bypass its loss scaling"
+        elif keras.backend.backend() not in ("torch", "jax"):
+            problem = "its gradients need the back end torch or jax"
+        else:
+            return
+        raise ConfigError("model", problem, hint="Use an architecture that only averages models, such as fedavg")
+
+    def evaluate(self, params: Tensors, data: Dataset) -> Score:
+        """Return the loss and the metrics that the model was compiled with."""
+        x, y = read_arrays(data)
+        with self._holding(params) as model, self._seeded(0):
+            found = model.evaluate(x, y, batch_size=TEST_BATCH_SIZE, verbose=0, return_dict=True)
+        found = dict(zip(found, _read(found.values()), strict=True))
+        accuracy = next((found[name] for name in _ACCURACIES if name in found), np.nan)
+        return make_score({"accuracy": accuracy} | found, len(y))
+
+    @contextmanager
+    def _holding(self, params: Tensors) -> Iterator[Any]:
+        """Yield the Keras model with these weights, for this thread alone."""
+        with ExitStack() as stack:
+            with lent():  # the thread that has the lock needs the random generators to finish
+                stack.enter_context(self._lock)
+            if _import_keras().backend.backend() == "torch":
+                from rolecall.learn.pytorch.training import one_thread  # it imports torch
+
+                stack.enter_context(one_thread())
+            _assign(self._model.weights, self._params.replace(params).values())
+            yield self._model
+
+    @contextmanager
+    def _seeded(self, seed: int) -> Iterator[None]:
+        _assign(self._seeds, ([seed_for(seed, index) % 2**30, 0] for index in range(len(self._seeds))))
+        with PrivateRandom(seed).drawing(once=True):  # on torch, dropout draws from the global generator
+            yield
+
+    def _set_optimizer(self, lr: float, memory: Tensors | None) -> None:
+        optimizer = self._model.optimizer
+        _assign(optimizer.variables, choose_state(list(memory.values()) if memory else [], self._initial_state))
+        if self._can_set_lr:
+            optimizer.learning_rate = lr
+
+    def _read_params(self) -> Tensors:
+        return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
+
+    def _run(
+        self,
+        params: Tensors,
+        batches: Iterable[SeededBatch],
+        lr: float,
+        memory: Tensors | None,
+        mu: float,
+        control: Tensors | None,
+    ) -> Trained:
+        if mu or control is not None:
+            return super()._run(params, batches, lr, memory, mu, control)
+        samples, loss = 0, 0.0
+        with self._holding(params) as model:
+            self._set_optimizer(lr, memory)
+            for x, y, seed in batches:
+                with self._seeded(seed):
+                    model.reset_metrics()
+                    loss += float(model.train_on_batch(x, y, return_dict=True).get("loss", np.nan)) * len(y)
+                samples += len(y)
+            model.optimizer.finalize_variable_values(model.trainable_weights)  # as `fit` does, for `use_ema`
+            update = Update(self._read_params(), samples, loss / max(1, samples))
+            return Trained(update, pack_optimizer(_read(model.optimizer.variables)))
+
+    def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:
+        self.require_gradients()
+        keras = _import_keras()
+        x, y = map(keras.ops.convert_to_tensor, batch[:2])
+        with self._holding(params) as model, self._seeded(batch.seed):
+            trained = [weight.value for weight in model.trainable_weights]
+            if keras.backend.backend() == "jax":
+                others = model.non_trainable_variables
+                (loss, state), found = self._jax_gradient(trained, [each.value for each in others], x, y)
+                _assign(others, state)
+            else:
+                loss = model.compute_loss(x, y, model(x, training=True))
+                found = sys.modules["torch"].autograd.grad(loss, trained, materialize_grads=True)
+            buffers = self._read_params().only("statistics", "counter")
+        values = Tensors(dict(zip(self._params.only("trained"), _read(found), strict=True)))
+        return Gradient((params * 0).replace(values), len(batch.y), float(_read([loss])[0]), buffers)
+
+    def _step(self, params: Tensors, values: Tensors, lr: float, memory: Tensors | None) -> tuple[Tensors, Tensors]:
+        convert = _import_keras().ops.convert_to_tensor
+        gradients = [convert(np.array(values[name])) for name in self._params.only("trained")]
+        with self._holding(params) as model:
+            self._set_optimizer(lr, memory)
+            model.optimizer.apply(gradients, model.trainable_weights)
+            return self._read_params(), pack_optimizer(_read(model.optimizer.variables))
+
+
+def _import_keras() -> Any:
+    with require_package("keras", needed_for="KerasModel", extra="keras"):
+        import keras
+    return keras
+
+
+def _read(variables: Iterable[Any]) -> list[Any]:
+    values = (getattr(each, "value", each) for each in variables)
+    return [np.array(to_numpy(value)) for value in values]
+
+
+def _assign(variables: Iterable[Any], arrays: Iterable[Any]) -> None:
+    for variable, array in zip(variables, arrays, strict=True):
+        variable.assign(np.array(array))  # a copy, since back ends may write to it
+
+
+def _compute_stateless_loss(model: Any, trained: list[Any], others: list[Any], x: Array, y: Array) -> tuple[Any, Any]:
+    kept = model.non_trainable_variables
+    values = zip([*model.trainable_weights, *kept], [*trained, *others], strict=True)
+    with _import_keras().StatelessScope(list(values), collect_losses=True) as scope:
+        loss = model.compute_loss(x, y, model(x, training=True))
+    return loss, [scope.get_current_value(each) for each in kept]
+
+
+def _walk_layers(model: Any) -> list[Any]:
+    """Return a model and all layers in it, outer ones first. Only models list theirs in a public attribute."""
+    found, kind = [model], _import_keras().Layer
+    for layer in found:
+        for members in vars(layer).values():
+            if isinstance(members, list):
+                found += [each for each in members if isinstance(each, kind) and each not in found]
+    return found
+
+
+def _list_parts(model: Any) -> list[Any]:
+    parts: dict[int, Part] = {}
+    for layer in _walk_layers(model):
+        is_constant = not layer.trainable or isinstance(layer, _import_keras().layers.Normalization)
+        for weight in layer.weights:
+            parts[id(weight)] = "frozen" if is_constant else "statistics" if "float" in weight.dtype else "counter"
+    parts |= {id(weight): "trained" for weight in model.trainable_weights}
+    return [parts[id(weight)] for weight in model.weights]
+
+
+def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any]]:
+    """Return Keras's function that rebuilds a model, its configuration, and the user's classes and functions in it.
+
+    Code is sent by name, so a node rebuilds the model only if its import policy allows Keras and the user's modules.
+    """
+    saving, custom = _import_keras().saving, dict[str, Any]()
+
+    def visit(part: Any) -> Any:
+        if isinstance(part, list | tuple):
+            return (list if isinstance(part, list) else tuple)(map(visit, part))
+        if not isinstance(part, dict):
+            return part
+        if part.get("class_name") in ("__lambda__", "TorchModuleWrapper"):
+            raise ValueError("it holds a lambda or a torch module, which would be sent as code")
+        module = str(part.get("module") or "__main__")
+        if part.get("registered_name") and module.partition(".")[0] != "keras":
+            name = part["config"] if part["class_name"] == "function" else part["registered_name"]
+            if found := saving.get_registered_object(name) or getattr(sys.modules.get(module), name, None):
+                custom[name] = found
+        return {key: visit(value) for key, value in part.items()}
+
+    try:
+        return saving.deserialize_keras_object, visit(saving.serialize_keras_object(model)), custom
+    except Exception as error:
+        raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=_GIVE_FUNCTION) from error

@@ -1,0 +1,53 @@
+"""Data and checks that all adapters share."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import numpy as np
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedavg
+from rolecall.learn import ArrayDataset
+
+ROOT = Path(__file__).parents[3]
+X = np.random.default_rng(0).normal(size=(48, 4)).astype(np.float32)
+CLASSES = ArrayDataset(X, X[:, :3].argmax(1))
+TARGETS = ArrayDataset(X, X[:, 0] - 2 * X[:, 1])
+
+
+def run(builder, model, data=CLASSES, how=None, **options):
+    app = builder.app(model, data, **{"clients": 2, "rounds": 2, "test": data, **options})
+    return rc.run_sync(app, **{"seed": 1, **(how or {})})
+
+
+def assert_close(found, expected):
+    for one, other in zip(found, expected, strict=True):
+        np.testing.assert_allclose(one, other, atol=1e-5, rtol=0)
+
+
+def check_engines(builder, model, workers=1):
+    engines = {}, {"engine": "processes", "workers": workers}
+    here, there = (run(builder, model, how=how, epochs=1, batch_size=8, clients=3) for how in engines)
+    assert here.final.digest() == there.final.digest()
+
+
+def check_resume(model, directory, **options):
+    for builder, codec in (fedavg, {"upload": "int8"}), (dpsgd, {}):
+        settings, path = {"epochs": 1, **codec, **options}, directory / builder.__name__
+        run(builder, model, how={"checkpoint": path}, rounds=1, **settings)
+        resumed = run(builder, model, how={"resume": path}, **settings)
+        assert resumed.final.digest() == run(builder, model, **settings).final.digest()
+
+
+def check_seeds(model):
+    first, again, other = (run(fedavg, model, how={"seed": seed}, rounds=1, lr=1e-9).final for seed in (1, 1, 2))
+    assert first.digest() == again.digest()
+    assert first.distance(other) > 0.1
+
+
+def run_manual(page):
+    [code] = re.findall(r"```python\n(.*?)```", (ROOT / "docs/experiments" / page).read_text(), re.S)
+    exec(code, names := {"__name__": __name__})
+    return names

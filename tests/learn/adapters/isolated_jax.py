@@ -1,0 +1,115 @@
+"""The JAX adapter; `test_keras_and_jax.py` runs this file."""
+
+from __future__ import annotations
+
+import math
+import sys
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures import dpsgd, fedavg
+from rolecall.learn import JaxModel
+from tests.learn.adapters.common import (
+    CLASSES,
+    TARGETS,
+    X,
+    assert_close,
+    check_engines,
+    check_resume,
+    check_seeds,
+    run,
+    run_manual,
+)
+
+pytestmark = pytest.mark.integration
+
+
+def init(key):
+    return {"layer": [jax.random.normal(key, (4, 3)), np.zeros(3)], "mean": np.zeros(4)}
+
+
+def loss(params, x, y):
+    logits = (x - params["mean"]) @ params["layer"][0] + params["layer"][1]
+    state = {"mean": 0.9 * params["mean"] + 0.1 * x.mean(0)}
+    return optax.softmax_cross_entropy_with_integer_labels(logits, y).mean(), {}, state
+
+
+def loss_with_dropout(params, x, y, key, train):
+    return loss(params, x * jax.random.bernoulli(key, 0.8, x.shape) if train else x, y)
+
+
+def squared_error(w, x, y):
+    return ((x @ w - y) ** 2).mean()
+
+
+def make():
+    return JaxModel(init, loss_with_dropout, optax.adam, state=("mean",))
+
+
+def test_one_client_equals_optax(caplog):
+    tree, optimizer = init(jax.random.key(0)), optax.adamw(optax.linear_schedule(0.1, 0.01, 4), weight_decay=0.1)
+    model = JaxModel(tree, loss, optimizer, state=("mean",))
+    final = run(fedavg, model, clients=1, epochs=2, batch_size=48, keep_optimizer=True).final
+
+    @jax.jit
+    def step(tree, state):
+        gradient = jax.grad(lambda tree: loss(tree, X, CLASSES.y)[0])(tree)
+        updates, state = optimizer.update(gradient["layer"], state, tree["layer"])
+        return {"layer": optax.apply_updates(tree["layer"], updates), **loss(tree, X, CLASSES.y)[2]}, state
+
+    state = optimizer.init(tree["layer"])
+    for _ in range(4):
+        tree, state = step(tree, state)
+    assert_close(jax.tree.leaves(model.export(final)), jax.tree.leaves(tree))
+    assert "lr=" not in caplog.text
+    model.fit(final, CLASSES, lr=0.3, batch_size=48)
+    assert "lr= has no effect" in caplog.text
+
+
+def test_proximal_term_and_control_equal_numpy():
+    model, w, gradients = JaxModel(np.ones(4), squared_error), np.ones(4), []
+    found = model.fit(model.parameters(), TARGETS, epochs=2, lr=0.05, mu=0.5, control=model.parameters() * 0.3, seed=3)
+    for batch in learn.batches(TARGETS, 32, epochs=2, seed=3):
+        gradients.append(2 * batch.x.T @ (batch.x @ w - batch.y) / len(batch))
+        w -= 0.05 * (gradients[-1] + 0.3 + 0.5 * (w - 1))
+    score = model.evaluate(found.params, TARGETS)
+    expected = w, np.mean(gradients, 0), squared_error(w, X, TARGETS.y)
+    assert_close([found.params.flat, found.extra.flat, score.loss], expected)
+    assert math.isnan(score.accuracy)
+
+
+def test_undeclared_state_is_refused():
+    model = JaxModel(init, loss)
+    with pytest.raises(rc.errors.ConfigError, match="state= names"):
+        model.fit(model.parameters(), CLASSES)
+
+
+def test_initial_weights_follow_the_seed():
+    check_seeds(make)
+    check_seeds(make())
+
+
+def test_resume(tmp_path):
+    check_resume(make(), tmp_path, keep_optimizer=True)
+
+
+def test_a_model_is_equal_on_processes():
+    check_engines(fedavg, make())
+
+
+@pytest.mark.soak
+def test_a_function_is_equal_on_processes():
+    check_engines(dpsgd, make, workers=2)
+
+
+def test_manual_runs_without_torch():
+    names, test = run_manual("jax.md"), learn.test_set("digits")
+    accuracy = np.mean(names["Net"]().apply(names["variables"], test.x, False).argmax(1) == test.y)
+    assert accuracy > 0.8
+    assert float(accuracy) == pytest.approx(names["history"].last("accuracy"))
+    assert "torch" not in sys.modules

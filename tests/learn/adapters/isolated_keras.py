@@ -1,0 +1,153 @@
+"""The Keras adapter; `test_keras_and_jax.py` runs this file."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import keras
+import numpy as np
+import pytest
+from keras import layers
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures import allreduce, dpsgd, fedavg, fedprox, hermes, scaffold
+from rolecall.learn import KerasModel
+from tests.learn.adapters.common import (
+    CLASSES,
+    TARGETS,
+    X,
+    assert_close,
+    check_engines,
+    check_resume,
+    check_seeds,
+    run,
+    run_manual,
+)
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")]
+
+
+class Doubling(layers.Layer):
+    def call(self, x):
+        return 2 * x
+
+
+def quartic(y, predicted):
+    return (y - predicted) ** 4
+
+
+def make(dropout=0.3, rate=0.01):
+    scaling = layers.Normalization()
+    scaling.adapt(3 * X + 1)
+    hidden = [layers.Dense(6, trainable=False), layers.Dense(8, "tanh", kernel_regularizer="l2"), Doubling()]
+    noisy = [layers.BatchNormalization(), layers.Dropout(dropout), layers.GaussianNoise(dropout)]
+    model = keras.Sequential([keras.Input((4,)), scaling, *hidden, *noisy, layers.Dense(3, "softmax")])
+    model.compile(keras.optimizers.Adam(rate), "sparse_categorical_crossentropy", metrics=["accuracy"])
+    return model
+
+
+def make_regression(inputs=4, kind=keras.Sequential):
+    model = kind([keras.Input((inputs,)), layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(0.02), "mse", metrics=[keras.metrics.RootMeanSquaredError("rmse"), quartic])
+    return model
+
+
+@pytest.fixture(autouse=True)
+def seeded():
+    keras.utils.set_random_seed(0)
+
+
+@pytest.mark.parametrize("rate", [0.01, keras.optimizers.schedules.ExponentialDecay(0.02, 1, 0.5)])
+def test_one_client_equals_keras(rate, caplog):
+    model = make(0.0, rate)
+    history = run(fedavg, model, clients=1, epochs=2, batch_size=48, keep_optimizer=True)
+    model.fit(X, CLASSES.y.copy(), epochs=4, batch_size=48, verbose=0)
+    assert_close(history.final.values(), model.get_weights())
+    assert_close([history.last("loss"), history.last("accuracy")], model.evaluate(X, CLASSES.y.copy(), verbose=0))
+    assert "lr=" not in caplog.text
+
+
+def test_steps_along_gradients_equal_keras_steps():
+    model = KerasModel(make())
+    params, memory = model.parameters(), None
+    for step in range(3):
+        found = model.apply_gradient(params, model.gradient(params, CLASSES, step=step), memory=memory)
+        params, memory = found.update.params, found.memory
+    assert_close(params.values(), model.fit(model.parameters(), CLASSES, steps=range(3)).params.values())
+
+
+def test_dropout_follows_the_seed_in_concurrent_threads():
+    model = KerasModel(make())
+    with ThreadPoolExecutor(4) as pool:
+        found = list(
+            pool.map(lambda seed: model.fit(model.parameters(), CLASSES, batch_size=48, seed=seed), [1, 2] * 3)
+        )
+    assert found[:2] * 3 == found
+    assert abs(found[0].loss - found[1].loss) > 1e-3
+
+
+def test_regression_has_its_metrics_and_no_accuracy():
+    model = KerasModel(make_regression())
+    kernel, bias = model.parameters().values()
+    errors, score = (X @ kernel + bias)[:, 0] - TARGETS.y, model.evaluate(model.parameters(), TARGETS)
+    assert math.isnan(score.accuracy)
+    assert score.metrics == pytest.approx({"rmse": np.mean(errors**2) ** 0.5, "quartic": np.mean(errors**4)}, rel=1e-5)
+
+
+def test_the_rate_is_the_models_unless_the_builder_gets_one(caplog):
+    given = run(fedavg, make, lr=0.05).final
+    assert "lr= replaces" in caplog.text
+    assert given == run(fedavg, partial(make, rate=0.05)).final
+
+
+def test_initial_weights_follow_the_seed():
+    check_seeds(make)
+
+
+def test_resume(tmp_path):
+    check_resume(make(), tmp_path, keep_optimizer=True)
+
+
+def test_a_compiled_model_is_equal_on_processes():
+    check_engines(fedavg, make())
+
+
+@pytest.mark.soak
+def test_a_function_is_equal_on_processes():
+    check_engines(dpsgd, make, workers=2)
+
+
+@pytest.mark.parametrize("builder", [hermes, fedprox, scaffold, allreduce, dpsgd])
+def test_architectures_learn(builder):
+    model = KerasModel(make_regression())
+    final = run(builder, model, TARGETS, {"engine": "sim"}, rounds=6).final
+    assert model.evaluate(final, TARGETS).loss < 0.9 * model.evaluate(model.parameters(), TARGETS).loss
+
+
+@pytest.mark.filterwarnings("ignore:The object being serialized")
+def test_refusals():
+    class OwnStep(keras.Sequential):
+        def train_step(self, *args):
+            return super().train_step(*args)
+
+    model = keras.Sequential([keras.Input((4,)), layers.Lambda(lambda x: x), layers.Dense(1)])
+    with pytest.raises(rc.errors.ConfigError, match="compiled"):
+        fedavg.app(model, TARGETS)
+    model.compile("sgd", "mse")
+    with pytest.raises(rc.errors.ConfigError, match="top-level function"):
+        fedavg.app(model, TARGETS)
+    with pytest.raises(rc.errors.ConfigError, match="not a torch model"):
+        fedavg.app(make_regression(), TARGETS, objective=learn.ProximalTerm(0.1))
+    for builder in fedprox, scaffold, allreduce:
+        with pytest.raises(rc.errors.ConfigError, match="train_step"):
+            builder.app(partial(make_regression, kind=OwnStep), TARGETS)
+
+
+def test_manual():
+    names, test = run_manual("keras.md"), learn.test_set("digits")
+    _, accuracy = names["model"].evaluate(test.x.copy(), test.y.copy(), verbose=0)
+    assert accuracy > 0.8
+    assert accuracy == pytest.approx(names["history"].last("accuracy"))
