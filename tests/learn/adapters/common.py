@@ -34,7 +34,7 @@ def check_engines(builder, model, workers=1):
 
 
 def check_resume(model, directory, **options):
-    for builder, codec in (fedavg, {"upload": "int8"}), (dpsgd, {}):
+    for builder, codec in (fedavg, {"upload": "quantize"}), (dpsgd, {}):
         settings, path = {"epochs": 1, **codec, **options}, directory / builder.__name__
         run(builder, model, how={"checkpoint": path}, rounds=1, **settings)
         resumed = run(builder, model, how={"resume": path}, **settings)

@@ -128,7 +128,7 @@ class KerasModel(GradientAdapter):
             if _import_keras().backend.backend() == "torch":
                 from rolecall.learn.pytorch.training import one_thread  # it imports torch
 
-                stack.enter_context(one_thread())
+                one_thread()
             _assign(self._model.weights, self._params.replace(params).values())
             yield self._model
 

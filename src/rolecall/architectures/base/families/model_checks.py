@@ -32,6 +32,11 @@ def preview_model(model: Any) -> Any:
     return KerasModel(model, copy=False) if is_keras_model(model) else model
 
 
+def has_own_lr(model: Any) -> bool:
+    """Return whether a model brings its own learning rate, which no default may replace."""
+    return is_keras_model(model) or getattr(preview_model(model), "default_lr", None) is not None
+
+
 def adapt_to_model(build: Build) -> None:
     """Make the model's learning rate the default; raise `ConfigError` if the model lacks what the trainer needs."""
     if is_keras_model(build.model):
@@ -41,10 +46,11 @@ def adapt_to_model(build: Build) -> None:
         build.defaults["lr"] = lr
     if build.given.get("trainer") or not hasattr(model, "fit") or hasattr(model, "state_dict"):
         return
-    declared = constructor_options(build.role_class("trainer"))
+    declared = constructor_options(trainer := build.role_class("trainer"))
     settings = {**build.defaults, **build.given, **build.architecture.fixed}
     mu, pushes, steps = (settings.get(name) if name in declared else None for name in ("mu", "pushes", "local_steps"))
-    if isinstance(model, KerasModel) and (mu or pushes == "gradient"):
+    sends_gradients = pushes == "gradient" or (pushes is None and not {"epochs", "local_steps"} & build.defaults.keys())
+    if isinstance(model, KerasModel) and (mu or sends_gradients or hasattr(trainer, "train_controlled")):
         model.require_gradients()
     has_train = hasattr(model, "train") and hasattr(model, "apply_gradient")
     if pushes == "gradient":
