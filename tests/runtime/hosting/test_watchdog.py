@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 import time
 
 import anyio
 import pytest
 
 import rolecall as rc
+from rolecall.app import importing
 from rolecall.runtime.hosting.event_loop import Blockage, Watchdog
 
 
@@ -106,3 +108,15 @@ async def test_the_thread_ends_with_the_watchdog() -> None:
     with Watchdog(lambda blockage: None, blocked_s=5):
         assert any(thread.name == "rolecall-watchdog" for thread in threading.enumerate())
     assert not any(thread.name == "rolecall-watchdog" for thread in threading.enumerate())
+
+
+@pytest.mark.may_block("that is what the watchdog is for")
+async def test_a_slow_import_by_rolecall_is_not_blamed_on_the_user(tmp_path, monkeypatch) -> None:
+    (tmp_path / "slow_dependency.py").write_text("import time\ntime.sleep(0.6)\nvalue = 1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    blocked: list[Blockage] = []
+    with Watchdog(blocked.append, blocked_s=0.1):
+        assert importing.find("slow_dependency:value", ()) == 1
+    del sys.modules["slow_dependency"]
+    await anyio.lowlevel.checkpoint()
+    assert not [blockage for blockage in blocked if "slow_dependency" in blockage.place]

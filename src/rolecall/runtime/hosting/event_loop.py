@@ -411,15 +411,21 @@ class Watchdog:
 
 
 def _runs_user_code(task: asyncio.Task[Any], innermost: FrameType) -> bool:
-    """Return whether a frame of the running task belongs to neither Python, rolecall nor a library that it uses."""
+    """Return whether a frame of the running task belongs to neither Python, rolecall nor a library that it uses.
+
+    An import by one of these does not count, whatever it loads: it happens once, and users cannot move it to a thread.
+    """
     outermost = getattr(task.get_coro(), "cr_frame", None)
+    has_user_frame = is_importing = False
     for frame, _ in traceback.walk_stack(innermost):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in _LIBRARIES and package not in sys.stdlib_module_names:
-            return True
+        if is_importing and package in _LIBRARIES:
+            return False
+        is_importing = package == "importlib"
+        has_user_frame |= package not in _LIBRARIES and package not in sys.stdlib_module_names
         if frame is outermost:
             break
-    return False
+    return has_user_frame
 
 
 def _place(frame: FrameType) -> str:
