@@ -150,6 +150,21 @@ def test_released_runs_are_overlaid(browser):
         expect(accuracy).to_contain_text("No traffic was recorded.")
 
 
+def test_the_curves_fill_the_empty_side_panel_until_a_name_is_clicked(browser):
+    def wait_for_charts(comparison):
+        page.wait_for_function(f"() => document.querySelector('.uplot').clientWidth {comparison}")
+
+    with serve(RELEASED[0]) as url, open_page(browser, url) as page:
+        for name in ("client2", "server"):
+            expect(page.locator("aside")).to_be_hidden()
+            wait_for_charts("> 800")
+            page.locator("#graph text.name", has_text=name).click()
+            expect(page.locator("#details-title")).to_have_text(name)
+            wait_for_charts("< 500")
+            page.keyboard.press("Escape")
+            expect(page.locator(f"#graph [data-node={name}]")).to_be_focused()
+
+
 def test_a_hundred_nodes_are_legible_in_both_themes_and_open_by_keyboard(browser, simulated):
     with serve(simulated) as url, open_page(browser, url, color_scheme="dark") as page:
         expect(page.locator("#graph [data-node]")).to_have_count(102)

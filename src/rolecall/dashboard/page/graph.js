@@ -20,6 +20,7 @@ export class Graph {
   constructor(onOpen) {
     this.buttons = new NodeButtons("circle", onOpen);
     byId("graph").append(this.#drawing, this.buttons.layer);
+    this.#drawing.addEventListener("click", ({ target }) => this.buttons.press(target.closest("[data-opens]")?.dataset.opens));
   }
 
   draw(graph, loadKind) {
@@ -102,7 +103,7 @@ function drawNode(place, load, roomy) {
   const broken = node.state === "lost" || node.state === "failed";
   return svg(
     "g",
-    { transform: `translate(${x} ${y})` },
+    { transform: `translate(${x} ${y})`, ...(node.name !== OTHERS && { "data-opens": node.name }) },
     svg("circle", { class: `disc ${node.state}`, r: radius }),
     broken ? mark(node.state, 0, 0, Math.max(0.9, radius / 9)) : drawLoad(load, radius),
     node.hub || roomy ? levelLabel(place) : radialLabel(place),

@@ -4,6 +4,7 @@ import { byId, definitions, html, setOptions, setText } from "./dom.js";
 import * as format from "./format.js";
 
 const LABELS = [
+  (run) => (/^\d{8}-\d{6}-/.test(run.directory) ? run.name : run.directory), // a name that the user chose comes first
   (run) => run.name,
   (run, runs) => [run.name, ...run.settings.filter((one) => runs.some((other) => !other.settings.includes(one)))].join(" "),
   (run) => run.directory,

@@ -19,6 +19,6 @@ export function drawIncidents({ incidents, incident_count }) {
   });
   const earlier = incident_count - incidents.length;
   if (earlier) items.push(html("li", { class: "empty" }, `${format.number(earlier)} earlier ones are not listed.`));
-  if (!items.length) items.push(html("li", { class: "empty" }, "None."));
+  byId("incidents-panel").hidden = !items.length;
   byId("incidents").replaceChildren(...items);
 }

@@ -50,7 +50,7 @@ function updateChart(chart) {
   const query = { metric, axis: byId("axis").querySelector(":checked").value };
   const load = async (run, index) => ({ ...(await get(`runs/${index}/curve`, query)), label: labelOf(run, runs) });
   const draw = (curves) => chart.draw(metric, curves, timeLabel(runs), view.run);
-  const inputs = [query, view.run, runs.map((run) => run.version)];
+  const inputs = [query, view.run, runs.map((run) => run.version), byId("charts").clientWidth];
   return updatePanel(`chart ${chart.position}`, inputs, () => Promise.all(runs.map(load)), draw);
 }
 
@@ -191,6 +191,7 @@ new ResizeObserver(([{ contentRect }]) => {
   if (width) resizing = setTimeout(restyle, 100);
   width = contentRect.width;
 }).observe(document.body);
+new ResizeObserver(() => view.runs.length && charts.forEach(updateChart)).observe(byId("charts")); // the side panel comes and goes
 
 setUpTheme(restyle);
 setUpSteering(steer, (message) => {

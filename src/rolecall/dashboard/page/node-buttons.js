@@ -28,6 +28,10 @@ export class NodeButtons {
     if (!buttons.some((button) => button.tabIndex === 0)) buttons[0]?.setAttribute("tabindex", 0);
   }
 
+  press(name) {
+    this.#buttons.get(name)?.dispatchEvent(new Event("click", { bubbles: true }));
+  }
+
   select(name) {
     for (const [node, button] of this.#buttons) button.setAttribute("aria-pressed", node === name);
   }
