@@ -100,6 +100,7 @@ def test_a_failed_run_keeps_its_error_metrics_and_model(tmp_path):
     assert (rc.Tensors.load(summary["model"])["weight"] == raised.value.history.final["weight"]).all()
 
 
+@pytest.mark.may_block("the checkpointer calls stat on the event loop")
 async def test_simultaneous_runs_that_are_stopped_and_cancelled_get_a_directory_each(tmp_path):
     app = await anyio.to_thread.run_sync(build, 100_000)
 
