@@ -58,15 +58,21 @@ nav:
   - Experiments:
       - experiments/pytorch.md
       - experiments/lightning.md
+      - experiments/keras.md
+      - experiments/jax.md
+      - experiments/scikit-learn.md
       - experiments/models.md
       - experiments/data.md
       - experiments/tables.md
       - experiments/non-iid.md
       - experiments/options.md
+      - experiments/metrics.md
+      - experiments/main-metric.md
       - experiments/checkpoints.md
       - experiments/simulation.md
       - experiments/devices-and-networks.md
       - experiments/comparing.md
+      - experiments/sweeps.md
       - experiments/dashboard.md
       - experiments/traces.md
       - experiments/tracking.md
