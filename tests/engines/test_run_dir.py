@@ -81,7 +81,7 @@ def test_a_resumed_run_has_all_rounds_and_leaves_the_earlier_directory_unchanged
     before = read_files(first)
     history = rc.run_sync(build(4), run_dir=first, **(separate or {"resume": first}))
     assert read_files(first) == before and ("last-checkpoint.safetensors" in before) != is_separate
-    assert history.resumed_round == 2 and list_rounds(tmp_path / "a-2") == [1, 2, 3, 4]
+    assert history.resumed_round == 2 and list_rounds(history.run_dir) == [1, 2, 3, 4]
     assert read_summary(tmp_path / "a-2")["digest"] == rc.run_sync(build(4)).digest
 
 
@@ -95,7 +95,7 @@ class FailsInRoundTwo(Softmax):
 def test_a_failed_run_keeps_its_error_metrics_and_model(tmp_path):
     with pytest.raises(ApplicationFailed) as raised:
         rc.run_sync(build(model=FailsInRoundTwo), run_dir=tmp_path)
-    summary = read_summary(tmp_path)
+    summary = read_summary(raised.value.history.run_dir)
     assert summary["status"] == "failed" and "diverged" in summary["error"] and list_rounds(tmp_path) == [1]
     assert (rc.Tensors.load(summary["model"])["weight"] == raised.value.history.final["weight"]).all()
 

@@ -229,6 +229,24 @@ def test_script_gets_the_cause_and_history_of_a_failure(cluster):
 
 
 @pytest.mark.soak
+def test_script_resumes_into_a_run_directory(cluster):
+    body = """
+        first = rc.run_sync(federate(2), seed=3, run_dir="first").run_dir
+        local = rc.run_sync(federate(4), resume=first, run_dir="local")
+        history = rc.run_sync(federate(4), resume=first, run_dir="pods", **pods)
+        assert history.digest == local.digest
+        assert set(os.listdir(history.run_dir)) >= set(os.listdir(local.run_dir))
+    """
+    run_script(cluster, body)
+    assert [each.values["round"] for each in read_metrics(cluster.cwd / "pods") if "loss" in each.values] == [
+        1,
+        2,
+        3,
+        4,
+    ]
+
+
+@pytest.mark.soak
 def test_large_data_and_checkpoints_of_torch_go_both_ways(cluster):
     body = """
         import torch

@@ -139,7 +139,7 @@ class WatchedRun:
                 "begin there; the directory of the earlier run has the rest."
             )
         if reader.is_trace_only:
-            problems.append("This directory has only a trace, so there are no curves. `rolecall run` records both.")
+            problems.append("This directory has only a trace, so there are no curves. `run_dir=` records both.")
         elif self.mirror is not None and self.mirror.problem:
             problems.append(self.mirror.problem)
         elif state == "unfinished":
@@ -161,7 +161,7 @@ class WatchedRun:
             "resumed_s": reader.resumed_s,
             "end_s": reader.end_s,
             "bytes": reader.bytes_at(reader.end_s),
-            "metrics": self.curves.names(),
+            "metrics": self.curves.names(reader.main_metric),
             "problems": problems,
             "loading": reader.has_more,
             "version": self.version,

@@ -12,6 +12,7 @@ import anyio
 import anyio.to_thread
 from msgspec import structs
 
+from rolecall.app.main_metric import find_metric_name
 from rolecall.app.name_patterns import list_templates
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App
@@ -39,7 +40,7 @@ class Recording:
         self.failed_history: History | None = None
         self.write_error: Exception | None = None
         """Why records are missing. The directory then gets no summary, which would mark it as complete."""
-        self._info, self._notify, self._series = info, notify, Series()
+        self._info, self._notify, self._series = info, notify, Series(named=info.main_metric)
 
     def begin(self, app: App, options: RunOptions, resumed: Checkpoint | None) -> None:
         """Write the application, the options, and the checkpoint that the run resumes from."""
@@ -67,7 +68,7 @@ class Recording:
             raise ConfigError(str(self.directory.path), f"the run could not be recorded ({error})") from error
         if is_submitted:  # a replaced conductor may have repeated rounds, with other results
             self.directory.replace_metrics(history.metrics)
-            self._series = Series()
+            self._series = Series(named=self._info.main_metric)
             for metric in history.metrics:
                 self._series.add(metric)
         summary = _summary(history, self._info, self._series)
@@ -147,9 +148,12 @@ async def record_script(
         writer.__exit__(None, None, None)
         try:
             if isinstance(outcome, History):
+                outcome.run_dir = path
                 recording.finish(outcome, is_submitted=options.engine == "kubernetes")
                 return
-            recording.failed_history = outcome.history if isinstance(outcome, ApplicationFailed) else None
+            if isinstance(outcome, ApplicationFailed) and outcome.history is not None:
+                outcome.history.run_dir = path
+                recording.failed_history = outcome.history
             is_error = isinstance(outcome, Exception)
             recording.fail(failure_of(outcome if is_error else KeyboardInterrupt("the run was interrupted")))
         except (ConfigError, OSError) as error:
@@ -184,6 +188,7 @@ def describe_run(app: App, architecture: str, engine: str, run_dir: Path) -> Run
         roles=len(role_ids(app)) - sum(len(app.roles.get(node, ())) for node in templates),
         rounds=rounds if isinstance(rounds, int) and not isinstance(rounds, bool) else None,
         run_dir=str(run_dir),
+        main_metric=find_metric_name(app),
     )
 
 
@@ -203,6 +208,8 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
         run_dir=info.run_dir,
         returned={name: as_json(result) for name, result in history.returned.items()},
         left_out=absences(history.metrics),
+        main_metric=series.main_metric,
+        main_value=series.main_value,
         best_round=history.best_round,
         lost_nodes=history.lost_nodes,
         failures=history.failures,

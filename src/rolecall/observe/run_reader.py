@@ -175,6 +175,12 @@ class RunReader:
         return list(self._problems.values())
 
     @property
+    def main_metric(self) -> str | None:
+        """The name of the run's main metric, if its trace or its summary has one."""
+        name = (self._header.main_metric if self._header else None) or (self.summary or {}).get("main_metric")
+        return name if isinstance(name, str) else None
+
+    @property
     def has_more(self) -> bool:
         """Whether the last `refresh` stopped before the end of a large file."""
         return self._metrics_file.has_more or self._log_file.has_more
