@@ -618,7 +618,10 @@ def seed_for(application_seed: int, *key: object) -> int:
 
 
 class ShortSeed(int):
-    """The low 32 bits of a seed, which every library accepts. `learn.batches` still shuffles by the `full` seed."""
+    """The low 32 bits of a seed, which every library accepts.
+
+    Remainders are those of the `full` seed, so that batches and torch models, which take `seed % 2**64`, draw the same.
+    """
 
     full: int
 
@@ -626,6 +629,9 @@ class ShortSeed(int):
         short = super().__new__(cls, seed % 2**32)
         short.full = getattr(seed, "full", seed)
         return short
+
+    def __mod__(self, modulus: int) -> int:
+        return self.full % modulus
 
 
 def generator(application_seed: int, *key: object) -> np.random.Generator:

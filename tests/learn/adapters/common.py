@@ -36,8 +36,8 @@ def check_engines(builder, model, workers=1):
 def check_resume(model, directory, **options):
     for builder, codec in (fedavg, {"upload": "quantize"}), (dpsgd, {}):
         settings, path = {"epochs": 1, **codec, **options}, directory / builder.__name__
-        run(builder, model, how={"checkpoint": path}, rounds=1, **settings)
-        resumed = run(builder, model, how={"resume": path}, **settings)
+        run(builder, model, how={"checkpoints": path}, rounds=1, **settings)
+        resumed = run(builder, model, how={"checkpoints": path, "resume": "last"}, **settings)
         assert resumed.final.digest() == run(builder, model, **settings).final.digest()
 
 

@@ -15,6 +15,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import allreduce, dpsgd, fedavg, fedprox, hermes, scaffold
 from rolecall.learn import KerasModel
+from rolecall.learn.pytorch.notices import forget_warnings
 from tests.learn.adapters.common import (
     CLASSES,
     TARGETS,
@@ -36,7 +37,7 @@ class Doubling(layers.Layer):
 
 
 def quartic(y, predicted):
-    return (y - predicted) ** 4
+    return (y - predicted[:, 0]) ** 4
 
 
 def make(dropout=0.3, rate=0.01):
@@ -57,6 +58,7 @@ def make_regression(inputs=4, kind=keras.Sequential):
 
 @pytest.fixture(autouse=True)
 def seeded():
+    forget_warnings()
     keras.utils.set_random_seed(0)
 
 
@@ -86,7 +88,9 @@ def test_dropout_follows_the_seed_in_concurrent_threads():
             pool.map(lambda seed: model.fit(model.parameters(), CLASSES, batch_size=48, seed=seed), [1, 2] * 3)
         )
     assert found[:2] * 3 == found
-    assert abs(found[0].loss - found[1].loss) > 1e-3
+    for each, has_dropout in (model, True), (KerasModel(make(0.0)), False):
+        one, other = (each.gradient(each.parameters(), CLASSES, batch_size=48, seed=seed).values for seed in (1, 2))
+        assert (one.distance(other) > 1e-3) == has_dropout
 
 
 def test_regression_has_its_metrics_and_no_accuracy():
@@ -101,6 +105,14 @@ def test_the_rate_is_the_models_unless_the_builder_gets_one(caplog):
     given = run(fedavg, make, lr=0.05).final
     assert "lr= replaces" in caplog.text
     assert given == run(fedavg, partial(make, rate=0.05)).final
+
+
+def test_compare_keeps_the_models_rate(caplog):
+    found = rc.compare(
+        ["fedavg", "dpsgd"], make_regression, TARGETS, test=TARGETS, clients=3, seeds=1, rounds=2, points=2
+    )
+    assert "rmse" in found.metrics
+    assert "lr=" not in caplog.text
 
 
 def test_initial_weights_follow_the_seed():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import typing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -51,6 +52,13 @@ def test_gradients_may_have_another_order(builder):
 def test_batches_are_shuffled_by_the_full_seed():
     found = learn.train(Sorting(), Sorting().parameters(), CLASSES, seed=2**60 + 1)
     assert found.update.loss == next(learn.batches(CLASSES, 1, seed=2**60 + 1)).x[0, 0]
+
+
+def test_a_wrapped_torch_model_trains_as_by_itself():
+    inner, data = learn.MLP(), learn.test_set("digits")
+    models = inner, SimpleNamespace(fit=inner.fit)
+    own, wrapped = (learn.train(model, inner.parameters(), data, seed=2**60 + 1) for model in models)
+    assert own.update == wrapped.update
 
 
 def test_type_annotations_can_be_sent():
