@@ -192,13 +192,14 @@ def summarize(history):
     for metric in history.metrics:
         for name, value in metric.values.items():
             if name != "round":
-                series[name].append((str(metric.role), metric.values.get("round"), value))
+                kept = round(value, 4) if name == "epsilon" else value  # the fingerprint does not cover SciPy's FFT
+                series[name].append((str(metric.role), metric.values.get("round"), kept))
     return {
         "model": hash_bytes(flat.tobytes()),
         "projections": [round(float(np.cos(np.arange(flat.size) * k) @ flat / np.sqrt(flat.size)), 6) for k in (1, 2)],
         "digest": history.digest[:8],
         "accuracy": history.last("accuracy") or history.last("client_accuracy"),
-        "epsilon": history.last("epsilon"),
+        "epsilon": history.last("epsilon") and round(history.last("epsilon"), 4),
         "time_s": history.metrics[-1].time_s,
         "bytes": history.sent_bytes[-1] if history.sent_bytes else None,
         **{f"metric {name}": hash_bytes(json.dumps(series[name]).encode()) for name in sorted(series)},

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from rolecall.core.errors import ConfigError
+
+EPSILON_METRICS: Final = ("epsilon", "simulated_epsilon")
 
 
 class ClientSampling(msgspec.Struct, frozen=True):
@@ -37,6 +39,8 @@ class PrivacyRelease(msgspec.Struct, frozen=True, omit_defaults=True):
         mechanism: "none" for a round without privacy; "unknown" for lost rounds, until they are charged.
         sampling: with "central". The selected clients are secret, and are not recorded.
         clients: with "local", the clients that are asked for an update; None stands for all.
+        count: 0 only asks for the totals, and is not recorded.
+        simulated: with `noise_cohort`, the sampling and the noise that are simulated. The other fields are real.
     """
 
     role: str
@@ -46,10 +50,11 @@ class PrivacyRelease(msgspec.Struct, frozen=True, omit_defaults=True):
     clip: float | None = None
     sampling: ClientSampling | None = None
     clients: list[str] | None = None
-    count: Annotated[int, msgspec.Meta(ge=1)] = 1
+    count: Annotated[int, msgspec.Meta(ge=0)] = 1
+    simulated: NoisyRounds | None = None
 
 
-class Spending(msgspec.Struct, frozen=True):
+class Spending(msgspec.Struct, frozen=True, omit_defaults=True):
     """The totals of an account.
 
     Attributes:
@@ -57,12 +62,14 @@ class Spending(msgspec.Struct, frozen=True):
             to one with that sum.
         is_bounded: False if some rounds had no privacy, or another mechanism than the rest.
         has_private_rounds: whether any round had privacy, so that an epsilon has been reported.
+        simulated: `central` with the simulated settings of the rounds that have them; empty if none has.
     """
 
     central: list[NoisyRounds]
     local_cost: float
     is_bounded: bool
     has_private_rounds: bool
+    simulated: list[NoisyRounds] = []
 
 
 class PrivacyAccount:
@@ -72,6 +79,7 @@ class PrivacyAccount:
         self.round = 0
         self._last: dict[str, PrivacyRelease] = {}
         self._central = Counter[tuple[ClientSampling, float]]()
+        self._simulated = Counter[tuple[ClientSampling, float]]()
         self._client_costs: dict[str, float] = {}
         self._highest_cost = 0.0
         self._common_cost = 0.0
@@ -82,6 +90,8 @@ class PrivacyAccount:
         self._last[release.mechanism] = release
         if release.sampling is not None:
             self._central[release.sampling, release.noise_multiplier] += release.count
+            simulated = release.simulated or NoisyRounds(release.sampling, release.noise_multiplier)
+            self._simulated[simulated.sampling, simulated.noise_multiplier] += release.count
         elif release.mechanism == "local":
             cost = release.count * release.noise_multiplier**-2 if release.noise_multiplier else math.inf
             if release.clients is None:
@@ -101,13 +111,16 @@ class PrivacyAccount:
         samplings = filter(None, (last.sampling, present.sampling))
         densest = max(samplings, key=lambda each: each.expected / max(1, each.population), default=None)
         noise_multiplier = min(last.noise_multiplier, present.noise_multiplier)
-        return PrivacyRelease(present.role, 0, present.mechanism, noise_multiplier, sampling=densest, count=count)
+        lost = PrivacyRelease(present.role, 0, present.mechanism, noise_multiplier, sampling=densest, count=count)
+        return msgspec.structs.replace(lost, simulated=min(last, present, key=lambda it: it.noise_multiplier).simulated)
 
     def summarize(self) -> Spending:
         """Return the totals so far."""
         central = [NoisyRounds(*settings, count) for settings, count in self._central.items()]
         is_bounded = len(self._last) <= 1 and "none" not in self._last
-        return Spending(central, self._highest_cost + self._common_cost, is_bounded, bool(self._last.keys() - {"none"}))
+        simulated = [NoisyRounds(*settings, count) for settings, count in self._simulated.items()]
+        local_cost, is_private = self._highest_cost + self._common_cost, bool(self._last.keys() - {"none"})
+        return Spending(central, local_cost, is_bounded, is_private, [] if simulated == central else simulated)
 
 
 def require_one_relation(samplings: list[ClientSampling]) -> None:

@@ -112,7 +112,7 @@ def test_a_round_without_updates_is_charged_and_keeps_the_model_and_the_bound(se
     privacy = LocalDP(2, clip=10, quantile=0.9)
     history = run(build({"failing": 1}, rounds=2, privacy=privacy, secure=secure, quorum=0))
     assert history.last("clip") == 10 and np.array_equal(history.final.flat, start())
-    expected = accounting.rdp.RdpAccountant().compose(accounting.GaussianDpEvent(1), 2).get_epsilon(1e-5)
+    expected = accounting.get_epsilon_gaussian(2**-0.5, 1e-5)
     assert history.last("epsilon") == pytest.approx(expected)
 
 
@@ -128,7 +128,7 @@ def test_a_fixed_sample_costs_at_most_what_either_bound_gives():
     for count in (1, 5, 9) if SOAK else (9,):
         found = compute_epsilon([NoisyRounds(ClientSampling("fixed", 10, count), 4, 30)], 1e-5)
         sampled = compute_directly(accounting.SampledWithoutReplacementDpEvent(10, count, gaussian))
-        assert 0.9 < found / min(sampled, compute_directly(gaussian)) <= 1
+        assert 0.9 < found / min(sampled, accounting.get_epsilon_gaussian(2 / 30**0.5, 1e-5)) <= 1 + 1e-12
 
 
 # ------------------------------------------------------------------------------------------------------------- rounding

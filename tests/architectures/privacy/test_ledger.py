@@ -90,13 +90,14 @@ def scene(tmp_path, monkeypatch):
 
 def compute_epsilon(releases):
     """Return the epsilon of the most exposed client, by dp-accounting alone."""
-    accountants = {}
-    for (who, noise, fraction), count in releases.items():
-        event = accounting.GaussianDpEvent(noise / 2)  # a replaced update moves by twice the bound
-        if who == "server":
-            event = accounting.PoissonSampledDpEvent(fraction, accounting.GaussianDpEvent(noise))
-        accountants.setdefault(who, accounting.rdp.RdpAccountant()).compose(event, count)
-    return max((each.get_epsilon(1e-5) for each in accountants.values()), default=0.0)
+    costs, sampled = Counter(), accounting.pld.PLDAccountant(value_discretization_interval=0.01)
+    if any(who == "server" and fraction < 1 for who, _, fraction in releases):
+        for (_, noise, fraction), count in releases.items():
+            sampled.compose(accounting.PoissonSampledDpEvent(fraction, accounting.GaussianDpEvent(noise)), count)
+        return sampled.get_epsilon(1e-5)
+    for (who, noise, _), count in releases.items():
+        costs[who] += count * ((1 if who == "server" else 2) / noise) ** 2  # a replaced update moves by twice the bound
+    return accounting.get_epsilon_gaussian(max(costs.values()) ** -0.5, 1e-5) if costs else 0.0
 
 
 class Client(fedavg.Trainer):

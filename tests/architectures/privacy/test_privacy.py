@@ -298,6 +298,9 @@ def test_a_secure_sum_keeps_clipped_changes_however_small(bits):
 
 def epsilon_of(event, relation):
     accountant = accounting.rdp.RdpAccountant(neighboring_relation=getattr(accounting.NeighboringRelation, relation))
+    # The events of a replaced client have half the multiplier already, so the PLD keeps its default relation.
+    if (pld := accounting.pld.PLDAccountant(value_discretization_interval=1e-3)).supports(event):
+        accountant = pld
     return accountant.compose(event).get_epsilon(1e-5)
 
 
@@ -326,7 +329,9 @@ GAUSSIAN = accounting.GaussianDpEvent
 )
 def test_epsilon_is_that_of_the_sampling_in_use(options, event, count, relation):
     history = run(build(10, rounds=6, fraction=0.2, trainer=Still, **options))
-    assert history.last("epsilon") == pytest.approx(epsilon_of(accounting.SelfComposedDpEvent(event, count), relation))
+    expected = epsilon_of(accounting.SelfComposedDpEvent(event, count), relation)
+    grid_error = 3e-3 if relation == "ADD_OR_REMOVE_ONE" else 1e-6
+    assert 1 - 1e-6 <= history.last("epsilon") / expected <= 1 + grid_error
     assert len(values(history, "epsilon")) == 6
 
 

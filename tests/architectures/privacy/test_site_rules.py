@@ -57,8 +57,9 @@ def test_a_large_enough_sum_gives_the_model_of_one_process(run):
 
 
 @pytest.mark.integration
-def test_enough_noise_is_accepted_beside_a_codec(run):
-    history = run(build("a", "noisy", privacy=LocalDP(0.5), upload="fp16"))
+@pytest.mark.parametrize("privacy", [LocalDP(0.5), LocalDP(epsilon=8)])
+def test_enough_noise_is_accepted_beside_a_codec(run, privacy):
+    history = run(build("a", "noisy", privacy=privacy, upload="fp16"))
     assert history.last("clients") == 2
 
 
@@ -76,6 +77,7 @@ def test_enough_noise_is_accepted_beside_a_codec(run):
         ("noisy", {"architecture": fedbuff}, "not a protected trainer"),
         ("noisy", {"privacy": CentralDP()}, "it adds no noise"),
         ("noisy", {"privacy": LocalDP(0.4)}, "at least 0.5, but its noise multiplier is 0.4"),
+        ("noisy", {"privacy": LocalDP(epsilon=60)}, "at least 0.5, but its noise multiplier is 0.3"),
         ("noisy", {"privacy": LocalDP(1.0, noise_seed=0)}, "noise_seed"),
     ],
 )

@@ -70,11 +70,12 @@ def test_the_adaptive_bound_converges_to_its_quantile(quantile, first):
 
 @pytest.mark.filterwarnings("ignore:Optimal order")
 def test_epsilon_equals_that_of_opacus():
-    accountant = pytest.importorskip("opacus.accountants").RDPAccountant()
+    accountant = pytest.importorskip("opacus.accountants").PRVAccountant()
     accountant.history = [(1.1, 0.02, 300), (2.0, 0.02, 100)]
     sampling = ClientSampling("poisson", 1000, 20.0)
     found = compute_epsilon([NoisyRounds(sampling, 1.1, 300), NoisyRounds(sampling, 2.0, 100)], 1e-5)
-    assert found == pytest.approx(accountant.get_epsilon(1e-5), rel=1e-3)
+    upper = accountant.get_epsilon(1e-5, eps_error=0.005)
+    assert upper - 2 * 0.005 <= found <= upper
 
 
 def test_different_neighbouring_relations_are_not_added_up():
@@ -83,7 +84,10 @@ def test_different_neighbouring_relations_are_not_added_up():
         compute_epsilon(rounds, 1e-5)
 
 
-@pytest.mark.parametrize("privacy", [CentralDP(), CentralDP(2, sampling="fixed", delta=1e-7), LocalDP(0, quantile=0.5)])
+@pytest.mark.parametrize(
+    "privacy",
+    [CentralDP(), CentralDP(2, sampling="fixed", delta=1e-7), LocalDP(0, quantile=0.5), LocalDP(1, epsilon=2)],
+)
 def test_settings_are_made_again_from_their_text(privacy):
     assert make_privacy(to_text(privacy)) == privacy
 
@@ -98,6 +102,10 @@ def test_settings_are_made_again_from_their_text(privacy):
         ("central(1, quantile=0.5, count_noise=0.5)", "whole budget"),
         ("central(1, count_noise=3)", "no effect"),
         ("central(1, sampling=cyclic)", "'poisson' or 'fixed'"),
+        ("local(epsilon=0)", "epsilon is 0"),
+        ("central(noise_cohort=0)", "noise_cohort is 0"),
+        ("central(population=10)", "no effect without noise_cohort"),
+        ("central(noise_cohort=20, population=10)", "population is 10"),
         ("local(1, seed=3)", "seed"),
         (CentralDP, "Give CentralDP"),
     ],

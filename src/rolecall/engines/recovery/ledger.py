@@ -131,7 +131,8 @@ class Ledger:
             self.merge([(id, account.estimate_lost(count, release)) for id, count in lost])
             if release.round > account.round + 1:  # rounds that did not pass through a mechanism
                 self._add(PrivacyRelease(role, release.round - 1, "none"))
-            self._add(release)
+            if release.count:
+                self._add(release)
             self._flush()
             return account.summarize()
 

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable
 
 from rolecall.core.ids import RoleId
+from rolecall.core.privacy_account import EPSILON_METRICS
 from rolecall.core.records import Metric
 
 
@@ -37,8 +38,7 @@ class RepeatedMetrics:
         if first is metric:
             return metric
         first.values.update(metric.values)
-        epsilon = metric.values.get("epsilon")
-        return None if epsilon is None else Metric(metric.time_s, metric.role, {"epsilon": epsilon})
+        return extract_epsilons(metric)
 
     def commit(self, roles: Iterable[RoleId]) -> None:
         """Note that these roles will not repeat what they have logged so far."""
@@ -50,6 +50,12 @@ class RepeatedMetrics:
         for role in roles:
             for metric in reversed(self._recent.pop(role, [])):
                 self._expected.setdefault(repeat_key(metric), []).append(metric)
+
+
+def extract_epsilons(metric: Metric) -> Metric | None:
+    """Return a metric with only its epsilons, or None if it has none."""
+    values = {name: value for name in EPSILON_METRICS if (value := metric.values.get(name)) is not None}
+    return Metric(metric.time_s, metric.role, {**values}) if values else None
 
 
 def repeat_key(metric: Metric) -> tuple[RoleId, Hashable]:

@@ -1,13 +1,14 @@
-"""The privacy that a run has spent, by the Rényi accountant of `dp-accounting`."""
+"""The privacy that a run has spent, by the accountants of `dp-accounting`."""
 
 from __future__ import annotations
 
 import functools
 import logging
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +16,16 @@ import numpy.typing as npt
 from rolecall.core.imports import require_package
 from rolecall.core.privacy_account import ClientSampling, NoisyRounds, Spending, require_one_relation
 from rolecall.learn.privacy.mechanisms import CentralDP, LocalDP
+
+UNSAMPLED: Final = ClientSampling("known", 1, 1)
+
+# Beyond these limits, privacy loss distributions (PLDs) suffer from rounding or get too large.
+_PLD_MIN_DELTA: Final = 1e-10
+_PLD_MIN_NOISE: Final = 0.2
+_PLD_MAX_ROUNDS: Final = 100_000
+_PLD_MAX_EPSILON: Final = 500
+_PLD_MAX_POINTS: Final = 20_000
+_PLD_STRIDE: Final = 16
 
 
 class PrivacyLedger(NamedTuple):
@@ -33,27 +44,85 @@ class PrivacyLedger(NamedTuple):
         if not self.spending.is_bounded:
             return math.inf
         if cost := self.spending.local_cost:
-            return compute_epsilon([NoisyRounds(ClientSampling("known", 1, 1), cost**-0.5)], privacy.delta)
+            return compute_epsilon([NoisyRounds(UNSAMPLED, cost**-0.5)], privacy.delta)
         return compute_epsilon(self.spending.central, privacy.delta)
+
+    def list_spent(self, privacy: CentralDP | LocalDP) -> list[NoisyRounds]:
+        """Return the rounds that count against the budget of `privacy`; one without noise if nothing bounds them."""
+        spending, is_local = self.spending, isinstance(privacy, LocalDP)
+        if spending is None or not spending.is_bounded or (spending.central if is_local else spending.local_cost):
+            return [NoisyRounds(UNSAMPLED, 0.0)]
+        if spending.local_cost:
+            return [NoisyRounds(UNSAMPLED, spending.local_cost**-0.5)]
+        return spending.simulated if privacy.is_simulated and spending.simulated else spending.central
 
 
 def compute_epsilon(rounds: Iterable[NoisyRounds], delta: float) -> float:
     """Return the epsilon of these rounds together.
 
     With Poisson sampling, it is for adding or removing one client's data. Otherwise it is for replacing them, which
-    changes a sum by up to twice the clipping bound.
+    changes a sum by up to twice the clipping bound. It is exact without sampling, and an upper bound with it: from the
+    privacy loss distribution for Poisson samples, and from Rényi divergences for samples of a fixed size.
 
     Raises:
         ConfigError: some rounds have Poisson sampling, and others do not.
         MissingDependency: `dp-accounting` is not installed.
     """
-    items = [item for item in rounds if item.count]
-    if not items:
-        return 0.0
+    counts = Counter[tuple[ClientSampling, float]]()
+    for item in rounds:
+        counts[normalize_sampling(item.sampling), item.noise_multiplier] += item.count
+    items = [NoisyRounds(*settings, count) for settings, count in counts.items() if count]
+    if not all(item.noise_multiplier for item in items):
+        return math.inf
     require_one_relation([item.sampling for item in items])
+    items = [item for item in items if item.sampling.expected]
+    return _compute_tightest_epsilon(tuple(items), float(delta)) if items else 0.0
+
+
+def normalize_sampling(sampling: ClientSampling) -> ClientSampling:
+    """Return one value for all samplings that cost the same; for Poisson samples, `expected` becomes the rate."""
+    if sampling.kind == "poisson":
+        return ClientSampling("poisson", 1, float(f"{sampling.expected / max(1, sampling.population):.12g}"))
+    return sampling if sampling.kind == "fixed" and sampling.expected < sampling.population else UNSAMPLED
+
+
+@functools.lru_cache(maxsize=4096)
+def _compute_tightest_epsilon(items: tuple[NoisyRounds, ...], delta: float) -> float:
+    accounting, is_poisson = load_accounting(), items[0].sampling.kind == "poisson"
+    noise = sum(item.count * item.noise_multiplier**-2 for item in items) ** -0.5
+    with np.errstate(all="ignore"):
+        unsampled = float(accounting.get_epsilon_gaussian(noise if is_poisson else noise / 2, delta))
+    if all(item.sampling.expected >= item.sampling.population for item in items):
+        return unsampled
+    if is_poisson and (epsilon := _compute_pld_epsilon(items, delta)) <= _PLD_MAX_EPSILON:
+        return min(unsampled, epsilon)
     divergences = sum(item.count * _compute_divergences(item.sampling, item.noise_multiplier) for item in items)
-    rdp = load_accounting().rdp
-    return float(rdp.compute_epsilon(rdp.RdpAccountant().orders, divergences, delta)[0])
+    rdp = accounting.rdp
+    return min(unsampled, float(rdp.compute_epsilon(rdp.RdpAccountant().orders, divergences, delta)[0]))
+
+
+def _compute_pld_epsilon(items: tuple[NoisyRounds, ...], delta: float) -> float:
+    """Return the epsilon of rounds with Poisson samples; infinity beyond the limits of this accountant."""
+    rounds = [(item.sampling.expected, item.noise_multiplier, item.count) for item in items]
+    if delta < _PLD_MIN_DELTA or any(noise < _PLD_MIN_NOISE or count > _PLD_MAX_ROUNDS for _, noise, count in rounds):
+        return math.inf
+    # Any grid gives an upper bound. One that just resolves the loss of a round is much faster than the default.
+    deviation = min(rate * math.sqrt(math.expm1(noise**-2)) for rate, noise, _ in rounds)
+    largest = max(math.log1p(rate * math.expm1(10 / noise + noise**-2 / 2)) for rate, noise, _ in rounds)
+    step = max(min(deviation / 8, 0.01), largest / _PLD_MAX_POINTS, 1e-6)
+    total = functools.reduce(lambda a, b: a.compose(b), (_compose_pld(step, *each) for each in rounds))
+    with np.errstate(all="ignore"):
+        return float(total.get_epsilon_for_delta(delta))
+
+
+@functools.lru_cache(maxsize=2 * _PLD_STRIDE)
+def _compose_pld(step: float, rate: float, noise: float, count: int) -> Any:
+    """Return the pessimistic PLD of equal rounds; most extend that of the round before by one convolution."""
+    if count == 1:
+        make = load_accounting().pld.privacy_loss_distribution.from_gaussian_mechanism
+        return make(noise, sampling_prob=rate, value_discretization_interval=step)
+    one = _compose_pld(step, rate, noise, 1)
+    return _compose_pld(step, rate, noise, count - 1).compose(one) if count % _PLD_STRIDE else one.self_compose(count)
 
 
 def load_accounting() -> Any:
@@ -69,14 +138,12 @@ def _compute_divergences(sampling: ClientSampling, noise_multiplier: float) -> n
     accounting = load_accounting()
     relation = accounting.NeighboringRelation.REPLACE_ONE
     event = accounting.GaussianDpEvent(noise_multiplier / 2)
-    if noise_multiplier == 0:
-        event = accounting.NonPrivateDpEvent()
-    elif sampling.kind == "poisson":
+    if sampling.kind == "poisson":
         relation = accounting.NeighboringRelation.ADD_OR_REMOVE_ONE
         rate = sampling.expected / max(1, sampling.population)
         event = accounting.PoissonSampledDpEvent(rate, accounting.GaussianDpEvent(noise_multiplier))
     events = [event]
-    if noise_multiplier and sampling.kind == "fixed" and sampling.expected < sampling.population:
+    if sampling.kind == "fixed":
         # Sampling never costs privacy, but its bound is the looser one for large samples.
         events.append(accounting.SampledWithoutReplacementDpEvent(sampling.population, int(sampling.expected), event))
     with _without_warnings():

@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import check_integer, check_number, require
+from rolecall.core.privacy_account import ClientSampling
 from rolecall.learn.privacy.keystream import KeyStream
 
 _CHUNK: Final = 1 << 16
@@ -22,7 +23,8 @@ class GaussianPrivacy:
 
     Args:
         noise_multiplier: the standard deviation of the noise, divided by the clipping bound. With 0, updates are only
-            clipped, and epsilon is infinite.
+            clipped, and epsilon is infinite. By default it is calibrated to `epsilon`, or 1 without that.
+        epsilon: the privacy budget. The run stops before a round that would exceed it.
         clip: the bound on the Euclidean norm of a client's change to the model; with `quantile`, its first value.
         delta: the delta for which epsilon is reported. Choose it below one over the number of clients.
         quantile: adapt the bound so that this fraction of the changes is not clipped (Andrew et al. 2021).
@@ -34,7 +36,7 @@ class GaussianPrivacy:
         noise_seed: makes noise and sampling reproducible, for experiments. Anyone who knows it can remove the noise.
     """
 
-    noise_multiplier: float = 1.0
+    noise_multiplier: float | None = None
     _: KW_ONLY
     clip: float = 0.1
     delta: float = 1e-5
@@ -43,9 +45,15 @@ class GaussianPrivacy:
     count_noise: float | None = None
     lost_rounds: int = 0
     noise_seed: int | None = None
+    epsilon: float | None = None
 
     def __post_init__(self) -> None:
-        noise = check_number(self, "noise_multiplier", self.noise_multiplier, minimum=0)
+        if self.epsilon is not None:
+            check_number(self, "epsilon", self.epsilon, above=0)
+        elif self.noise_multiplier is None:
+            object.__setattr__(self, "noise_multiplier", 1.0)
+        given = self.noise_multiplier
+        noise = 0.0 if given is None else check_number(self, "noise_multiplier", given, minimum=0)
         check_number(self, "clip", self.clip, above=0)
         check_number(self, "clip_lr", self.clip_lr, above=0, maximum=10)
         check_number(self, "delta", self.delta, above=0, below=1)
@@ -61,15 +69,28 @@ class GaussianPrivacy:
             hint = f"It must be above noise_multiplier / 2 = {noise / 2:g}, or the count uses up the whole budget"
             check_number(self, "count_noise", self.count_noise, hint, above=noise / 2)
 
+    def get_noise(self) -> float:
+        """Return the noise multiplier; raise `ConfigError` if it has yet to be calibrated."""
+        if self.noise_multiplier is None:
+            problem = "its noise is calibrated to epsilon only in a run"
+            raise ConfigError(type(self).__name__, problem, hint="Give noise_multiplier to add noise yourself")
+        return float(self.noise_multiplier)
+
+    @property
+    def is_simulated(self) -> bool:
+        """Whether `epsilon` and `noise_multiplier` are those of a larger cohort than the real one."""
+        return getattr(self, "noise_cohort", None) is not None
+
     def split_noise(self, clients: float) -> tuple[float, float]:
         """Return the noise multiplier of a sum of `clients` changes, and the deviation of the noise on their count.
 
         Together they cost as much privacy as `noise_multiplier` does with a fixed bound.
         """
-        if self.quantile is None or self.noise_multiplier == 0:
-            return self.noise_multiplier, self.count_noise or 0.0
-        count_noise = self.count_noise or max(clients / 20, self.noise_multiplier)
-        return (self.noise_multiplier**-2 - (2 * count_noise) ** -2) ** -0.5, count_noise
+        noise = self.get_noise()
+        if self.quantile is None or noise == 0:
+            return noise, self.count_noise or 0.0
+        count_noise = self.count_noise or max(clients / 20, noise)
+        return (noise**-2 - (2 * count_noise) ** -2) ** -0.5, count_noise
 
     def add_noise(
         self, total: npt.NDArray[np.float64], votes: float, bound: float, clients: float, *context: str | int
@@ -119,15 +140,37 @@ class CentralDP(GaussianPrivacy):
     Args:
         sampling: with "poisson", each client takes part with probability `fraction`; with "fixed", each round has the
             same number of clients, which gives a larger epsilon for the same noise.
+        noise_cohort: for experiments, add only as much noise to the mean as a round of this many clients would get.
+            `epsilon` then limits the metric `simulated_epsilon`, which is no guarantee for this run.
+        population: the number of clients from which that cohort would be sampled; by default, those of the run.
     """
 
     hides: ClassVar[tuple[str, ...]] = ("all_updates", "client_reports", "sample_weights", "other_shapes")
 
     sampling: Literal["poisson", "fixed"] = "poisson"
+    noise_cohort: int | None = None
+    population: int | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         require(self, "sampling", self.sampling, self.sampling in ("poisson", "fixed"), "Give 'poisson' or 'fixed'")
+        if self.noise_cohort is not None:
+            check_integer(self, "noise_cohort", self.noise_cohort, 1)
+        if self.population is not None:
+            require(self, "population", self.population, self.is_simulated, "It has no effect without noise_cohort")
+            check_integer(self, "population", self.population, self.noise_cohort or 1)
+
+    def simulate_sampling(self, real: ClientSampling) -> ClientSampling:
+        """Return the sampling of `noise_cohort`, or the real one without it."""
+        if (cohort := self.noise_cohort) is None:
+            return real
+        population = int(self.population or real.population)
+        require(self, "noise_cohort", cohort, real.kind != "known", "It needs random sampling; remove selector=")
+        hint = f"It must be at least the {real.expected:g} clients of a round"
+        require(self, "noise_cohort", cohort, cohort >= round(real.expected, 6), hint)
+        hint = f"The run has only {population} clients; give the number to simulate as population="
+        require(self, "noise_cohort", cohort, cohort <= population, hint)
+        return ClientSampling(real.kind, population, float(cohort))
 
 
 @dataclass(frozen=True)

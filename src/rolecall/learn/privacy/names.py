@@ -34,7 +34,10 @@ def to_text(settings: SecureSum | CentralDP | LocalDP | None) -> Any:
     if name is None:
         return settings
     values = ((field, getattr(settings, field.name)) for field in dataclasses.fields(settings))
-    return f"{name}({', '.join(f'{field.name}={value}' for field, value in values if value != field.default)})"
+    given = {field.name: value for field, value in values if value != field.default}
+    if given.get("noise_multiplier") == 1 and "epsilon" not in given:
+        del given["noise_multiplier"]
+    return f"{name}({', '.join(f'{key}={value}' for key, value in given.items())})"
 
 
 def _make(given: object, option: str, makers: Makers, example: str) -> Any:

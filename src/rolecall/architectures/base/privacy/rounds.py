@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, ClassVar, Final, cast
 
 import msgspec
@@ -15,12 +17,13 @@ from rolecall.architectures.base.encoding import EncodedResult
 from rolecall.architectures.base.host import merging, record_release
 from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureSummation, SecureTraining
 from rolecall.architectures.base.privacy.site_rules import find_violation
+from rolecall.architectures.base.privacy.spending import BudgetSpent, PrivacySpender
 from rolecall.architectures.base.rounds.coordinators import Collected, Coordinator
 from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomSelector
 from rolecall.architectures.base.tolerance import Sent, answered, ask_optional
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.architectures.base.transforming import keeps_state
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.privacy_account import PrivacyRelease
 from rolecall.core.signatures import Signature
 from rolecall.core.site_policy import SitePolicy, get_site_policy
@@ -78,10 +81,11 @@ class SecretSampling(rc.Extension, ClientSelector):
         return ClientSampling(self.privacy.sampling, len(clients), float(expected))
 
 
-class ClippingState(msgspec.Struct):
-    """The adaptive clipping bound; None before its first change."""
+class ClippingState(msgspec.Struct, omit_defaults=True):
+    """The adaptive clipping bound; None before its first change. A trainer also keeps a round and its noise here."""
 
     bound: float | None = None
+    calibrated: tuple[int, float] | None = None
 
     def get_bound(self, privacy: CentralDP | LocalDP) -> float:
         """Return the bound of the current round."""
@@ -99,6 +103,12 @@ class PrivateTraining(rc.Extension, Learner):
 
     privacy: CentralDP | LocalDP | None = rc.element(optional=True)
     clipping = rc.State(ClippingState)
+    _calibrated: LocalDP | None = None
+
+    @rc.service
+    async def set_noise(self, round: int, multiplier: float) -> None:
+        """Set the calibrated noise of a round. It is ignored if the trainer's own settings have a multiplier."""
+        self.clipping.calibrated = round, multiplier
 
     @rc.service
     async def set_clipping_bound(self, bound: float) -> None:
@@ -109,24 +119,32 @@ class PrivateTraining(rc.Extension, Learner):
         return "privacy" if isinstance(self.privacy, LocalDP) else super()._name_protection()
 
     def _find_site_violation(self, policy: SitePolicy) -> str | None:
-        return find_violation(policy, self, self.secure if isinstance(self, SecureTraining) else None, self.privacy)
+        secure = self.secure if isinstance(self, SecureTraining) else None
+        return find_violation(policy, self, secure, self._calibrated or self.privacy)
+
+    def _get_calibrated(self, round: int) -> LocalDP | None:
+        if not isinstance(self.privacy, LocalDP) or self.privacy.noise_multiplier is not None:
+            return None
+        if (calibrated := self.clipping.calibrated) is None or calibrated[0] != round:
+            raise CallerError(f"{self.id} has not received the noise multiplier of round {round}, and sends no update.")
+        return dataclasses.replace(self.privacy, noise_multiplier=calibrated[1])
 
     async def _release(self, result: Sent, params: Tensors, round: int, *, is_masked: bool = False) -> Sent:
         result = await super()._release(result, params, round, is_masked=is_masked)
+        self._calibrated = self._get_calibrated(round)
         get_site_policy().check_role(self, self.id)  # a restored state may have replaced its elements
-        if not isinstance(self.privacy, LocalDP):
+        if not isinstance(privacy := self._calibrated or self.privacy, LocalDP):
             return result
         if not isinstance(result, Update):
             raise ConfigError("privacy", f"{self.id} would send a gradient without noise", hint="Return an update")
-        return cast(Sent, await merging(self, params, self._privatize, self.privacy, result, params, round))
+        return cast(Sent, await merging(self, params, self._privatize, privacy, result, params, round))
 
     def _privatize(self, privacy: LocalDP, update: Update, params: Tensors, round: int) -> Update:
         bound = self.clipping.get_bound(privacy)
         change = compute_change(validate_updates({self.id: update}, params)[self.id].params, freeze_buffers(params))
         vote = privacy.add_noise(change, clip_change(change, bound), bound, 1, str(self.id), round)
         metrics = {} if privacy.quantile is None else {UNCLIPPED: 0.5 + vote}
-        noise = float(privacy.noise_multiplier)
-        return NoisyUpdate(apply_noisy_change(params, change), 1, None, metrics, noise_multiplier=noise)
+        return NoisyUpdate(apply_noisy_change(params, change), 1, None, metrics, noise_multiplier=privacy.get_noise())
 
     async def report(
         self, round: int, samples: int, loss: float | None, began_s: float, metrics: Mapping[str, float] | None = None
@@ -137,7 +155,7 @@ class PrivateTraining(rc.Extension, Learner):
             await super().report(round, samples, loss, began_s, metrics)
 
 
-class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
+class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
     """Extends a coordinator: runs its rounds with a secure sum, with differential privacy, or with both."""
 
     secure: SecureSum | None = rc.element(optional=True)
@@ -146,7 +164,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     private_trainers: rc.Group[PrivateTraining] = rc.many("trainers")
     clipping = rc.State(ClippingState)
     keeps_privacy_account: ClassVar[bool] = True
-    ledger = PrivacyLedger()
+    _local_noise = 0.0
     _mean_vote: float | None = None
     _population: list[rc.RoleId] = []
     _protected_rounds = 0
@@ -159,7 +177,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
     @rc.task(resumable=True)
     async def run(self) -> None:
         is_due = self.state.round < self.rounds
-        await super().run()
+        with suppress(BudgetSpent):
+            await super().run()
         if is_due and not self._protected_rounds:
             self._refuse_bypass()
 
@@ -207,7 +226,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         """Extend a `ClientTester`: warn when clients are first asked for their scores."""
         testers: rc.Group[LocalTester] = await cast(Any, super()).select_testers()
         if testers and (self.secure or isinstance(self.privacy, LocalDP)):
-            self._warn_first("clients report scores on held-out data without masks or noise (manual: Privacy)")
+            self._warn_first("clients report scores on held-out data without masks or noise (manual: Threat model)")
         return testers
 
     def _warn_first(self, text: str, *values: object) -> None:
@@ -250,12 +269,6 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         if self.ledger.spending is not None and self.ledger.spending.has_private_rounds:
             self.log(round=round, epsilon=math.inf)  # or the last finite one would seem to hold for this model
 
-    async def _spend(self, privacy: CentralDP | LocalDP, release: PrivacyRelease) -> None:
-        """Record a round and log its epsilon before any client is called, so that no crash can hide it."""
-        self.ledger = PrivacyLedger(await record_release(self, release, int(privacy.lost_rounds)))
-        epsilon = await self.compute(self.ledger.compute_epsilon, privacy, release.round, cost=0)
-        self.log(round=release.round, epsilon=epsilon, clip=release.clip or 0.0)
-
     async def _collect_masked_mean(
         self, secure: SecureSum, chosen: list[rc.RoleId], round: int, params: Tensors
     ) -> Collected[Update]:
@@ -267,14 +280,20 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         return Collected({self.id: Update(mean, total.samples, loss)}, None)
 
     async def _prepare_local_noise(self, privacy: LocalDP, chosen: list[rc.RoleId], round: int) -> None:
-        noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
+        bound, is_calibrated = float(self.clipping.get_bound(privacy)), privacy.noise_multiplier is None
         names = list(map(str, chosen))  # one that seems to have failed may have sent its update
-        await self._spend(privacy, PrivacyRelease(str(self.id), round, "local", noise, bound, clients=names))
+        release = PrivacyRelease(str(self.id), round, "local", clip=bound, clients=names)
+        privacy = await self._charge_round(privacy, release)
+        self._local_noise = privacy.get_noise()
+
+        def select() -> rc.Group[PrivateTraining]:
+            return self.private_trainers.only(self._drop_departed(chosen)).within(quorum=0, deadline_s=self.deadline_s)
+
+        if is_calibrated:
+            await answered(self, select().call(PrivateTraining.set_noise, round, self._local_noise))
         if privacy.quantile is not None:
             self._check_vote_noise(privacy, privacy.split_noise(1)[1] / math.sqrt(max(1, len(chosen))))
-            clients = self.private_trainers.only(self._drop_departed(chosen))
-            patient = clients.within(quorum=0, deadline_s=self.deadline_s)
-            await answered(self, patient.call(PrivateTraining.set_clipping_bound, bound))
+            await answered(self, select().call(PrivateTraining.set_clipping_bound, bound))
 
     async def _receive_result(self, who: rc.RoleId, sent: Sent, like: Tensors, round: int) -> Sent:
         await self._check_noise({who: getattr(sent, "noise_multiplier", 0.0)}, round)
@@ -289,11 +308,11 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         if not isinstance(privacy := self.privacy, LocalDP) or not added:
             return
         who = min(added, key=added.__getitem__)
-        if (noise := added[who]) < privacy.noise_multiplier:
-            names = [str(each) for each in added if added[each] < privacy.noise_multiplier]
+        if (noise := added[who]) < self._local_noise:
+            names = [str(each) for each in added if added[each] < self._local_noise]
             bound = float(self.clipping.get_bound(privacy))
             await self._spend(privacy, PrivacyRelease(str(self.id), round, "local", noise, bound, clients=names))
-            problem = f"{who} has added noise with the multiplier {noise:g}, not {privacy.noise_multiplier:g}"
+            problem = f"{who} has added noise with the multiplier {noise:g}, not {self._local_noise:g}"
             raise ConfigError("privacy", problem, hint="Give the coordinator and all trainers the same `privacy`")
 
     def _close_round(self, good: Mapping[rc.RoleId, Sent], failures: dict[rc.RoleId, Exception], round: int) -> None:
@@ -304,9 +323,10 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator):
         self, privacy: CentralDP, chosen: list[rc.RoleId], round: int, params: Tensors
     ) -> Collected[Update]:
         """Return the noisy mean of DP-FedAvg. The divisor is fixed, so a failed client counts as one without change."""
-        noise, bound = float(privacy.noise_multiplier), float(self.clipping.get_bound(privacy))
+        bound = float(self.clipping.get_bound(privacy))
         sampling = await self._describe_sampling(privacy, chosen)
-        await self._spend(privacy, PrivacyRelease(str(self.id), round, "central", noise, bound, sampling))
+        release = PrivacyRelease(str(self.id), round, "central", clip=bound, sampling=sampling)
+        privacy = await self._charge_round(privacy, release)
         if await self._get_weighting("privacy") == "loss":
             raise ConfigError("privacy", "weights by loss depend on private data", hint="Remove rule=")
         expected = sampling.expected or 1

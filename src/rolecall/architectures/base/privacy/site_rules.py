@@ -26,7 +26,8 @@ def find_violation(policy: SitePolicy, trainer: rc.Role, secure: object, privacy
         if type(privacy) is not LocalDP:
             return "it adds no noise"
         dataclasses.replace(privacy)  # an object that arrived as plain state has not checked its settings
-        if privacy.noise_multiplier < policy.min_noise:
+        # Calibrated noise is unknown at the start. It is checked before each update leaves.
+        if privacy.noise_multiplier is not None and privacy.noise_multiplier < policy.min_noise:
             return f"its noise multiplier is {privacy.noise_multiplier:g}"
     if policy.min_secure_sum is not None:
         if not isinstance(secure, SecureSum):

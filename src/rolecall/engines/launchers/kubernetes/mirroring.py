@@ -24,7 +24,7 @@ from rolecall.engines.launchers.kubernetes.protocol import RemoteFile
 from rolecall.engines.placement import NodeLoad
 from rolecall.engines.placement.sampling import LoadSink
 from rolecall.engines.recovery.checkpoints import CHECKPOINT_FILES, Checkpoints
-from rolecall.engines.recovery.repeats import repeat_key
+from rolecall.engines.recovery.repeats import extract_epsilons, repeat_key
 from rolecall.observe.events import printable
 from rolecall.observe.trace_format import TRACE_FILE
 
@@ -82,7 +82,7 @@ class RecordMirror:
         before, known[index] = known[index], metric
         if (epsilon := metric.values.get("epsilon")) is None or epsilon == before.values["epsilon"]:
             return None
-        return Metric(metric.time_s, metric.role, {"epsilon": epsilon})  # a repeated round spends privacy again
+        return extract_epsilons(metric)  # a repeated round spends privacy again
 
 
 class FileMirror:
