@@ -114,13 +114,13 @@ def test_regression_of_any_magnitude_agrees_and_has_no_accuracy(secure, scale):
     assert [history.last(name) for name in ("accuracy", "client_accuracy", "other_accuracy")] == [None] * 3
 
 
-def test_secure_clients_send_only_masked_values(monkeypatch):
+def test_secure_clients_send_only_masked_values(monkeypatch, caplog):
     uploads, add = [], UnmaskingServer.add_masked
     monkeypatch.setattr(UnmaskingServer, "add_masked", lambda *given: (uploads.append(given[2]), add(*given)))
     history = rc.run_sync(fedavg.app(make_model(), make_clients(), rounds=1, secure="secagg"))
     assert len(uploads) == 8 and all(vector.all() for vectors in uploads for vector in vectors)
     assert {record["role"] for record in history.records()} == {"server/coordinator"}
-    assert history.last("client_f1_std") is None
+    assert history.last("client_f1_std") is None and "without masks" not in caplog.text
 
 
 def test_a_single_tester_is_not_unmasked(caplog):

@@ -16,7 +16,7 @@ def warn_of_seeded_noise(optimizer: object) -> None:
     if getattr(optimizer, "noise_multiplier", 0) and getattr(optimizer, "generator", True) is None:
         warn_once(
             "Opacus takes its noise from the run's seed, so anyone who knows the seed, such as the server, can remove "
-            "it. Give it a generator with a secret seed; see docs/algorithms/privacy.md."
+            "it. Give it a generator with a secret seed; see docs/algorithms/threat-model.md."
         )
 
 
