@@ -35,8 +35,9 @@ def test_a_table_the_numbers_and_a_figure_that_are_not_made_twice(rolecall: Role
     done = rolecall(*command)
     assert done.code == 0, done.err
     rows = [line.split() for line in done.out.splitlines()]
-    table = {row[0]: row[1:] for row in rows[[row[:2] for row in rows].index(["name", "runs"]) + 1 :]}
-    assert list(table) == ["fedavg", "gossip", "figure:"]
+    table = {row[0]: row[1:] for row in rows[[row[:2] for row in rows].index(["name", "runs"]) + 1 : rows.index([])]}
+    assert list(table) == ["fedavg", "gossip"]
+    assert [row[0] for row in rows[rows.index([]) + 1 :]] == ["name", "fedavg", "gossip", "figure:"]
     assert table["fedavg"][0] == "1" and 0 < float(table["fedavg"][1]) < 1
     kept = results(tmp_path)
     assert [name.partition("-")[0] for name in kept] == ["fedavg", "gossip"]

@@ -1,10 +1,13 @@
 """The best model, the terminal, the dashboard and comparisons follow one main metric."""
+from __future__ import annotations
 
+import io
 import json
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -14,9 +17,12 @@ import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
 from rolecall.comparing import Comparison
 from rolecall.dashboard.watching import WatchedRun
+from rolecall.engines.recording import describe_run
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.errors import CallerError, ConfigError
-from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel
+from rolecall.learn import ArrayDataset, CentralDP, EarlyStopping, TorchModel
+from rolecall.observe.events import Summary
+from rolecall.observe.progress import PlainProgress
 
 X = np.random.default_rng(0).standard_normal((90, 2), dtype=np.float32)
 Y = 20 * X[:, 0] + 1
@@ -60,6 +66,13 @@ def test_run_follows_the_main_metric(tmp_path: Path, named: str | None, name: st
     assert (summary["main_metric"], summary["main_value"], summary["accuracy"]) == (name, history.last(name), None)
     assert watch(tmp_path).describe()["metrics"][0] == name
     assert rc.load(tmp_path / "app.yaml").main_metric == named
+    progress = PlainProgress(out := io.StringIO())
+    progress.started(describe_run(history.app, "fedavg", "local", tmp_path))
+    for metric in history.metrics:
+        progress.record(metric)
+    progress.finished(msgspec.convert(summary, Summary))
+    for start in ("round 3/3 ", "finished with"):
+        assert f"{start} {name} {history.last(name):.4f}" in out.getvalue()
 
 
 @pytest.mark.parametrize(
@@ -113,9 +126,10 @@ def test_comparison_keeps_metrics_models_and_run_directories(tmp_path: Path) -> 
     assert (loaded.main_metric, loaded.summary()) == ("mae", comparison.summary())
 
 
-def test_target_and_best_follow_the_direction() -> None:
+def test_target_and_best_follow_the_direction(caplog: pytest.LogCaptureFixture) -> None:
     contenders = [partial(fedavg.app, main_metric="min mae")]
     comparison = compare(contenders, vary={"lr": [0.001, 0.1]}, target=11, stop_at_target=True)
+    assert "never logged" not in caplog.text
     slow, fast = comparison.runs
     assert (slow.reach(11), fast.reach(11)) == (None, fast.points[-1])
     assert [point.metrics["mae"] <= 11 for point in fast.points] == [False, True]
@@ -123,6 +137,14 @@ def test_target_and_best_follow_the_direction() -> None:
     assert comparison.best("max mae").runs == [slow]
     with pytest.raises(ConfigError, match="main metrics differ"):
         comparison + comparison.with_main_metric("loss")
+
+
+def test_comparison_keeps_the_simulated_epsilon_apart() -> None:
+    privacy = CentralDP(epsilon=2, delta=1e-6, clip=1.0, noise_cohort=30, noise_seed=0)
+    history, comparison = rc.run_sync(build(2, privacy=privacy)), compare(rounds=2, privacy=privacy)
+    for name in ("epsilon", "simulated_epsilon"):
+        assert comparison.summary()[0][name] == history.last(name) is not None
+        assert name in str(comparison).split()
 
 
 def test_regression_is_compared_by_its_loss() -> None:

@@ -20,7 +20,7 @@ from rolecall.comparing.meter import measure as measure
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
-from rolecall.core.randomness import is_packaged, seed_for
+from rolecall.core.randomness import ShortSeed, is_packaged, seed_for
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import declared_params
 from rolecall.engines.run import History
@@ -145,7 +145,9 @@ def _alone(history: History, hostings: dict[RoleId, ResolvedRole], seed: int) ->
         if isinstance(model, Trainable):
             settings = _settings(hosting, data)
             epochs = max(1, round(samples / len(data)))
-            alone = model.fit(model.parameters(), data, epochs=epochs, seed=seed_for(seed, role, "alone"), **settings)
+            alone = model.fit(
+                model.parameters(), data, epochs=epochs, seed=ShortSeed(seed_for(seed, role, "alone")), **settings
+            )
             yield alone.params
 
 

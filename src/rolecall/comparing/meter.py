@@ -12,7 +12,7 @@ from typing import Final, Literal, TypeAlias
 import anyio
 import msgspec
 
-from rolecall.app.spec import App
+from rolecall.app.spec import App, with_fields
 from rolecall.app.structure import calls
 from rolecall.architectures.base import Worker
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator
@@ -90,6 +90,7 @@ def measure(
     """
     began = time.perf_counter()
     tests = PointTester(model, test, test_samples, stop_at, on_point, app.main_metric)
+    app = with_fields(app, main_metric=None)  # its roles do not test, so they never log it
     meter = _Meter(app, tests, unit, budget, every, recording)
     simulate(meter.run, seed=app.seed or 0, threads="inline")
     if on_models is not None:
@@ -132,6 +133,7 @@ class _Meter:
         self._due = min(every, budget)
         self._samples = 0
         self._epsilon: float | None = None
+        self._simulated: dict[str, float | None] = {}
         self._cost = Point(0, 0.0, 0, 0, None)  # of `models`
         self._rounds: dict[RoleId, float] = {}
         self._served_rounds = 0  # that a parameter server has completed
@@ -207,6 +209,8 @@ class _Meter:
             self._poll(node)
             if isinstance(epsilon := record.values.get("epsilon"), float):
                 self._epsilon = finite_or_none(epsilon)
+            if isinstance(epsilon := record.values.get("simulated_epsilon"), float):
+                self._simulated = {"simulated_epsilon": finite_or_none(epsilon)}
             return
         if not self._holders:  # several kinds of roles declare a model: it is with the first that has one
             self._follow(next((kind for kind in self._kinds if any(map(_held_model, kind))), []))
@@ -264,7 +268,13 @@ class _Meter:
         before = self._cost
         sent = self._sim.world.sent_bytes, self._sim.world.sent_messages
         self._cost = Point(
-            self._samples, self._sim.time_s, *sent, accuracy=None, round=mean_round, epsilon=self._epsilon
+            self._samples,
+            self._sim.time_s,
+            *sent,
+            accuracy=None,
+            round=mean_round,
+            epsilon=self._epsilon,
+            metrics=self._simulated,
         )
         spent = getattr(self._cost, self._unit) or 0
         if spent > (getattr(before, self._unit) or 0):

@@ -17,6 +17,7 @@ from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.architectures.base import ClientTester, Tester
 from rolecall.architectures.base.building.architecture import COMMON_WORDS, RefusedKeyword
 from rolecall.architectures.base.families.common import CommonSettings
+from rolecall.architectures.base.families.model_checks import has_own_lr
 from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.architectures.fedavg import WITHOUT_PRIVACY
 from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option
@@ -219,7 +220,10 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
 def _offered(contender: Contender, work: SharedWork, options: Mapping[str, Any], seed: int = 0) -> dict[str, Any]:
     """Return all options for a builder. With `test_every=1`, workers report each round's samples."""
     shared = {"rounds": ENDLESS, "test_every": 1, **work.options}
-    return {**contender.defaults_beside(options), **shared, **contender.bound, **options, "seed": seed}
+    defaults = dict(contender.defaults_beside(options))
+    if has_own_lr(work.model):
+        defaults.pop("lr", None)
+    return {**defaults, **shared, **contender.bound, **options, "seed": seed}
 
 
 @allow_no_server()  # all contenders get the same `server_network`

@@ -74,6 +74,8 @@ def plot_curves(
                 axes.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (6, 3)))
             if axis == "round" and axis not in log:
                 use_whole_ticks(axes)
+            elif axis not in log:
+                axes.locator_params(axis="x", nbins=5)  # small values have long labels
             _style(axes)
         grid[-1, column].set_xlabel(label)
     for names, panels in zip(rows, grid, strict=True):

@@ -41,6 +41,7 @@ class Point(msgspec.Struct, frozen=True):
             server's model within a round has a fraction.
         epsilon: the privacy spent, where the run reports a finite one.
         metrics: the model's other metrics, averaged like the accuracy, and `SET_NAME` for each of several test sets.
+            Also `simulated_epsilon`, where the run reports one.
     """
 
     samples: int
@@ -129,7 +130,7 @@ class PointTester:
             problem = f"the tests of this comparison do not measure {name!r}.{nearest(name, found)}"
             raise ConfigError("main_metric", problem, hint=f"Add it to the model, or choose from: {', '.join(found)}")
         accuracy, loss = found.pop("accuracy", None), found.pop("loss", None)
-        return msgspec.structs.replace(cost, accuracy=accuracy, loss=loss, metrics=found)
+        return msgspec.structs.replace(cost, accuracy=accuracy, loss=loss, metrics=found | cost.metrics)
 
     def _test_on_clients(self, models: Sequence[Tensors]) -> dict[str, float]:
         scores = [self.model.evaluate(*pair) for pair in zip(models, self.clients.values(), strict=True)]

@@ -21,17 +21,19 @@ def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str,
     def score(key: str) -> str:
         return cell(key, ".4f" if not row[key] or 1e-3 <= abs(row[key]) < 1e4 else ".3e")
 
+    def megabytes(key: str) -> str:
+        return cell(key, ".4f" if 0 < (row[key] or 0) < 1e5 else ",.2f", 1e6)
+
     quality = {
         "name": mark_unprotected(row["name"], row.get("unprotected", "")),
         "runs": f"{row['runs']} ({row['failed']} failed)" if row["failed"] else str(row["runs"]),
         **{key: score(key) for key in (metrics[0], "spread", "best", *metrics[1:_METRICS_SHOWN])},
     }
-    if "epsilon" in row:
-        quality["epsilon"] = cell("epsilon", ".3g")
+    quality |= {key: cell(key, ".3g") for key in ("simulated_epsilon", "epsilon") if key in row}
     costs = {
         "samples": cell("samples", ",.0f"),
         "virtual s": cell("time_s", ",.1f"),
-        "MB sent": cell("bytes", ",.2f", 1e6),
+        "MB sent": megabytes("bytes"),
         "messages": cell("messages", ",.0f"),
         "wall s": cell("wall_s", ",.0f"),
     }
@@ -40,7 +42,7 @@ def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str,
     to_target = {
         "reached": f"{row['reached']} of {row['runs'] + row['failed']}",
         "s to target": cell("time_s_to_target", ",.1f"),
-        "MB to target": cell("bytes_to_target", ",.2f", 1e6),
+        "MB to target": megabytes("bytes_to_target"),
         "messages to target": cell("messages_to_target", ",.0f"),
     }
     return [quality, costs, to_target]

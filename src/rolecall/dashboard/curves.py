@@ -116,7 +116,7 @@ class CurveIndex:
         tracks = list(self._tracks.get(name, {}).values())
         if not tracks:
             return PlottedCurve(note="This metric was not logged.")
-        line = min(tracks, key=lambda track: (len(track.roles), track.clock == "time_s"))
+        line = min(tracks, key=lambda track: ("/" not in track.kind, len(track.roles), track.clock == "time_s"))
         if axis == "round" and line.clock == "time_s":
             return PlottedCurve(note="This metric has no rounds. Plot it over time.")
         xs = list(line.points)

@@ -293,6 +293,8 @@ def _position(clock: str, x: float, plan: RunInfo | None) -> str:
 def _result(summary: Summary) -> str:
     how = {"ok": "finished", "stopped": "stopped early"}.get(summary.status, summary.status)
     name = summary.main_metric or "accuracy"
+    if name == "client_accuracy" and summary.main_value == summary.accuracy:
+        name = "accuracy"  # as in summary.json, since the run has no other
     value = summary.accuracy if name == "accuracy" else summary.main_value  # peers' final models are tested again
     score = "" if value is None else f" with {name} {_short(value)}"
     unit = "" if name == "accuracy" else "accuracy "
