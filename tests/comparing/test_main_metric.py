@@ -20,7 +20,8 @@ from rolecall.dashboard.watching import WatchedRun
 from rolecall.engines.recording import describe_run
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.errors import CallerError, ConfigError
-from rolecall.learn import ArrayDataset, CentralDP, EarlyStopping, TorchModel
+from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel
+from rolecall.learn.privacy import CentralDP
 from rolecall.observe.events import Summary
 from rolecall.observe.progress import PlainProgress
 
@@ -140,7 +141,7 @@ def test_target_and_best_follow_the_direction(caplog: pytest.LogCaptureFixture) 
 
 
 def test_comparison_keeps_the_simulated_epsilon_apart() -> None:
-    privacy = CentralDP(epsilon=2, delta=1e-6, clip=1.0, noise_cohort=30, noise_seed=0)
+    privacy = CentralDP(epsilon=2, delta=1e-6, clip=1.0, noise_cohort=30, population=300, noise_seed=0)
     history, comparison = rc.run_sync(build(2, privacy=privacy)), compare(rounds=2, privacy=privacy)
     for name in ("epsilon", "simulated_epsilon"):
         assert comparison.summary()[0][name] == history.last(name) is not None
