@@ -94,6 +94,9 @@ nav:
       - algorithms/changing-groups.md
       - algorithms/compression.md
       - algorithms/privacy.md
+      - algorithms/privacy-accounting.md
+      - algorithms/secure-aggregation.md
+      - algorithms/threat-model.md
       - algorithms/failures.md
       - algorithms/rounds.md
       - algorithms/building-blocks.md

@@ -180,7 +180,7 @@ class ItemDataset:
         """Return a value for each sample: a column of Hugging Face, an attribute, or a key of dict items."""
         items = self._items
         if is_hugging(items, "Dataset"):
-            found = _table_column(items, name) if name in items.column_names else None
+            found: object = _table_column(items, name) if name in items.column_names else None
         else:
             found = getattr(items, name, None)
         if isinstance(found, Sized) and not isinstance(found, str) and len(found) == len(items):
