@@ -44,11 +44,11 @@ class JaxModel(GradientAdapter):
     """
 
     def __init__(
-        self, params: Any, loss: Callable[..., Any], optimizer: Any = None, *, state: tuple[str, ...] = ()
+        self, params: Any, loss: Callable[..., Any], optimizer: Any = None, *, state: str | tuple[str, ...] = ()
     ) -> None:
         _, optax = _import_jax()
         self._loss, self._optimizer = loss, optax.sgd if optimizer is None else optimizer
-        self._state = (state,) if isinstance(state, str) else tuple(state)  # type: ignore[redundant-expr]
+        self._state = (state,) if isinstance(state, str) else tuple(state)
         if hasattr(self._optimizer, "update"):
             self.default_lr, self._can_set_lr = FIXED_LR, False
         elif not callable(self._optimizer):
