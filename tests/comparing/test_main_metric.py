@@ -66,7 +66,7 @@ def test_run_follows_the_main_metric(tmp_path: Path, named: str | None, name: st
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert (summary["main_metric"], summary["main_value"], summary["accuracy"]) == (name, history.last(name), None)
     assert watch(tmp_path).describe()["metrics"][0] == name
-    assert rc.load(tmp_path / "app.yaml").main_metric == named
+    assert ("\nmain_metric: max mae\n" in (tmp_path / "app.yaml").read_text()) == (named is not None)
     progress = PlainProgress(out := io.StringIO())
     progress.started(describe_run(history.app, "fedavg", "local", tmp_path))
     for metric in history.metrics:
@@ -146,6 +146,8 @@ def test_comparison_keeps_the_simulated_epsilon_apart() -> None:
     for name in ("epsilon", "simulated_epsilon"):
         assert comparison.summary()[0][name] == history.last(name) is not None
         assert name in str(comparison).split()
+    with pytest.raises(ConfigError, match="calibrated to the number of rounds"):
+        compare(rounds=None, samples=200, privacy=privacy)
 
 
 def test_regression_is_compared_by_its_loss() -> None:

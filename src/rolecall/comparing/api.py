@@ -18,9 +18,10 @@ from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.architectures.base.families.elements import has_personal_layers, made_model, model_element
 from rolecall.comparing.contenders import find_contender
-from rolecall.comparing.measuring import build_element, has_personal_clients, hold_out_everywhere
+from rolecall.comparing.measuring import build_element, calibrates_noise, has_personal_clients, hold_out_everywhere
 from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
 from rolecall.comparing.planning import (
+    ENDLESS,
     RUNS_MAX,
     SharedWork,
     Variant,
@@ -194,6 +195,10 @@ def check_plan(
     for variant in variants:
         try:
             validate(app := build(variant))
+            if app.parameters.get("rounds") == ENDLESS and calibrates_noise(app):
+                problem = "its noise is calibrated to the number of rounds, which this comparison's budget leaves open"
+                hint = "Give rounds= as the budget (with the command, --set rounds=N), or give a noise_multiplier"
+                raise ConfigError("privacy", problem, hint=hint)
             if (text := app.main_metric if main_metric is None else main_metric) is not None:
                 named.add(text)
             personal += [variant.contender.name] if has_personal_clients(app) else []

@@ -103,6 +103,11 @@ def has_personal_clients(app: App) -> bool:
     return has_personal_layers(_element(source, "model", app.seed or 0))
 
 
+def calibrates_noise(app: App) -> bool:
+    """Return whether an expanded application spreads a privacy budget over its number of rounds."""
+    return getattr(build_element(_list_hostings(app), "privacy", app.seed or 0), "noise_multiplier", 0) is None
+
+
 def _is_ready_made(source: ElementSource) -> bool:
     return is_packaged(source.make) and source.initialize is None and "local" not in source.options
 
