@@ -84,6 +84,7 @@ CHANGED = {
     "download": "bf16",
     "early_stopping": EarlyStopping(1, min_delta=1.0),
     "local_steps": 2,
+    "main_metric": "max loss",
     "min_clients": 4,
     "min_clients_wait_s": 5.0,
     "mu": 0.9,
@@ -187,7 +188,7 @@ def observe(app, overrides=()):
     except ApplicationFailed as failure:
         return f"failed: {failure}; {len(records)} records, until {max(getattr(r, 'time_s', 0) for r in records)} s"
     logged = [(metric.role, metric.time_s, repr(metric.values)) for metric in history.metrics]
-    return history.digest, logged, sorted(history.states)
+    return history.digest, logged, sorted(history.states), history.main_metric, history.best_round
 
 
 def build_or_complain(name, option, /, **options):
@@ -232,7 +233,7 @@ def check_option(name, option, seen, **roles):
         assert not isinstance(after, str), after
     if option in {*FIXED, *families.FIXED.get(name, ())}:
         assert_no_parameter(plain, option)
-    elif option in plain.parameters:
+    elif option in (*plain.parameters, "main_metric"):
         assert observe(plain, [format_override(option, value)]) == after
     else:  # it becomes a parameter when it is given
         assert option in DECLARED[name].on_request or read_value(name, option) is None, f"{option} is no parameter"
