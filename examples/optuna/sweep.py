@@ -1,5 +1,7 @@
 """Tune FedAvg with Optuna, and stop unpromising trials early."""
 
+from __future__ import annotations
+
 import threading
 
 import optuna
