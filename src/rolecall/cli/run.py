@@ -586,7 +586,8 @@ class _RunFiles:
     def _first_metric(self, again: _RunFiles) -> str | None:
         timed = self.summary.get("engine") == "sim"
         pairs = zip_longest(_comparable(self._metrics, timed), _comparable(again._metrics, timed))
-        ignored = {"epsilon": None} if self.resumed else {}  # each resume adds to one privacy account
+        # Each resume adds to one privacy account.
+        ignored = dict.fromkeys(("epsilon", "simulated_epsilon")) if self.resumed else {}
         for number, (one, other) in enumerate(pairs, 1):
             if (one or {}) | ignored != (other or {}) | ignored:
                 return f"metric {number} differs: it was {one}, and is {other}"
