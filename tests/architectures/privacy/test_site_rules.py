@@ -77,13 +77,19 @@ def test_enough_noise_is_accepted_beside_a_codec(run, privacy):
         ("noisy", {"architecture": fedbuff}, "not a protected trainer"),
         ("noisy", {"privacy": CentralDP()}, "it adds no noise"),
         ("noisy", {"privacy": LocalDP(0.4)}, "at least 0.5, but its noise multiplier is 0.4"),
-        ("noisy", {"privacy": LocalDP(epsilon=60)}, "at least 0.5, but its noise multiplier is 0.3"),
         ("noisy", {"privacy": LocalDP(1.0, noise_seed=0)}, "noise_seed"),
     ],
 )
 def test_less_protection_is_refused_with_its_reason(run, site, options, reason):
     with pytest.raises(RolecallError, match=reason):
         run(build("a", "b", site, **options))
+
+
+@pytest.mark.integration
+def test_a_site_sends_no_update_with_too_little_calibrated_noise(run):
+    assert run(build("a", "b", "noisy", privacy=LocalDP(epsilon=60))).last("clients") == 2
+    with pytest.raises(RolecallError, match=r"at least 0\.5, but its noise multiplier is 0\.37"):
+        run(build("a", "b", "noisy", privacy=LocalDP(epsilon=60), quorum=1.0))
 
 
 @pytest.mark.integration

@@ -225,7 +225,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
     async def select_testers(self) -> rc.Group[LocalTester]:
         """Extend a `ClientTester`: warn when clients are first asked for their scores."""
         testers: rc.Group[LocalTester] = await cast(Any, super()).select_testers()
-        if testers and (self.secure or isinstance(self.privacy, LocalDP)):
+        if testers and not self.masks_scores and (self.secure or isinstance(self.privacy, LocalDP)):
             self._warn_first("clients report scores on held-out data without masks or noise (manual: Threat model)")
         return testers
 
