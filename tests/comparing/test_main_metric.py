@@ -1,4 +1,5 @@
 """The best model, the terminal, the dashboard and comparisons follow one main metric."""
+
 from __future__ import annotations
 
 import io
