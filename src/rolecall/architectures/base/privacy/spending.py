@@ -50,7 +50,9 @@ class PrivacySpender(rc.Role):
             self._stop_after(release.round, privacy)  # now, so that this round is tested as the last one
         return applied
 
-    async def _plan_noise(self, privacy: Privacy, release: PrivacyRelease, sampling: ClientSampling) -> float:
+    async def _plan_noise(
+        self, privacy: CentralDP | LocalDP, release: PrivacyRelease, sampling: ClientSampling
+    ) -> float:
         if privacy.epsilon is None:
             return privacy.get_noise()
         budget, noise = (privacy.epsilon, privacy.delta), privacy.noise_multiplier
@@ -68,24 +70,24 @@ class PrivacySpender(rc.Role):
             self._noise_plan = settings, float(noise)
         return self._noise_plan[1]
 
-    async def _is_affordable(self, privacy: Privacy, planned: NoisyRounds) -> bool:
+    async def _is_affordable(self, privacy: CentralDP | LocalDP, planned: NoisyRounds) -> bool:
         if privacy.epsilon is None:
             return True
         rounds = [*self.ledger.list_spent(privacy), planned]
         return await self.compute(compute_epsilon, rounds, privacy.delta, cost=0) <= privacy.epsilon
 
-    def _stop_after(self, round: int, privacy: Privacy) -> None:
+    def _stop_after(self, round: int, privacy: CentralDP | LocalDP) -> None:
         text = "stopping after round %d of %d: another would exceed the budget of %sepsilon=%g. Raise it to train on"
         self.logger.warning(text, round, self.rounds, "simulated " * privacy.is_simulated, privacy.epsilon)
         self.log(round=round, stopped_early=True)
         self.rounds = round
 
-    async def _spend(self, privacy: Privacy, release: PrivacyRelease, **metrics: float) -> None:
+    async def _spend(self, privacy: CentralDP | LocalDP, release: PrivacyRelease, **metrics: float) -> None:
         """Record a round and log its epsilon before any client is called, so that no crash can hide it."""
         self.ledger = PrivacyLedger(await record_release(self, release, int(privacy.lost_rounds)))
         self.log(round=release.round, **await self._compute_epsilons(privacy), clip=release.clip or 0.0, **metrics)
 
-    async def _compute_epsilons(self, privacy: Privacy) -> dict[str, float]:
+    async def _compute_epsilons(self, privacy: CentralDP | LocalDP) -> dict[str, float]:
         found = {"epsilon": await self.compute(self.ledger.compute_epsilon, privacy, 1, cost=0)}
         if privacy.is_simulated:
             spent = self.ledger.list_spent(privacy)
