@@ -18,6 +18,7 @@ from rolecall.architectures import CATALOGUE
 from rolecall.cli import options as shared
 from rolecall.cli.dashboard import DashboardOption, attach_dashboard
 from rolecall.core.errors import ConfigError
+from rolecall.core.privacy_account import EPSILON_METRICS
 from rolecall.observe.events import EventStream, Format
 
 if TYPE_CHECKING:
@@ -587,7 +588,7 @@ class _RunFiles:
         timed = self.summary.get("engine") == "sim"
         pairs = zip_longest(_comparable(self._metrics, timed), _comparable(again._metrics, timed))
         # Each resume adds to one privacy account.
-        ignored = dict.fromkeys(("epsilon", "simulated_epsilon")) if self.resumed else {}
+        ignored = dict.fromkeys(EPSILON_METRICS) if self.resumed else {}
         for number, (one, other) in enumerate(pairs, 1):
             if (one or {}) | ignored != (other or {}) | ignored:
                 return f"metric {number} differs: it was {one}, and is {other}"

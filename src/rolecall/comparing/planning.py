@@ -221,8 +221,8 @@ def _offered(contender: Contender, work: SharedWork, options: Mapping[str, Any],
     """Return all options for a builder. With `test_every=1`, workers report each round's samples."""
     shared = {"rounds": ENDLESS, "test_every": 1, **work.options}
     defaults = dict(contender.defaults_beside(options))
-    if has_own_lr(work.model):
-        defaults.pop("lr", None)
+    if "lr" in defaults and has_own_lr(work.model):  # which may build the model
+        del defaults["lr"]
     return {**defaults, **shared, **contender.bound, **options, "seed": seed}
 
 

@@ -68,9 +68,7 @@ class Recording:
             raise ConfigError(str(self.directory.path), f"the run could not be recorded ({error})") from error
         if is_submitted:  # a replaced conductor may have repeated rounds, with other results
             self.directory.replace_metrics(history.metrics)
-            self._series = Series(named=self._info.main_metric)
-            for metric in history.metrics:
-                self._series.add(metric)
+            self._series = Series(history.metrics, self._info.main_metric)
         summary = _summary(history, self._info, self._series)
         if amend is not None:
             summary = amend(summary, history)

@@ -73,6 +73,11 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
         """The names under which it makes links."""
         return self.nodes if self.host is None else [self.host]
 
+    def read_certificates(self) -> dict[str, bytes]:
+        """Return the authority's certificate, and the certificates and keys of its `peers`, by file name; blocks."""
+        names = ["ca.pem", *(f"{peer}.{kind}" for peer in self.peers for kind in ("pem", "key"))]
+        return {name: Path(self.certs or "", name).read_bytes() for name in names}
+
 
 def log_levels() -> dict[str, int]:
     """Return the levels of the loggers of this process that have one; the root's has the name ''."""

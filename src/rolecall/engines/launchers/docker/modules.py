@@ -34,8 +34,7 @@ class WorkerFiles:
 
     def encode(self, config: WorkerConfig, listen: str = "0.0.0.0") -> bytes:
         """Return a worker's configuration with its certificates and the modules, as `main_of_container` reads it."""
-        names = ["ca.pem", *(f"{peer}.{kind}" for peer in config.peers for kind in ("pem", "key"))]
-        files = self.modules | {f"{_CERTS}/{name}": Path(config.certs or "", name).read_bytes() for name in names}
+        files = self.modules | {f"{_CERTS}/{name}": content for name, content in config.read_certificates().items()}
         config = msgspec.structs.replace(config, listen=listen, certs=_CERTS, files=files, links=self._links)
         return msgspec.msgpack.encode(config)
 

@@ -102,11 +102,11 @@ class KubernetesApi:
         """Close all connections."""
         await self._clients.aclose()
 
-    async def create(self, manifest: Resource, *, dry_run: bool = False) -> Resource:
-        """Create an object and return it. With `dry_run`, the server only checks that it would be admitted."""
+    async def create(self, manifest: Resource) -> Resource:
+        """Create an object and return it."""
         kind, name = manifest["kind"], manifest["metadata"].get("name", "")
         # By default the server drops a misspelled field.
-        query = {"fieldValidation": "Strict"} | ({"dryRun": "All"} if dry_run else {})
+        query = {"fieldValidation": "Strict"}
         action = f"create {kind} {name}"
         try:
             return await self._fetch(action, "POST", self._url(kind), query, manifest)
@@ -121,12 +121,9 @@ class KubernetesApi:
         """Apply a JSON merge patch, and return the changed object."""
         return await self._fetch(f"patch {kind} {name}", "PATCH", self._url(kind, name), {}, changes)
 
-    async def delete(self, kind: str, name: str, *, grace_s: int | None = None, foreground: bool = False) -> bool:
-        """Begin to delete an object and what it owns; return whether it existed.
-
-        With `foreground`, it remains visible until the objects that block its deletion are gone.
-        """
-        query = {"propagationPolicy": "Foreground" if foreground else "Background"}
+    async def delete(self, kind: str, name: str, *, grace_s: int | None = None) -> bool:
+        """Begin to delete an object and what it owns; return whether it existed."""
+        query = {"propagationPolicy": "Background"}
         query |= {} if grace_s is None else {"gracePeriodSeconds": str(grace_s)}
         return await self._fetch_if_found(f"delete {kind} {name}", "DELETE", self._url(kind, name), query) is not None
 

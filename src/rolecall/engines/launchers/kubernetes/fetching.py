@@ -62,7 +62,7 @@ def _build_job(run: str, name: str, stored: StoredRun) -> Resource:
     # A ReadWriteOnce claim that another run is using can be mounted only on that run's node.
     conductors = {"matchLabels": {manifests.COMPONENT_LABEL: "conductor"}}
     nearby = {"weight": 100, "podAffinityTerm": {"labelSelector": conductors, "topologyKey": "kubernetes.io/hostname"}}
-    # Whoever may annotate the claim has written `stored`, so it selects no account, volume or command.
+    # Other users can edit the claim's annotation, so `stored` must not set the account, volumes or command.
     container = {key: value for key, value in stored.container.items() if key in CONTAINER_FIELDS}
     pod = {key: value for key, value in stored.pod.items() if key in POD_FIELDS} | {
         "containers": [{"name": CONTAINER, **container}],

@@ -19,6 +19,7 @@ from rolecall.engines.launchers.kubernetes.api import KubernetesApi, KubernetesE
 from rolecall.engines.launchers.kubernetes.diagnosis import describe_end, main_container, wait_for_job
 from rolecall.engines.launchers.kubernetes.forwarding import forward
 from rolecall.engines.launchers.kubernetes.job_client import JobClient, PodUnreachable
+from rolecall.engines.launchers.kubernetes.manifests import EXIT_EVICTED, REPLACED_EXITS
 from rolecall.engines.launchers.kubernetes.mirroring import FileMirror, RecordMirror
 from rolecall.engines.launchers.kubernetes.protocol import CONTROL_PORT, OUTCOME_FILE, SILENCE_S
 
@@ -119,7 +120,7 @@ class JobFollower:
         if await self._api.get("Job", self._name) is None:
             raise _lost(f"its Job {self._name} was deleted")
         ended = container_state(pod, main_container(pod)).get("terminated", {})
-        is_killed = ended.get("exitCode", 137) in (137, 143) and ended.get("reason") != "OOMKilled"
+        is_killed = ended.get("exitCode", EXIT_EVICTED) in REPLACED_EXITS and ended.get("reason") != "OOMKilled"
         if not (self._spec.runs_claim and is_killed):
             raise await self._explain_end(pod, end)
         self._warn(f"the conductor's pod {pod['metadata']['name']} {end}; a new one resumes from its last checkpoint")

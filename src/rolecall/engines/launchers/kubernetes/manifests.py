@@ -29,7 +29,8 @@ WORKER_KEY: Final = "worker"
 SECRET_MAX_BYTES: Final = 1 << 20
 EXIT_EVICTED: Final = 143
 """The exit code of a conductor that received SIGTERM, and that is to be replaced."""
-_EXIT_KILLED: Final = 137
+REPLACED_EXITS: Final = (137, EXIT_EVICTED)
+"""The exit codes after which a Job with a claim replaces its conductor: those of SIGKILL and SIGTERM."""
 _MAX_REPLACEMENTS: Final = 10
 _GRACE_S: Final = 60
 _FINISHED_TTL_S: Final = 60
@@ -119,7 +120,7 @@ def conductor_job(app: App, run: str, command: Sequence[str]) -> Manifest:
     account = (spec.conductor.pod_template or {}).get("spec", {}).get("serviceAccountName") or run
     template["spec"] |= {"serviceAccountName": account, "automountServiceAccountToken": True}
     # A pod that is deleted by hand has no condition DisruptionTarget; only its exit code tells.
-    failed = {"containerName": CONTAINER, "operator": "NotIn", "values": [_EXIT_KILLED, EXIT_EVICTED]}
+    failed = {"containerName": CONTAINER, "operator": "NotIn", "values": list(REPLACED_EXITS)}
     rules = [{"action": "FailJob", "onExitCodes": failed}]
     return {
         "apiVersion": "batch/v1",

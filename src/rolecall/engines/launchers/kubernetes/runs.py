@@ -27,7 +27,7 @@ from rolecall.engines.launchers.kubernetes.diagnosis import (
     main_container,
 )
 from rolecall.engines.launchers.kubernetes.job_client import JobClient, read_secret
-from rolecall.engines.launchers.kubernetes.manifests import COMPONENT_LABEL, EXIT_EVICTED, RUN_LABEL
+from rolecall.engines.launchers.kubernetes.manifests import COMPONENT_LABEL, REPLACED_EXITS, RUN_LABEL
 from rolecall.engines.launchers.kubernetes.protocol import RUNS_DIR
 
 logger = logging.getLogger(__name__)
@@ -179,7 +179,7 @@ async def _examine(api: KubernetesApi, job: Resource) -> ClusterRunState:
     if "deletionTimestamp" in job["metadata"]:
         return ClusterRunState("ended", "its Job was deleted", began_s, stored)
     code = container_state(pod, main_container(pod)).get("terminated", {}).get("exitCode") if pod else None
-    if pod and code not in (None, 137, EXIT_EVICTED):  # the Job does not replace this pod
+    if pod and code not in (None, *REPLACED_EXITS):  # the Job does not replace this pod
         is_held = len(pod["spec"]["containers"]) > 1
         reasons = ["a sidecar keeps its Job, which `rolecall stop` deletes" if is_held else "", why if code else ""]
         return ClusterRunState("ended", "; ".join(filter(None, reasons)), began_s, stored, is_held=is_held)

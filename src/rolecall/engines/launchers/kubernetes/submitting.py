@@ -16,7 +16,7 @@ import anyio.to_thread
 from msgspec import structs
 
 from rolecall import __version__
-from rolecall.app.portable import packed, portable
+from rolecall.app.portable import packed
 from rolecall.core.errors import ApplicationFailed, ConfigError
 from rolecall.core.records import DEPLOYMENT
 from rolecall.engines.conductor.run_state import RunResult, RunState
@@ -126,12 +126,12 @@ class Submission:
         return await anyio.to_thread.run_sync(outcome.unpack, run.deployed, time.perf_counter() - began, resumed_round)
 
     def _write_inputs(self, directory: Path) -> dict[str, Path]:
-        """Return the files to upload by name, the request last."""
+        """Return the files to upload by name, the request last. `plan_manifests` has packed the application."""
         directory.mkdir()
         if self._trace is not None:
             with report_unwritable(self._trace):
                 self._trace.mkdir(parents=True, exist_ok=True)
-        kept, application, offload = self._run.checkpoints, portable(self._run.app, folds=True), None
+        kept, application, offload = self._run.checkpoints, self._run.application, None
         if (offloading := read_offloading(self._options.offload, self._run.app)) is not None:
             try:
                 offload = {"$object": packed(offloading)}

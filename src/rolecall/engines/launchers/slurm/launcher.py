@@ -10,7 +10,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, Self
 
 import anyio
@@ -79,7 +78,7 @@ class SlurmLauncher:
         options = [f"--nodelist={machine}", f"--job-name={worker.name}"]
         if gpus:  # a job with --gpus refuses steps with --gres, and not every cluster supports --gpus
             options.append(f"--gpus={gpus}" if "SLURM_GPUS" in os.environ else f"--gres=gpu:{gpus}")
-        files = await anyio.to_thread.run_sync(_read_certificates, config)
+        files = await anyio.to_thread.run_sync(config.read_certificates)
         threads = config.compute_threads or (slot.cpus if len(worker.nodes) > 1 else None)
         config = msgspec.structs.replace(config, listen="0.0.0.0", files=files, compute_threads=threads)
         python = [sys.executable, *list_interpreter_flags(), "-u", "-c", _MAIN.format(path=sys.path)]
@@ -117,11 +116,6 @@ class SlurmLauncher:
         """See `Launcher`."""
         with suppress(KeyError, ProcessLookupError):
             self._running[worker].terminate()  # srun then kills its task
-
-
-def _read_certificates(config: WorkerConfig) -> dict[str, bytes]:
-    names = ["ca.pem", *(f"{peer}.{kind}" for peer in config.peers for kind in ("pem", "key"))]
-    return {name: Path(config.certs or "", name).read_bytes() for name in names}
 
 
 class _TaskOutput(Output):
