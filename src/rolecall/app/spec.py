@@ -38,8 +38,8 @@ class NodeSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     - `device`, `network`: profiles that the engine `sim` models; `network` also serves `App.emulate_network`.
       A device may have a speed, as in `phone*0.5`.
     - `address`: `host:port` at which the engine `nodes` finds the node.
-    - `engine`: the engine of this node, if not that of the run: `processes`, `containers`, `swarm`, `kubernetes`,
-      `slurm`, `nodes` or `local`. The engine `sim` simulates it regardless.
+    - `engine`: the engine of this node, if not that of the run: `processes`, `containers`, `swarm`, `nodes` or
+      `local`. The engine `sim` simulates it regardless.
     - `join`: with "later" the application starts without the node, which gets its roles when it joins.
     - `pattern`: set by `expand` on the one node that stands for all those of a key such as `site-*`.
     """

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 
 _WITH_WORKERS = ("processes", "containers", "swarm", "kubernetes", "slurm", "mixed")
+_CLUSTERS = {"kubernetes", "slurm"}
 ENGINES = {
     "local": "LocalEngine", "sim": "SimulatedEngine", "processes": "ProcessEngine", "containers": "ContainerEngine",
     "swarm": "SwarmEngine", "kubernetes": "PodEngine", "slurm": "SlurmEngine", "nodes": "NodesEngine",
@@ -289,8 +290,12 @@ def engine_for(app: App, engine: str, workers: int | str | None) -> tuple[str, d
     """Return the engine that runs an application whose nodes may name their own, and its options."""
     given = engine
     if engine != "sim" and (named := {each or given for each in set(map(attrgetter("engine"), app.nodes.values()))}):
+        if cluster := min(named & (_CLUSTERS - {given}), default=None):
+            node = next(name for name, spec in app.nodes.items() if spec.engine == cluster)
+            hint = f"Remove its key `engine`, and run with --engine {cluster}"
+            raise ConfigError(f"node {node!r}", f"the engine {cluster!r} runs only whole applications", hint=hint)
         engine = named.pop() if len(named) == 1 else "mixed"
-    if given in ("kubernetes", "slurm") and engine != given:
+    if given in _CLUSTERS and engine != given:
         raise ConfigError(f"engine {given}", "some nodes name an engine of their own", hint="Remove their key `engine`")
     if workers is not None:
         _check_workers(workers, engine)
