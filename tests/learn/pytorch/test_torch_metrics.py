@@ -97,6 +97,7 @@ def test_training_measures_its_last_epoch() -> None:
 
 
 def test_every_run_logs_them() -> None:
+    torch.manual_seed(0)  # a given module keeps its weights, whatever the seed of the run
     model = TorchModel(nn.Linear(CLASSES, CLASSES), metrics=BOTH)
     history = rc.run_sync(fedavg.app(model, points(90), clients=3, rounds=2, seed=1))
     by_client = [history.last("client_f1", role=f"client{number}/trainer") for number in (1, 2, 3)]
