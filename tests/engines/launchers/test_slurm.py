@@ -182,7 +182,9 @@ class TestJobs:
         Path("go").touch()
         slurm.wait()
         assert f"total {TOTAL}." in output(job), output(job)
-        assert f"its task on {machine} was killed by SIGKILL" in output(job)
+        # Both nodes are this machine, so the link may see the process end before srun reports it.
+        reasons = (f"its task on {machine} was killed by SIGKILL", f"its process {process} has ended")
+        assert any(reason in output(job) for reason in reasons)
 
     def test_script_finishes_a_long_round_and_resumes(self, slurm):
         run = "rc.run_sync('app.yaml', engine='slurm', checkpoints='kept')"
