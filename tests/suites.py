@@ -41,6 +41,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "integration: the test needs processes, containers, a browser or a download")
     config.addinivalue_line("markers", "soak: the test takes long, and runs only with ROLECALL_SOAK=1")
     config.addinivalue_line("markers", "sample(n): outside soak, every n-th case of the test runs")
+    config.addinivalue_line("markers", "shard_by(*parameters): cases that share a cached result stay in one shard")
 
 
 def needs_processes(item):
@@ -63,12 +64,17 @@ def find_unsampled(items):
     }
 
 
+def shard_key(item):
+    mark = item.get_closest_marker("shard_by")
+    return repr([item.callspec.params[name] for name in mark.args]) if mark else item.nodeid
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by the marks
 def pytest_collection_modifyitems(config, items):
     shard, shards = map(int, config.getoption("--shard").split("/"))
     unsampled = set() if SOAK else find_unsampled(items)
     items[:] = [item for item in items if item not in unsampled]
-    items[:] = [item for item in items if zlib.crc32(item.nodeid.encode()) % shards == shard - 1]
+    items[:] = [item for item in items if zlib.crc32(shard_key(item).encode()) % shards == shard - 1]
     for item in items:
         if needs_processes(item):
             item.add_marker(pytest.mark.integration)

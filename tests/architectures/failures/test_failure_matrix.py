@@ -40,6 +40,7 @@ def list_cells():
 
 
 @pytest.mark.sample(3)
+@pytest.mark.shard_by("name", "seed")
 @pytest.mark.parametrize(("name", "fault", "seed"), list(list_cells()))
 def test_a_run_recovers(name, fault, seed):
     check_cell(name, CASES[name], fault, seed)
@@ -57,6 +58,7 @@ def list_broken_links():
 
 
 @pytest.mark.sample(2)
+@pytest.mark.shard_by("name", "seed")
 @pytest.mark.parametrize(("name", "link", "heartbeat_timeout_s", "seed"), list(list_broken_links()))
 def test_a_run_recovers_from_a_broken_link(name, link, heartbeat_timeout_s, seed):
     check_broken_link(name, CASES[name], link, heartbeat_timeout_s, seed)
