@@ -2,7 +2,7 @@
 
 Most share one environment (`.nox/rolecall-3.11` under Python 3.11), since torch takes most of a minute to install. It
 is made for the Python that runs nox, brought up to date when `pyproject.toml` or `constraints.txt` changes, and can be
-deleted at any time. The sessions `bench`, `portability` and `smoke` have environments of their own.
+deleted at any time. The sessions `bench`, `extras`, `portability` and `smoke` have their own environments.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import nox
 
@@ -70,6 +71,10 @@ SOAK = {
 }
 """The paths of each topic, without those of earlier topics, and the number of parts that it is divided into."""
 SOAK_PARTS = [name if n == 1 else f"{name}-{k}" for name, (_, n) in SOAK.items() for k in range(1, n + 1)]
+EXTRAS = (
+    "none", "torch", "keras,torch", "keras,jax", "jax", "sklearn", "data", "plots", "containers", "kubernetes",
+    "dashboard", "compression", "privacy", "tensorboard", "mlflow", "wandb",
+)  # fmt: skip
 PARALLEL = ("--numprocesses=logical", "--dist=loadfile", "--durations=20")
 
 
@@ -186,6 +191,22 @@ def smoke(session: nox.Session) -> None:
     """Run a minute of the tests that need no torch on conda-forge's Python 3.14."""
     environment = Environment(session, "smoke", conda="3.14").install("--editable", ".[test]")
     environment.run("python", "-m", "pytest", *PORTABILITY_OPTIONS, *SMOKE_TESTS)
+
+
+@nox.session
+@nox.parametrize("extra", EXTRAS, ids=EXTRAS)
+def extras(session: nox.Session, extra: str) -> None:
+    """Install one extra alone, from a wheel and then from the last commit's git URL, and use it elsewhere."""
+    environment = Environment(session, "extra")
+    shutil.rmtree(environment.path, ignore_errors=True)
+    name = "rolecall" if extra == "none" else f"rolecall[{extra}]"
+    with TemporaryDirectory() as wheels:
+        developers(session).run("hatchling", "build", "--target=wheel", f"--directory={wheels}")
+        for url in (next(Path(wheels).iterdir()).as_uri(), f"git+{ROOT.as_uri()}"):
+            environment.install(f"{name} @ {url}")
+            with TemporaryDirectory() as outside, session.chdir(outside):
+                environment.run("python", "-P", str(ROOT / "tests/extras.py"), extra)
+            environment.run("python", "-m", "pip", "uninstall", "--quiet", "--yes", "rolecall")
 
 
 @nox.session
