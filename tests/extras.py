@@ -1,5 +1,7 @@
 """Use one extra in an environment that has no other: `nox -s "extras(jax)"` runs this outside the checkout."""
 
+from __future__ import annotations
+
 import os
 import re
 import runpy
