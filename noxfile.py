@@ -202,7 +202,7 @@ def extras(session: nox.Session, extra: str) -> None:
     name = "rolecall" if extra == "none" else f"rolecall[{extra}]"
     with TemporaryDirectory() as wheels:
         developers(session).run("hatchling", "build", "--target=wheel", f"--directory={wheels}")
-        for url in (next(Path(wheels).iterdir()).as_uri(), f"git+{ROOT.as_uri()}"):
+        for url in (next(Path(wheels).iterdir()).as_uri(), ROOT.as_uri().replace("file://", "git+file://localhost")):
             environment.install(f"{name} @ {url}")
             with TemporaryDirectory() as outside, session.chdir(outside):
                 environment.run("python", "-P", str(ROOT / "tests/extras.py"), extra)
