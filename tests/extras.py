@@ -14,7 +14,7 @@ import numpy as np
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import fedavg
+from rolecall.architectures import dpsgd, fedavg
 
 ROOT = Path(__file__).parents[1]
 EXAMPLE = ROOT / "examples/own-model-and-data"
@@ -28,10 +28,10 @@ def command(*arguments):
     return subprocess.run([ROLECALL, *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def train(model=None, data=DATA, engine="local", **options):
+def train(model=None, data=DATA, engine="local", builder=fedavg.app, **options):
     if model is None:
         model = runpy.run_path(EXAMPLE / "own_model.py")["Softmax"](4, 2)
-    history = rc.run_sync(fedavg.app(model, data, test=DATA, clients=4, rounds=10, **options), engine=engine, seed=1)
+    history = rc.run_sync(builder(model, data, test=DATA, clients=4, rounds=10, **options), engine=engine, seed=1)
     assert history.last("accuracy") > 0.8
     return history
 
@@ -108,7 +108,7 @@ def use_dashboard():
 
 
 def use_compression():
-    train(upload="wavelet(0.5)")
+    train(builder=dpsgd.app, sharing="wavelet(0.5)")
 
 
 def use_privacy():
