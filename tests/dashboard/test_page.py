@@ -10,7 +10,10 @@ from contextlib import contextmanager
 import pytest
 from playwright.sync_api import expect
 
-from tests.dashboard.scenes import CHROMIUM, ROOT, LiveRun, append_metrics, launch_browser, serve, write_fedavg
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedavg
+from rolecall.learn import MLP
+from tests.dashboard.scenes import CHROMIUM, ROOT, LiveRun, append_metrics, launch_browser, request, serve, write_fedavg
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
@@ -250,3 +253,20 @@ def test_close_and_isolated_values_are_visible_and_runs_are_named_by_their_setti
         assert len(set(ticks)) == len(ticks)
         assert page.evaluate("plots[0].series[1].points.filter(plots[0], 1, false).length") == 60
         assert page.evaluate("plots[0].bands.length") == 1
+
+
+def test_a_comparison_opens_over_samples_with_a_colour_for_each_method(browser, tmp_path):
+    comparison = rc.compare([dpsgd.app, fedavg.app], MLP, "digits", clients=3, samples=2000, seeds=2, run_dir=tmp_path)
+    runs = sorted(comparison.runs, key=lambda run: (run.name, run.seed))
+    with serve(*sorted(tmp_path.iterdir())) as url, open_page(browser, url) as page:
+        legend = page.locator(".chart").first.locator(".legend li")
+        expect(legend).to_contain_text([f"at {run.points[-1].samples:,} samples" for run in runs])
+        for number, run in enumerate(runs):
+            curve = request(url, f"/api/runs/{number}/curve?metric=accuracy&axis=samples")[1]
+            assert curve["x"] == [point.samples for point in run.points]
+        lines = legend.locator("path").all()
+        colours, dashes = ([line.get_attribute(key) for line in lines] for key in ("stroke", "stroke-dasharray"))
+        assert colours[0] == colours[1] != colours[2] == colours[3]
+        assert dashes[0] == dashes[2] != dashes[1] == dashes[3]
+        page.get_by_label("Rounds").check()
+        expect(legend.last).to_contain_text("at round 2")

@@ -8,8 +8,11 @@ band is one standard deviation to either side, provided that `NAME_std` is logge
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from statistics import fmean
 
 import msgspec
@@ -83,12 +86,15 @@ class CurveIndex:
 
     def __init__(self) -> None:
         self._tracks: dict[str, dict[tuple[str, str], _Track]] = {}
+        self._trained = Counter[float]()  # samples, by the time of their report
 
     def add(self, metric: Metric) -> None:
         """Add the numbers of one record."""
         clock = clock_of(metric.values)
         x = float(metric.time_s if clock == "time_s" else metric.values[clock])
         key = (group_of(metric.role, metric.values), clock)
+        if isinstance(trained := metric.values.get("trained"), int) and 0 < trained < _LARGEST:
+            self._trained[metric.time_s] += trained
         for name, value in metric.values.items():
             if name in CLOCKS or isinstance(value, bool) or not isinstance(value, int | float):
                 continue
@@ -109,7 +115,7 @@ class CurveIndex:
     def curve(
         self, name: str, axis: str, bytes_at: Callable[[float], int | None], traced: tuple[float, float]
     ) -> PlottedCurve:
-        """Return a metric over the `axis` "round" (or step, as it was logged), "time" or "bytes".
+        """Return a metric over the `axis` "round" (or step, as it was logged), "samples", "time" or "bytes".
 
         Bytes are known only between the two times of `traced`, so other points are not on that axis.
         """
@@ -119,6 +125,9 @@ class CurveIndex:
         line = min(tracks, key=lambda track: ("/" not in track.kind, len(track.roles), track.clock == "time_s"))
         if axis == "round" and line.clock == "time_s":
             return PlottedCurve(note="This metric has no rounds. Plot it over time.")
+        if axis == "samples" and not self._trained:
+            return PlottedCurve(note="No role has logged its samples as `trained`.")
+        count_at = self._sum_samples() if axis == "samples" else bytes_at
         xs = list(line.points)
         begin_s, end_s = traced
         if axis == "bytes":
@@ -142,7 +151,7 @@ class CurveIndex:
 
         def position(x: float) -> float:
             time_s = line.points[x].time_s
-            return x if axis == "round" else time_s if axis == "time" else bytes_at(time_s) or 0
+            return x if axis == "round" else time_s if axis == "time" else count_at(time_s) or 0
 
         for group in groups:
             means = [mean for x in group if (mean := line.mean_at(x)) is not None]
@@ -152,6 +161,12 @@ class CurveIndex:
             curve.low.append(min((low for low, _ in bands), default=None))
             curve.high.append(max((high for _, high in bands), default=None))
         return curve
+
+    def _sum_samples(self) -> Callable[[float], int | None]:
+        """Return a function that counts the samples that all roles have trained on until a time."""
+        times = sorted(self._trained)
+        totals = [0, *accumulate(self._trained[time_s] for time_s in times)]
+        return lambda time_s: totals[bisect_right(times, time_s)]
 
     def _band(self, name: str, line: _Track) -> tuple[str, Callable[[float], tuple[float, float] | None]]:
         """Return what the band around a line means, and a function that returns its edges."""

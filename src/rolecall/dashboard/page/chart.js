@@ -47,7 +47,8 @@ export class Chart {
   draw(metric, curves, timeLabel, chosenRun) {
     const clock = curves.find((curve) => curve.x.length)?.clock;
     const hasBand = (index) => curves.length <= MOST_BANDS || index === chosenRun;
-    const styled = curves.map((curve, index) => ({ ...curve, ...styleOf(index), hasBand: hasBand(index) }));
+    const styles = chooseStyles(curves.map((curve) => curve.label));
+    const styled = curves.map((curve, index) => ({ ...curve, ...styles[index], hasBand: hasBand(index) }));
     this.#curves = styled.filter((curve) => curve.clock === clock);
     setText(this.#note, metric ? notes(styled, clock) : "No metrics have been logged.");
     this.#area.hidden = !clock;
@@ -57,7 +58,7 @@ export class Chart {
     const xLabel = { time: timeLabel, bytes: `sent by all nodes (${byteName})` }[clock] ?? clock;
     const unit = ` (${format.unitOf(metric)})`;
     const yLabel = format.shorten(metric, LABEL_LENGTH - unit.length) + unit;
-    this.#xUnit = { time: "s", bytes: byteName }[clock];
+    this.#xUnit = { time: "s", samples: "samples", bytes: byteName }[clock];
     const xSize = clock === "bytes" ? byteSize : 1;
     const data = uPlot.join(this.#curves.map(({ x, y, low, high }) => [x.map((at) => at / xSize), y, low, high]));
     const width = this.#area.clientWidth;
@@ -111,7 +112,20 @@ function resolveColour(name) {
   return color;
 }
 
-const styleOf = (run) => ({ colour: resolveColour(COLOURS[run % COLOURS.length]), dash: DASHES[run % DASHES.length] });
+/** Returns the method of a run that a comparison has recorded, or undefined. */
+export const methodOf = (label) => label.match(/^(.+)-seed\d+$/)?.[1];
+
+/** Gives each method a colour, and each of its seeds a dash. Without seeds, dashes repeat what the colours say. */
+function chooseStyles(labels) {
+  const methods = labels.map((label, run) => methodOf(label) ?? run);
+  const distinct = [...new Set(methods)];
+  const isGrouped = distinct.length < methods.length && distinct.length <= COLOURS.length;
+  return methods.map((method, run) => {
+    const colour = isGrouped ? distinct.indexOf(method) : run;
+    const dash = isGrouped ? methods.slice(0, run).filter((other) => other === method).length : run;
+    return { colour: resolveColour(COLOURS[colour % COLOURS.length]), dash: DASHES[dash % DASHES.length] };
+  });
+}
 
 function notes(curves, clock) {
   const title = curves.length > MOST_BANDS ? "Band, of the selected run" : "Band";

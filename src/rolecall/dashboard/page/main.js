@@ -1,7 +1,7 @@
 // Holds what the reader has chosen, asks the server for news, and redraws the panels whose content has changed.
 
 import { Disconnected, get, post } from "./api.js";
-import { Chart } from "./chart.js";
+import { Chart, methodOf } from "./chart.js";
 import { drawDetails } from "./details.js";
 import { byId, html, setText } from "./dom.js";
 import * as format from "./format.js";
@@ -95,7 +95,11 @@ async function redraw() {
 
 async function refresh() {
   try {
-    view.runs = await get("runs");
+    const runs = await get("runs");
+    // A round is a different amount of work in each method, so a comparison opens over samples.
+    const isComparison = runs.length > 1 && runs.every((run) => methodOf(run.path));
+    if (isComparison && !view.runs.length) byId("axis").querySelector("[value=samples]").checked = true;
+    view.runs = runs;
     errors.delete("runs");
   } catch (error) {
     errors.set("runs", error.message);
